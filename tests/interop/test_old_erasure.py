@@ -11,6 +11,7 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from forked import run_command
 from tests.history.relays import Cluster
 from tests.interop.test_old_node import source_of
 
@@ -189,3 +190,59 @@ def test_no_publisher_signs_again_when_a_proxy_repeats_its_request(tmp_path, eve
             eventually(lambda topic=topic: b"last" in stored(topic, first))
             assert stored(topic, first) == [b"last"], topic
         proxy.shutdown()
+
+
+@pytest.mark.long
+def test_a_relay_of_0_4_0_erases_retries_cannot_retire_and_catches_up_after_its_upgrade(
+    tmp_path, eventually
+):
+    jobs, letters = "/chat/1/jobs", "/chat/1/jobs/dead-letters"
+    with closing(Cluster(tmp_path / "cluster", [jobs, letters])) as cluster:
+        new, _, old = cluster.relays
+        old.source = source_of("72fc6e31")
+        cluster.start()
+        key, where = new.folder.with_name("erase.key"), new.folder.with_name("app.token")
+
+        def stored(relay, topic=jobs):
+            with Client(connect(relay.gateway, cluster.token)) as client:
+                return len(client.history(topic).messages)
+
+        def erase(*words):
+            done = new.command("node", "erase", "--key", key, "--yes", "--json", *words)
+            found = json.loads(done.stdout)["relays"]
+            return sorted((x["confirmed"], x["checked"], x["obstacle"]) for x in found)
+
+        def restart(relay, source):
+            relay.end()
+            relay.source = source
+            relay.launch()
+            relay.wait_ready()
+
+        with Client(connect(new.gateway, cluster.token), replicas=3) as client:
+            client.publish(jobs, b"secret")
+            with client.subscribe(jobs, group="g") as given:
+                given.receive(60).reject("no")
+                eventually(lambda: stored(new, letters))
+            sender = client.sender
+        run_command(
+            "group", "retry", jobs, "--all", "--gateway", new.gateway, "--token-file", where
+        )
+        eventually(lambda: stored(old) == 2)
+        checked = [(True, True, "")] * 3
+
+        assert erase("--sender", sender) == [(True, False, ""), *checked[1:]]
+        assert stored(old) == stored(old, letters) == 0
+
+        former = json.loads((new.data / "erasures.jsonl").read_text().split("\n")[0])["key"]
+        key.unlink()
+        present = json.loads(run_command("keys", "new", key, "--json").stdout)["senderPubKey"]
+        for relay in cluster.relays:
+            relay.set("node", erase_keys=[present])
+            restart(relay, relay.source)
+        erase("--retire", former, "--wait-s", 0)
+        upgrade = False, False, "its release cannot retire a key; upgrade it"
+        eventually(lambda: erase("--wait-s", 0) == [upgrade, *checked[1:]])
+        # It is upgraded, rolled back with the retirement in its file, and upgraded again.
+        for source in (None, old.source, None):
+            restart(old, source)
+            assert source or erase() == checked

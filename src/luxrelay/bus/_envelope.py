@@ -39,6 +39,8 @@ ENVELOPE_BYTES_MAX: Final = 16 * 1024
 
 _RETRY: Final = 0x01
 PACK_FLAG: Final = 0x02
+RETRY_MARKS: Final = MARKER + bytes([_RETRY]), MARKER + bytes([_RETRY | PACK_FLAG])
+"""How a retry begins."""
 _GROUPS: Final = "luxrelay.groups"
 """With the flag of a retry, this attribute lists its groups, cluster and originals. Earlier readers
 accept no new field and hide no other attribute, and no group's name has a colon."""

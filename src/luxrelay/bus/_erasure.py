@@ -2,7 +2,8 @@
 
 An order names a scope and a time, and covers the messages in that scope whose signed timestamp is
 not later. So it can be applied twice, late, or in any order, and never deletes more than it did at
-first. It also covers the dead letters that hold a copy of such a message, whatever their own date.
+first. It also covers the dead letters and retries that are copies of such a message, whatever their
+own date.
 
 Source: docs/reference/wire-formats.md.
 """
@@ -10,7 +11,7 @@ Source: docs/reference/wire-formats.md.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import StrEnum
 from hashlib import sha3_256
@@ -19,10 +20,12 @@ from typing import Final, NamedTuple
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import constants as c
+from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, RETRY_MARKS, envelope_of
+from luxrelay.bus._retry import Original, originals_of
 from luxrelay.bus.header import MsgHeader
-from luxrelay.bus.keys import SigningKey, VerifyKey
+from luxrelay.bus.keys import SigningKey
 from luxrelay.bus.namespace import topic_namespace
-from luxrelay.errors import BusArgumentError, HeaderError, KeyFormatError
+from luxrelay.errors import BusArgumentError, HeaderError
 
 ORDERS_MAX: Final = 250_000
 """Orders of one relay. None is ever dropped, so further ones are refused."""
@@ -31,9 +34,14 @@ LINE_BYTES_MAX: Final = 32 * 1024
 UNTIL_MAX_MS: Final = 2**53 - 1
 LETTER_MARK: Final = b'{"deadLetter": '
 """How the payload of every dead letter begins."""
+COPY_MARKS: Final = LETTER_MARK, *RETRY_MARKS
+"""How every payload begins that names an original."""
 LETTER_BYTES_READ: Final = 256 * 1024
 """The beginning of a payload in which the lines of dead letters are looked for."""
 _TAG: Final = b"luxrelay/erasure/1"
+
+Subject = MsgHeader | Original
+"""What an order is compared with."""
 
 
 class OrderScope(StrEnum):
@@ -75,12 +83,6 @@ class Order(NamedTuple):
         """Return it with a key and that key's signature."""
         order = self._replace(key=key.public_field)
         return order._replace(signature=key.sign(order.digest))
-
-    def is_signed_by(self, keys: Collection[bytes]) -> bool:
-        """Return whether its key is one of some key fields, and its signature is valid."""
-        with suppress(KeyFormatError):
-            return self.key in keys and VerifyKey(self.key).verify(self.digest, self.signature)
-        return False
 
     def encode(self) -> bytes:
         """Return it as one line of JSON, without a line feed."""
@@ -126,7 +128,7 @@ class Erasures:
         self._slots: set[bytes] = set()
         self._senders_until_ms = -1
         self.count = 0
-        """How many orders were added."""
+        """Grows with each order, and with each `replace`."""
         self.dated_until_ms = 0
         """The latest time of all that have one; an archive also erases senders for ever."""
         self.add(orders)
@@ -144,21 +146,29 @@ class Erasures:
                 self._slots.add(order.slot)
             self.count += 1
 
+    def replace(self, orders: Iterable[Order]) -> None:
+        """Cover only these orders; what they cover stays covered meanwhile."""
+        other = Erasures(orders)
+        self.until_ms, self._slots = other.until_ms, other._slots
+        self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
+        self._senders_until_ms = other._senders_until_ms
+        self.count += 1
+
     def covers(self, header: MsgHeader, parent: bytes, blob: bytes | None = None) -> bool:
-        """Return whether a message is erased, or is a dead letter of one that is."""
+        """Return whether a message is erased, or is a copy of one that is."""
         return self.covered(header, parent, blob) is not None
 
     def covered(
         self, header: MsgHeader, parent: bytes, blob: bytes | None
-    ) -> tuple[MsgHeader, bytes] | None:
+    ) -> tuple[Subject, bytes] | None:
         """Return header and topic for which a message is erased: its own, or an original's."""
         if self._is_named(header, parent):
             return header, parent
-        if blob and blob.startswith(LETTER_MARK):
-            return next((each for each in _originals(blob) if self._is_named(*each)), None)
+        if blob and blob.startswith(COPY_MARKS):
+            return next((each for each in originals(blob, parent) if self._is_named(*each)), None)
         return None
 
-    def lane_until_ms(self, header: MsgHeader, parent: bytes) -> int:
+    def lane_until_ms(self, header: Subject, parent: bytes) -> int:
         """Return up to when all that a header's sender has in its lane is covered; -1 for never."""
         until_ms = max(self._topics.get(parent, -1), self._lanes.get(header.namespace_id, -1))
         if self._senders:
@@ -176,14 +186,15 @@ class Erasures:
         """Return whether an order was given for the message of a slot."""
         return message_id in self._slots or message_id in self._ids
 
-    def _is_named(self, header: MsgHeader, parent: bytes) -> bool:
+    def _is_named(self, header: Subject, parent: bytes) -> bool:
         timestamp, ids = header.timestamp, self._ids
-        if ids and timestamp <= max(ids.get(header.content_id, -1), ids.get(header.message_id, -1)):
+        # A content id names one message for ever, so no clock has to be right for it.
+        if ids and (header.content_id in ids or timestamp <= ids.get(header.message_id, -1)):
             return True
         return timestamp <= self.lane_until_ms(header, parent)
 
 
-def targets_of(header: MsgHeader, parent: bytes) -> set[bytes]:
+def targets_of(header: Subject, parent: bytes) -> set[bytes]:
     """Return the targets by which orders can name a message."""
     found: set[bytes] = {header.content_id, header.message_id, header.namespace_id, parent}
     with suppress(BusArgumentError):
@@ -191,20 +202,28 @@ def targets_of(header: MsgHeader, parent: bytes) -> set[bytes]:
     return found
 
 
-def letter_targets(blob: bytes) -> set[bytes]:
-    """Return the targets by which orders can name the originals of a dead letter."""
-    return {target for each in _originals(blob) for target in targets_of(*each)}
+def original_targets(blob: bytes, parent: bytes) -> set[bytes]:
+    """Return the targets by which orders can name the originals of a dead letter or a retry."""
+    return {target for each in originals(blob, parent) for target in targets_of(*each)}
 
 
-def _originals(blob: bytes) -> Iterator[tuple[MsgHeader, bytes]]:
-    """Yield header and topic of the message in a dead letter, which may be a dead letter again.
+def originals(blob: bytes, parent: bytes) -> Iterator[tuple[Subject, bytes]]:
+    """Yield what a message of a topic is a copy of, each with its topic.
 
-    Nothing is verified: who forges such a line gets only the own message erased.
+    Either kind may hold another of either kind. Nothing is verified: who forges such a claim
+    gets only the own message erased.
     """
     start = 0
     with suppress(ValueError, TypeError, KeyError, AttributeError, HeaderError, BusArgumentError):
-        while blob.startswith(LETTER_MARK, start):
-            end = blob.index(b"\n", start, LETTER_BYTES_READ)
-            line = parse_json(blob[start:end])
-            yield MsgHeader.decode(from_hex(line["header"])), topic_namespace(line["topic"])
-            start = end + 1
+        while start < LETTER_BYTES_READ and blob.startswith(COPY_MARKS, start):
+            if blob.startswith(LETTER_MARK, start):
+                end = blob.index(b"\n", start, LETTER_BYTES_READ)
+                line = parse_json(blob[start:end])
+                start, parent = end + 1, topic_namespace(line["topic"])
+                yield MsgHeader.decode(from_hex(line["header"])), parent
+                continue
+            envelope = envelope_of(blob[start : start + ENVELOPE_BYTES_MAX])
+            if not (found := originals_of(envelope)):
+                return
+            start += len(envelope)
+            yield from ((each, parent) for each in found)

@@ -6,49 +6,66 @@ import argparse
 import os
 import shlex
 import sys
-from collections.abc import Collection, Sequence
-from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from luxrelay._cluster.erasure.book import OrderAuthority
 from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay._relay.clock import wall_ms
-from luxrelay.bus import MsgHeader, SigningKey, VerifyKey, sender_address, topic_namespace
-from luxrelay.bus._erasure import ORDERS_MAX, UNTIL_MAX_MS, Order, OrderScope, targets_of
-from luxrelay.bus._pack import PACK_BYTES_MAX, rows_of
+from luxrelay.bus import SigningKey, VerifyKey, sender_address, topic_namespace
+from luxrelay.bus._erase_keys import (
+    NOT_KEPT,
+    UNLISTED,
+    Retirement,
+    Statement,
+    retirements,
+    statement_of,
+)
+from luxrelay.bus._erasure import ORDERS_MAX, OrderScope
 from luxrelay.bus.constants import ADDRESS_BYTES, HASH_BYTES, LIVE_TOLERANCE_MS
-from luxrelay.cli._deadline import Deadline
+from luxrelay.cli._erase_confirmations import wait_for_confirmations
+from luxrelay.cli._erase_preview import preview_of
+from luxrelay.cli._erase_retire import keys_in, review_of
 from luxrelay.cli._node_repair import require_owner
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
-from luxrelay.cli.output import print_json, printable, table
+from luxrelay.cli.output import print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.errors import BusArgumentError, KeyFormatError, UsageError
 from luxrelay.keyfile import decode_pem
-from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig, load_config
-from luxrelay.node.folder import STORE_FOLDER, DataFolder, topic_names
-from luxrelay.store import RelayStore
-from luxrelay.store.durability.folder import MARKER
-from luxrelay.store.erasure.search import ErasedMessage
+from luxrelay.node.folder import DataFolder
 
-_SHOWN_MAX: Final = 10
-_LOOK_S: Final = 0.2
 _KEY_BYTES_MAX: Final = 65_536
 
 
-class _Preview(NamedTuple):
-    """The orders for a request, and what they delete at this relay."""
+class _Relay(NamedTuple):
+    """The relay as it runs now, or else as its file says."""
 
-    orders: list[Order]
-    messages: int
-    dead_letters: int
-    records: int
-    """In those of the messages that are packs."""
-    first: list[tuple[object, ...]]
-    """The rows of a table."""
-    unmatched: list[bytes]
-    """The targets of which this relay has no message."""
+    authority: OrderAuthority
+    offset_ms: int = 0
+    """Of its time from this process's. Its peers correct it if the machine's clock is wrong."""
+    can_erase: bool = True
+    is_current: bool = True
+    """False for 0.4.0."""
+    behind_ms: int = 0
+    """How far its time is behind that of peers that are too few to correct it."""
+
+    def now_ms(self) -> int:
+        """Return its time."""
+        return wall_ms() + self.offset_ms
+
+
+class _Request(NamedTuple):
+    """What the arguments ask for."""
+
+    statements: Sequence[Statement] = ()
+    """Not yet signed."""
+    description: str = ""
+    result: dict[str, object] = {}  # noqa: RUF012  never changed
+    warnings: Sequence[str] = ()
+    stays: str = ""
+    """Why the orders do not reach all that was asked for."""
 
 
 def register(actions: SubParsers) -> None:
@@ -71,6 +88,19 @@ def register(actions: SubParsers) -> None:
         ("--topic", "TOPIC", "a content topic"),
     ):
         what.add_argument(option, action="append", metavar=name, help=f"{text}; repeatable")
+    what.add_argument(
+        "--retire",
+        metavar="HEX",
+        help="a key field that node.erase_keys no longer lists: keep the orders that it has "
+        "signed so far, and no others",
+    )
+    parser.add_argument(
+        "--drop",
+        action="append",
+        default=[],
+        metavar="HASH",
+        help="with --retire: an order that is not to be kept; repeatable",
+    )
     parser.add_argument(
         "--key",
         type=local_path,
@@ -93,43 +123,102 @@ def register(actions: SubParsers) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     config = load_config(arguments.config, os.environ)
-    file, result = OrderFile(config.data_dir / ORDERS_FILE), dict[str, object]()
-    scope, targets = _targets(arguments)
-    unmatched: list[str] = []
-    if targets:
-        preview = _preview(config, scope, targets)
-        unmatched = [targets[each] for each in preview.unmatched]
-        result = {"messages": preview.messages, "deadLetters": preview.dead_letters}
-        result |= {"packedRecords": preview.records, "unmatched": unmatched}
-        result |= {"untilMs": preview.orders[0].until_ms, "dryRun": arguments.dry_run}
-        print(_described(preview), file=sys.stderr if arguments.json else sys.stdout)
+    file, relay = OrderFile(config.data_dir / ORDERS_FILE), _relay_of(config)
+    if arguments.retire is not None:
+        request = _retiring(arguments, file, relay)
+    elif arguments.drop:
+        raise UsageError("--drop belongs to --retire", where="--drop")
+    else:
+        request = _erasing(arguments, config, relay)
+    result, warnings = request.result, request.warnings
+    if request.statements:
+        result = result | {"dryRun": arguments.dry_run}
+        print(request.description, file=sys.stderr if arguments.json else sys.stdout)
         if arguments.dry_run:
             if arguments.json:
                 print_json(result)
-            _warn_of(unmatched)
+            _warn([*warnings, *filter(None, [request.stays])])
             return 0
         require_owner(config)
-        orders = _signed(config, preview.orders, _key(arguments))
+        signed = _signed(request.statements, _key(arguments), file, relay)
         _confirm(arguments)
-        _give(config, file, orders)
+        _give(config, file, signed)
         command = f"luxrelay archive erase --orders {shlex.quote(str(file.path))}"
-        advice = f"for an archive: {command} --signer {orders[0].key.hex()} --out FOLDER --yes"
-        print(printable(advice), file=sys.stderr)
-    relays = _wait(config, len(file.read()), arguments.wait_s, also_new=not targets)
-    confirmed = all(each["confirmed"] for each in relays)
+        signers = " ".join(f"--signer {each.hex()}" for each in relay.authority.keys)
+        print(printable(f"for an archive: {command} {signers} --out FOLDER --yes"), file=sys.stderr)
+    found = wait_for_confirmations(config, file, arguments.wait_s, also_new=not request.statements)
+    if request.stays:
+        found.relays[0] |= {"confirmed": False, "checked": False, "obstacle": request.stays}
     if arguments.json:
-        print_json({**result, "confirmed": confirmed, "relays": relays})
+        relays = {"relays": found.relays, "notAsked": found.not_asked}
+        print_json({**result, "confirmed": found.are_complete, **relays})
     else:
-        print(_confirmations(relays, config, shlex.quote(str(arguments.config))), flush=True)
-    _warn_of(unmatched)
-    return 0 if confirmed else 1
+        print(found.text(config, shlex.quote(str(arguments.config))), flush=True)
+    _warn([*warnings, *found.refused])
+    return 0 if found.are_complete else 1
 
 
-def _warn_of(unmatched: Sequence[str]) -> None:
-    """No error, because the messages may be at a peer or in an archive alone."""
-    for each in unmatched:
-        what = f"this relay had no message for {each}; check the spelling"
-        print(printable(f"luxrelay: warning: {what}"), file=sys.stderr)
+def _warn(warnings: Sequence[str]) -> None:
+    for each in warnings:
+        print(printable(f"luxrelay: warning: {each}"), file=sys.stderr)
+
+
+def _relay_of(config: NodeConfig) -> _Relay:
+    asked_ms, status = wall_ms(), status_of(config.data_dir)
+    if status is None:
+        return _Relay(OrderAuthority.of(config))
+    if (view := status.get("erasure")) is None:
+        return _Relay(OrderAuthority.of(config), can_erase=False)
+    authority = OrderAuthority([*map(bytes.fromhex, view["keys"])], view["network"])
+    # The time that the answer took is no difference between the clocks.
+    offset_ms = status["time_ms"] - min(max(asked_ms, status["time_ms"]), wall_ms())
+    clock = status["network_health"]["clock"]
+    behind_ms = -clock["offset_ms"] if clock["state"] == "off" else 0
+    return _Relay(authority, offset_ms, is_current="file" in view, behind_ms=behind_ms)
+
+
+def _erasing(arguments: argparse.Namespace, config: NodeConfig, relay: _Relay) -> _Request:
+    scope, targets = _targets(arguments)
+    if not targets:
+        return _Request()
+    preview = preview_of(config, scope, targets, relay.now_ms)
+    unmatched = [targets[each] for each in preview.unmatched]
+    lookalikes = [each.hex() for each in preview.lookalikes]
+    result = {
+        "messages": preview.messages,
+        "deadLetters": preview.dead_letters,
+        "retries": preview.retries,
+        "packedRecords": preview.records,
+        "unmatched": unmatched,
+        "samePayload": lookalikes,
+        "untilMs": preview.orders[0].until_ms,
+    }
+    # No error, because the messages may be at a peer or in an archive alone.
+    warnings = [f"this relay had no message for {each}; check the spelling" for each in unmatched]
+    warnings += [
+        f"a message with the payload of an erased dead letter stays; if it is a retry that was "
+        f"put back without naming its original, erase it with --message {each}"
+        for each in lookalikes
+    ]
+    stays = ""
+    if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
+        stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
+        stays += "messages stay; correct the clock, and give the order again"
+    return _Request(preview.orders, str(preview), result, warnings, stays)
+
+
+def _retiring(arguments: argparse.Namespace, file: OrderFile, relay: _Relay) -> _Request:
+    try:
+        key = VerifyKey(hex_bytes(arguments.retire, None, "--retire")).field
+    except KeyFormatError as error:
+        hint = "give the former entry of node.erase_keys"
+        raise UsageError(error.what, where="--retire", hint=hint) from error
+    drop = {hex_bytes(each, HASH_BYTES, "--drop") for each in arguments.drop}
+    review = review_of(file.read().lines, key, drop, relay.authority, relay.now_ms())
+    kept, dropped = ([each.digest for each in part] for part in review)
+    result: dict[str, object] = {"kept": [*map(bytes.hex, kept)]}
+    result["dropped"] = [*map(bytes.hex, dropped)]
+    return _Request(retirements(key, kept, dropped), str(review), result)
 
 
 def _targets(arguments: argparse.Namespace) -> tuple[OrderScope, dict[bytes, str]]:
@@ -156,60 +245,6 @@ def _address(text: str) -> bytes:
     return given if len(given) == ADDRESS_BYTES else sender_address(VerifyKey(given).field)
 
 
-def _preview(config: NodeConfig, scope: OrderScope, targets: Collection[bytes]) -> _Preview:
-    folder = config.data_dir / STORE_FOLDER
-    if not (folder / MARKER).exists():
-        return _Preview([Order(scope, x, wall_ms()) for x in targets], 0, 0, 0, [], [*targets])
-    with RelayStore.open_read_only(folder, store_config_of(config), now_ms=wall_ms()) as store:
-        now_ms, count, letters, first = wall_ms(), 0, 0, list[ErasedMessage]()
-        names, records = store.topic_rows.read(), 0
-        until_ms, slots = {(scope, target): now_ms for target in targets}, dict[bytes, bytes]()
-        for each in store.eraser.find(Order(scope, target, UNTIL_MAX_MS) for target in targets):
-            count, letters = count + 1, letters + (each.named is not each.header)
-            if each.header.blob_len <= PACK_BYTES_MAX:
-                records += len(rows_of(store.get_blob(each.header.blob_commitment) or b"") or ())
-            first += [each][: _SHOWN_MAX - len(first)]
-            header = each.named
-            for target in filter(targets.__contains__, targets_of(header, each.named_parent)):
-                slots[target] = header.message_id if scope is OrderScope.MESSAGE else b""
-                # A fast clock must not save a message, nor make the order refuse other senders'.
-                if now_ms < header.timestamp <= now_ms + LIVE_TOLERANCE_MS:
-                    lane = OrderScope.LANE, header.namespace_id
-                    named = lane if scope is OrderScope.TOPIC else (scope, target)
-                    until_ms[named] = max(until_ms.get(named, 0), header.timestamp)
-    orders = [Order(*x, time_ms, slot=slots.get(x[1], b"")) for x, time_ms in until_ms.items()]
-    configured = topic_names(config.data_dir)
-    rows: list[tuple[object, ...]] = [
-        (names.get(topic) or configured.of(topic) or topic.hex(), *_columns(header))
-        for header, topic, *_ in first
-    ]
-    unmatched = [each for each in targets if each not in slots]
-    return _Preview(orders, count - letters, letters, records, rows, unmatched)
-
-
-def _columns(header: MsgHeader) -> tuple[object, ...]:
-    return header.sender_address.hex(), header.seq, _time(header.timestamp), header.blob_len
-
-
-def _described(preview: _Preview) -> str:
-    rows = preview.first
-    lines = [table(("topic", "sender", "sequence", "signed at", "bytes"), rows)] if rows else []
-    if more := preview.messages + preview.dead_letters - len(rows):
-        lines.append(f"and {more:,} more")
-    lines.append(
-        f"at this relay the order deletes messages: {preview.messages:,}, "
-        f"dead letters: {preview.dead_letters:,}; it covers what was signed up to "
-        f"{_time(preview.orders[0].until_ms)}, also at the peers"
-    )
-    if preview.records:
-        lines.append(f"packs are deleted whole: {preview.records:,} records go with these messages")
-    return "\n".join(lines)
-
-
-def _time(time_ms: int) -> str:
-    return f"{datetime.fromtimestamp(min(time_ms // 1000, 2**37), UTC):%Y-%m-%d %H:%M:%S} UTC"
-
-
 def _key(arguments: argparse.Namespace) -> SigningKey:
     if str(arguments.key) == "-":
         return decode_pem(sys.stdin.buffer.read(_KEY_BYTES_MAX), "standard input")
@@ -220,19 +255,22 @@ def _key(arguments: argparse.Namespace) -> SigningKey:
     return open_key(arguments.key or beside, arguments.passphrase_file)
 
 
-def _signed(config: NodeConfig, orders: Sequence[Order], key: SigningKey) -> list[Order]:
-    """Return orders that the relay obeys, as it runs now or else as its file says."""
-    authority, now_ms = OrderAuthority.of(config), wall_ms()
-    if (status := status_of(config.data_dir)) is not None:
-        if "erasure" not in status:
-            what = "the running relay is of a release that cannot erase"
-            raise UsageError(what, where=str(config.data_dir), hint="restart it with this one")
-        keys, network = status["erasure"]["keys"], status["erasure"]["network"]
-        authority, now_ms = OrderAuthority([*map(bytes.fromhex, keys)], network), status["time_ms"]
-    signed = [order._replace(network=authority.network).signed(key) for order in orders]
-    if objection := max(authority.objection(order, now_ms) for order in signed):
-        listing = f'set node.erase_keys = ["{key.public_field.hex()}"] and restart each relay'
-        hint = "correct this machine's clock" if key.public_field in authority.keys else listing
+def _signed(
+    statements: Sequence[Statement], key: SigningKey, file: OrderFile, relay: _Relay
+) -> list[Statement]:
+    """Return lines that the relay obeys."""
+    authority, latest_ms = relay.authority, relay.now_ms() + LIVE_TOLERANCE_MS
+    is_new = any(isinstance(x, Retirement) or x.until_ms > latest_ms for x in statements)
+    if not relay.can_erase or (is_new and not relay.is_current):
+        what = f"the running relay is of a release that cannot erase{' this' * relay.can_erase}"
+        raise UsageError(what, where=str(file.path.parent), hint="restart it with this one")
+    signed = [each._replace(network=authority.network).signed(key) for each in statements]
+    keys = keys_in(file.read().lines, authority)
+    if objection := max(authority.objection(each, keys, relay.now_ms()) for each in signed):
+        hint = {
+            UNLISTED: f'add "{key.public_field.hex()}" to node.erase_keys and restart each relay',
+            NOT_KEPT: "sign with a key that node.erase_keys lists",
+        }.get(objection)
         raise UsageError(f"the relay would refuse it: {objection}", where="--key", hint=hint)
     return signed
 
@@ -241,50 +279,29 @@ def _confirm(arguments: argparse.Namespace) -> None:
     if arguments.yes:
         return
     if sys.stdin.isatty():
-        print("This cannot be undone. Erase? [y/N] ", end="", file=sys.stderr, flush=True)
+        verb = "Erase" if arguments.retire is None else "Retire"
+        print(f"This cannot be undone. {verb}? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in {"y", "yes"}:
             return
-    raise UsageError("nothing was erased", hint="confirm with --yes")
+    what = "nothing was erased" if arguments.retire is None else "the key was not retired"
+    raise UsageError(what, hint="confirm with --yes")
 
 
-def _give(config: NodeConfig, file: OrderFile, orders: Sequence[Order]) -> None:
+def _give(config: NodeConfig, file: OrderFile, statements: Sequence[Statement]) -> None:
     DataFolder(config.data_dir, config.keys_dir).identity()
     with file.locked():
-        if len(file.read()) + len(orders) > ORDERS_MAX:
+        present = file.read()
+        if not isinstance(statements[0], Retirement) and _is_full(present.lines, len(statements)):
             raise UsageError(f"the relay has {ORDERS_MAX:,} orders, the most", where=str(file.path))
-        file.append([order.encode() for order in orders])
+        file.append(present, [each.encode() for each in statements])
+    if present.is_torn:
+        _warn([f"the last line of {file.path} was cut off, and is dropped; give its order again"])
 
 
-def _wait(config: NodeConfig, length: int, wait_s: int, *, also_new: bool) -> list[dict[str, Any]]:
-    """Return the relay and its peers, each with whether it has confirmed so many orders."""
-    deadline = Deadline(wait_s)
-    if wait_s and sys.stderr.isatty():
-        print(f"waiting up to {wait_s} s for the relays", file=sys.stderr)
-    while (view := (status_of(config.data_dir) or {}).get("erasure")) is not None:
-        length = max(length, view["orders"] * also_new)
-        relays = [
-            {
-                "peerId": peer,
-                "confirmed": each["confirmed"] >= length,
-                "obstacle": "" if each["confirmed"] >= length else each["obstacle"],
-            }
-            for peer, each in view["relays"].items()
-        ]
-        if all(each["confirmed"] for each in relays) or not deadline.pause(_LOOK_S):
-            return relays
-    obstacle = "it does not run; it erases, and tells its peers, when it starts"
-    return [{"peerId": "", "confirmed": False, "obstacle": obstacle}]
-
-
-def _confirmations(relays: Sequence[dict[str, Any]], config: NodeConfig, path: str) -> str:
-    lines, addresses = [], {each.rpartition("/")[2]: each for each in config.gossip_peers}
-    for each in relays:
-        name = "this relay" if each is relays[0] else addresses.get(each["peerId"], each["peerId"])
-        why = each["obstacle"] or "it is still erasing"
-        lines.append(f"{name}: {'confirmed' if each['confirmed'] else f'not confirmed: {why}'}")
-    if all(each["confirmed"] for each in relays):
-        lines.append("all relays have confirmed")
-    else:
-        lines.append("the erasure does not hold until all have confirmed; the order is kept")
-        lines.append(f"to look again: luxrelay node erase --config {path}")
-    return "\n".join(map(printable, lines))
+def _is_full(lines: Sequence[bytes], more: int) -> bool:
+    if (excess := len(lines) + more - ORDERS_MAX) <= 0:
+        return False
+    # A stolen key may have filled the file.
+    return excess > sum(
+        len(x.dropped) for x in map(statement_of, lines) if isinstance(x, Retirement)
+    )

@@ -117,13 +117,13 @@ def _restore(arguments: argparse.Namespace) -> int:
     reader, now_ms = ArchiveReader(arguments.out), time.time_ns() // 1_000_000
     span = (arguments.days or _DAYS) * _MS_PER_DAY
     config = replace(tool_config(), cold_store_ttl_ms=span)
-    progress = ProgressDisplay()
+    orders, progress = OrderFile(arguments.store.parent / ORDERS_FILE).orders(), ProgressDisplay()
     with RelayStore.open(arguments.store, config, now_ms=now_ms) as store:
         if store.stats().messages:
             raise UsageError(
                 "the store is not empty", where=str(arguments.store), hint="name a new folder"
             )
-        store.eraser.enforce(OrderFile(arguments.store.parent / ORDERS_FILE).orders())
+        store.eraser.enforce(orders)
         store.topic_rows.restore(reader.names(TOPICS).values())
         done = restore(
             reader,

@@ -136,13 +136,14 @@ def _import(arguments: argparse.Namespace) -> int:
     outcomes: Counter[PutOutcome] = Counter()
     why = ""
     progress = ProgressDisplay()
+    orders = OrderFile(arguments.folder / ORDERS_FILE).orders()
     with ExitStack() as stack:
         lines = _lines_of(arguments.file)
         first = next(lines, b"")
         with suppress(ValueError):  # a damaged line is reported with the others
             _check_version(parse_json(first), source)
         store = stack.enter_context(RelayStore.open(folder, tool_config(), now_ms=now_ms))
-        store.eraser.enforce(OrderFile(arguments.folder / ORDERS_FILE).orders())
+        store.eraser.enforce(orders)
         state = ImportedState(store, believed=arguments.with_state)
         names: list[object] = []
         found = proven(

@@ -352,6 +352,8 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(pattern_problems, base),
         parts.certificates.problems,
         partial(policy_problems, parts.policies.store, base.config),
+        parts.eraser.problems,
+        parts.erasure_streams.problems,
         parts.refill.pending,
         parts.refill.warnings,
         base.repair.problems,

@@ -98,7 +98,7 @@ FORGOTTEN: Final = "forgotten"
 FAMILIES: Final = (NAMESPACES, LANES, FORGOTTEN, META)
 """The tables beside the slices."""
 INDEXED: Final = "slice-indexed"
-LETTERS: Final = "slice-letters"
+LETTERS: Final = "slice-copies"
 
 HEADERS: Final = b"h"
 TIMES: Final = b"t"

@@ -9,6 +9,7 @@ Source: architecture, rule 8; decisions P9.
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -44,6 +45,7 @@ BLOOM_BITS_PER_KEY: Final = 10
 _CURRENT: Final = "CURRENT"
 """RocksDB's file that names the current manifest."""
 _OF_BINDING: Final = "rocksdict-config.json"
+_ERRORS: Final = "rocksdb.background-errors"
 _LEVEL_0_FILES_MAX: Final = 1 << 20
 """RocksDB would delay writes from 20 such files on and stop them at 36, which a pause of compaction
 can exceed. A write that waits holds the interpreter lock, so slower reads are the lesser harm."""
@@ -183,6 +185,11 @@ class RocksTable:
         """Return whether its files have a deleted row's marker, and so perhaps its value."""
         properties = self.rows.property_value("rocksdb.aggregated-table-properties") or ""
         return "# deletions=0;" not in properties
+
+    def file_numbers(self) -> set[int]:
+        """Return the numbers of its present files."""
+        listing = self.rows.property_value("rocksdb.sstables") or ""
+        return {int(each) for each in re.findall(r"(?m)^ (\d+):\d+\[", listing)}
 
     def detach(self) -> None:
         """Nothing is read from the table any more; the last to do so frees its files."""
@@ -507,13 +514,21 @@ class Database:
             except Exception as error:
                 raise _ours(error, self._path) from error
 
-    def compact(self, table: RocksTable, start: bytes = b"", stop: bytes = b"") -> None:
-        """Rewrite a table, or a range, without its deleted rows; other threads run meanwhile."""
+    def compact(self, table: RocksTable) -> bool:
+        """Rewrite a table without its deleted rows; return whether that has worked.
+
+        Other threads run meanwhile.
+        """
         rows, options = table.rows, CompactOptions()
         # A file that is only moved to the last level would keep its markers.
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         try:
-            rows.compact_range(start or None, stop or None, options)
+            files, errors = table.file_numbers(), self._root.property_int_value(_ERRORS)
+            rows.compact_range(None, None, options)
+            # RocksDB's C interface discards the status. A compaction that is refused leaves the old
+            # files; one that fails half way may have replaced them, but it is counted.
+            is_rewritten = files.isdisjoint(table.file_numbers())
+            return is_rewritten and errors == self._root.property_int_value(_ERRORS)
         except Exception as error:
             raise _ours(error, self._path) from error
 

@@ -14,13 +14,16 @@ from luxrelay.archive import ArchiveReader, audit, erase, ingest
 from luxrelay.archive.upkeep import maintenance
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
+from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._erase_keys import Retirement
 from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus._retry import originals_after
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 ROOM, PURGED = "/chat/1/room", "/chat/1/purged"
-LETTERS = NamespaceId(b"d" * 20)
+LETTERS, RETRIES = NamespaceId(b"d" * 20), NamespaceId(b"r" * 20)
 SECRET = b"the secret"
-OPERATOR = SigningKey.generate()
+OPERATOR, FORMER = SigningKey.generate(), SigningKey.generate()
 
 
 def obey(relay, *orders):
@@ -32,6 +35,11 @@ def letter(topic, seq):
     header = header_of(lane_of(topic), seq, SECRET)
     fields = {"group": "g", "attempts": 1, "reason": "reject"}
     return DeadLetter(topic=topic, header=header, payload=SECRET, **fields).encode()
+
+
+def retry(topic, seq):
+    named = originals_after(header_of(lane_of(topic), seq, SECRET), MessageEnvelope())
+    return wrap(SECRET, MessageEnvelope(retry=True, originals=named))
 
 
 def test_a_stream_passes_erasures_if_it_may_and_still_stops_at_a_loss(tmp_path):
@@ -66,23 +74,29 @@ def test_orders_erase_messages_and_dead_letters_and_nothing_is_missed_or_fetched
         Order(OrderScope.MESSAGE, header_of(lane_of(ROOM), 2, SECRET).message_id, SIGNED_MS),
         Order(OrderScope.TOPIC, topic_namespace(PURGED), SIGNED_MS),
     ]
-    file.write_bytes(b"".join(each.signed(OPERATOR).encode() + b"\n" for each in orders))
+    kept = orders[0].signed(FORMER)
+    forged = Order(OrderScope.TOPIC, topic_namespace(ROOM), SIGNED_MS).signed(FORMER)
+    retirement = Retirement(FORMER.public_field, (kept.digest,), (forged.digest,))
+    lines = kept, forged, retirement.signed(OPERATOR), orders[1].signed(OPERATOR)
+    file.write_bytes(b"".join(each.encode() + b"\n" for each in lines))
     with bare_relay(tmp_path / "relay") as relay:
         options = {"relays": [relay.address], "out": out}
         relay.publish([ROOM], 1, 3)
         relay.publish([ROOM], 2, payload=SECRET)
         relay.publish([PURGED], 1, payload=SECRET)
         relay.put(LETTERS, 1, letter(ROOM, 2))
+        relay.put(RETRIES, 1, retry(ROOM, 2))
         ingest(spark, **options, derived=False)
         with pytest.raises(ArchiveArgumentError, match="no given signer"):
             erase(spark, out=out, orders=file, signers=[KEY.public_field])
 
         done = erase(spark, out=out, orders=file, signers=[OPERATOR.public_field])
 
-        assert (done.messages, done.others) == (3, 3)
+        assert (done.messages, done.others) == (4, 4)
         # The relay has not obeyed yet, and serves more that the orders cover.
         relay.publish([PURGED], 2, payload=SECRET)
         relay.put(LETTERS, 2, letter(PURGED, 2))
+        relay.put(RETRIES, 2, retry(ROOM, 2))
         ingest(spark, **options, derived=False)
         assert not verify(ArchiveReader(out), relays=options["relays"], rng=Random(1)).wrong
         relay.publish([PURGED], 3, payload=SECRET)

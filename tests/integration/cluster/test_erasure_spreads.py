@@ -260,3 +260,5 @@ def test_a_relay_obeys_no_key_that_it_does_not_list(relays, eventually):
     assert (refused.returncode, "does not list" in refused.stderr) == (1, True)
     eventually(lambda: "does not list" in erase(relays, "--wait-s", 0).stdout, WAIT_S)
     eventually(lambda: [relays.holds(each) for each in (1, 2, 3)] == [0, 1, 0], WAIT_S)
+    eventually(lambda: "is refused" in str(relays.status(2)["problems"]), WAIT_S)
+    assert erase(relays, "--wait-s", 0, number=2).returncode == 1

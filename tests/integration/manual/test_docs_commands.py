@@ -781,9 +781,12 @@ def _shows(page: str, metric: str) -> bool:
 @pytest.mark.long
 def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """The relay's commands, on the folder of `luxrelay dev`."""
-    order, look, _ = typed("docs/how-to/erase.md")
+    order, look, retire, _ = typed("docs/how-to/erase.md")
     terminal.begin("luxrelay dev --port 0 --dir .")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    former = json.loads(terminal.type("luxrelay keys new former.key --json"))["senderPubKey"]
+    terminal.type("cp erase.key new.key")
+    assert "keeps orders: 0" in terminal.type(f"{retire.replace('HEX', former)} --yes")
     terminal.type("luxrelay pub /chat/1/room secret harmless")
     terminal.type("luxrelay pub /chat/1/room --pack 'a packed secret'")
     terminal.type("seq 60 | luxrelay pub /chat/1/room")  # more than a page

@@ -4,13 +4,17 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle, islice
+from pathlib import Path
 from random import Random
 
 import pytest
 
 from luxrelay._model.dead_letter import DeadLetter
 from luxrelay.bus import lane, topic_namespace
+from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus._retry import originals_after
+from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceQuery, PutOutcome, layout
 from luxrelay.store.rocks import Database, RocksTable
 
@@ -44,6 +48,17 @@ def letter_of(forge, now):
         return forge.message(
             seq, sender=9, at=now + 5, blob=blob, namespace=own, parent=LETTERS, **more
         )
+
+    return make
+
+
+@pytest.fixture
+def retry_of(message, now):
+    def make(job, seq=1, **fields):
+        envelope, payload = unwrap(job.blob)
+        named = originals_after(job.header, envelope or MessageEnvelope())
+        blob = wrap(payload, MessageEnvelope(retry=True, originals=named, **fields))
+        return message(seq, blob, sender=8, at=now + 9)
 
     return make
 
@@ -172,12 +187,98 @@ def test_the_bare_header_of_a_letter_that_a_peer_has_erased_goes_and_stays_out(
     store.eraser.name_relays([bare.header.sender_pub_key])
     store.eraser.enforce([order_for(message(1, SECRET))])
     store.put_many([bare, message(1, sender=2, with_blob=False)], now)
-    assert store.eraser.lanes_with_bare_letters() == {lanes[0]}
+    assert store.eraser.lanes_of_letters() == {lanes[0]}
 
     store.eraser.close_holes({each: [(1, 1)] for each in lanes})
 
     assert store.put_many([bare], now) == [PutOutcome.ERASED]
     assert [seqs(store, each, now) for each in lanes] == [[], [1]]
+
+
+def test_bare_letters_go_however_many_other_payloads_are_missing(
+    open_store, message, letter_of, now, monkeypatch
+):
+    monkeypatch.setattr("luxrelay.store.erasure.search._LACKING_MAX", 4)
+    store, jobs = open_store(**ROOMY), [message(seq, SECRET) for seq in (1, 2, 3, 4)]
+    bare = [letter_of(job, job.header.seq, with_blob=False) for job in jobs]
+    others = [message(seq, bytes([seq]), sender=2, with_blob=False) for seq in range(1, 30)]
+    store.eraser.name_relays([bare[0].header.sender_pub_key])
+    store.put_many([*others, *bare], now)
+    (name,) = store.eraser.lanes_of_letters()
+
+    store.eraser.close_holes({name: [(1, 2), (4, 4)]})
+
+    assert (seqs(store, name, now), store.head(name).erased) == ([3], ((1, 2), (4, 4)))
+    # A reader's request makes the relay fetch a payload, which it finds by this index.
+    assert store._header_lacking(others[-1].header.blob_commitment, now) == others[-1].header
+
+
+@pytest.mark.parametrize("scope", list(OrderScope))
+@pytest.mark.parametrize("indexed", [True, False])
+def test_retries_and_their_dead_letters_go_with_the_original(
+    open_store, message, letter_of, retry_of, *, parent, now, tmp_path, scope, indexed
+):
+    job, later = message(1, SECRET), message(2, b"of later", at=now + 1)
+    first = retry_of(job, 2, pack=True)
+    copies = [first, letter_of(first), retry_of(first, 3), retry_of(letter_of(job), 4)]
+    with open_store() as store:
+        store.put_many([message(1, sender=8, at=now + 9), *copies, retry_of(later, 5)], now)
+        if not indexed:
+            store._database.drop(layout.LETTERS)  # as an earlier release does
+    store, header = open_store(), job.header
+    targets = header.content_id, header.namespace_id, parent, header.sender_address
+
+    assert erase(store, Order(scope, dict(zip(OrderScope, targets, strict=True))[scope], now)) == 4
+
+    assert seqs(store, first.header.namespace_id, now) == [1, 5]
+    assert store.put_many([retry_of(job, 6)], now) == [PutOutcome.ERASED]
+    assert files_with(tmp_path) == []
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+def test_a_compaction_that_meets_a_full_disk_fails_the_purge_until_there_is_room(
+    open_store, message, now, tmp_path, monkeypatch
+):
+    with open_store() as store:
+        store.put_many([secret := message(1, SECRET), message(2)], now)
+    store, compact, links = open_store(), Database.compact, []
+
+    def without_room(database, table):
+        last = max(int(x.stem) for x in database.path.iterdir() if x.stem.isdigit())
+        links.extend(database.path / f"{last + n:06}.sst" for n in range(1, 20))
+        for each in links:
+            each.symlink_to("/dev/full")
+        return compact(database, table)
+
+    store.eraser.sweep([order_for(secret)])
+    with monkeypatch.context() as patched:
+        patched.setattr(Database, "compact", without_room)
+        with pytest.raises(StoreError, match="rewriting the files"):
+            store.eraser.purge(b"mark")
+    for each in filter(Path.is_symlink, links):
+        each.unlink()
+    assert (store.eraser.mark(), bool(files_with(tmp_path))) == (b"", True)
+
+    with suppress(StoreError):
+        store.close()
+    open_store().eraser.purge()
+    assert files_with(tmp_path) == []
+
+
+def test_a_compaction_that_did_nothing_fails_the_purge(store, message, now, monkeypatch):
+    """RocksDB refuses one after a failed write, and counts no error for that."""
+    store.put_many([secret := message(1, SECRET), message(2)], now)
+    store.eraser.sweep([order_for(secret)])
+    monkeypatch.setattr(RocksTable, "file_numbers", lambda _: {7})
+    with pytest.raises(StoreError, match="rewriting the files"):
+        store.eraser.purge()
+
+
+def test_a_sweep_that_leaves_a_message_fails(store, message, now, monkeypatch):
+    store.put_many([secret := message(1, SECRET)], now)
+    monkeypatch.setattr(type(store._writer), "erase", lambda *_: None)
+    with pytest.raises(StoreError, match="still stored"):
+        store.eraser.sweep([order_for(secret)])
 
 
 def test_a_peer_closes_only_holes_and_a_message_still_fills_them(store, forge, message, now):

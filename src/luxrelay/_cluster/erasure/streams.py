@@ -3,7 +3,7 @@
 A relay keeps one stream to each peer, and each of its requests gets one answer. An answer has a
 digest of the peer's orders. While that differs from its own the relay sends orders, the newest
 first, so that a peer that was away gets little more than it has missed. Every relay verifies each
-order itself.
+order itself. Retirements go first, since orders depend on them, in a field that 0.4.0 overlooks.
 
 An answer says how long the peer's book is, and how far it has erased. Once it has erased up to the
 length that it had after taking an order, it has *confirmed* that order.
@@ -20,7 +20,7 @@ from __future__ import annotations
 import json
 import logging
 import random
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -32,8 +32,8 @@ from luxrelay._cluster.erasure.book import OrderBook, log
 from luxrelay._cluster.erasure.eraser import Eraser
 from luxrelay._parsing.text import clean, parse_json
 from luxrelay._parsing.wire import from_hex
+from luxrelay._relay.fitness.assessment import Problem
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._erasure import Order
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.errors import FrameError, NodeError, StoreError
@@ -61,7 +61,8 @@ _IDLE_S: Final = 1.0
 _HOLES_S: Final = 2.0
 _RETRY_S: Final = 5.0
 _ANSWER_S: Final = 60.0
-_TEXT_CHARS: Final = 200
+_TEXT_CHARS: Final = 400
+_CANNOT_RETIRE: Final = "its release cannot retire a key; upgrade it"
 _OBSTACLES: Final = {
     Obstacle.UNSUPPORTED: "its release cannot erase; upgrade it",
     Obstacle.REFUSED: "it does not list this relay in gossip.peers",
@@ -78,6 +79,8 @@ class Confirmation:
     """A position in this relay's book. Only a connected peer has one: any other may come back from
     a backup, or have orders that this relay lacks."""
     obstacle: str = _OBSTACLES[None]
+    checks: bool = True
+    """False for 0.4.0, which confirms without looking at the result."""
 
 
 class _Answer(NamedTuple):
@@ -86,6 +89,14 @@ class _Answer(NamedTuple):
     done: int
     refused: str
     erased: Mapping[NamespaceId, SeqRanges]
+    checks: bool
+
+
+class _Offer(NamedTuple):
+    """One request's part of the book; by positions, because a line may stop counting."""
+
+    field: str
+    positions: Sequence[int]
 
 
 class ErasureStreams:
@@ -119,6 +130,8 @@ class ErasureStreams:
         self._unheard = set(self._peers) if self._book.authority.keys else set()
         """The peers that may have orders which this relay has missed before its start."""
         self._inbound = InboundStreams()
+        self._refusals: dict[PeerId, tuple[str, float]] = {}
+        """Why a peer's order was last refused, and when; a peer offers it again and again."""
 
     def listen(self) -> None:
         """Accept streams; call it before peers connect, because a declined peer asks no more."""
@@ -131,6 +144,10 @@ class ErasureStreams:
                 ended = partial(self._ended, peer)
                 stream = OutboundStream(self._host, peer, [ERASURES], self._send, ended=ended)
                 nursery.start_soon(stream.keep)
+            while self._peers:
+                await trio.sleep(_RETRY_S)
+                oldest = trio.current_time() - 2 * _RETRY_S
+                self._refusals = {x: y for x, y in self._refusals.items() if y[1] > oldest}
             await trio.sleep_forever()
 
     async def wait_for_peers(self) -> None:
@@ -153,14 +170,24 @@ class ErasureStreams:
 
     def view(self) -> dict[str, Any]:
         """Return what ``/status`` shows; any thread."""
+        state = self._book.state  # first, so that the rest is no older
         own = Confirmation(self._eraser.done, self._eraser.fault)
         relays = {self._host.peer_id: own, **self._peers}
         return {
             "keys": [key.hex() for key in self._book.authority.keys],
             "network": self._book.authority.network,
-            "orders": self._book.state.length,
+            "orders": state.length,
+            "file": state.stamp,
+            "refused": [each.text for each in self.problems()],
             "relays": {peer_text(peer): asdict(each) for peer, each in relays.items()},
         }
+
+    def problems(self) -> Iterator[Problem]:
+        """Warn of the peers' orders that this relay refuses; any thread."""
+        for peer, (why, _) in self._refusals.copy().items():
+            text = f"an erasure order of {peer_text(peer)} is refused: {why}"
+            remedy = "compare the clocks, node.erase_keys and erasures.jsonl of both relays"
+            yield Problem("erasure", text, remedy, failing=False)
 
     def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
         self._peers[peer] = Confirmation(obstacle=_OBSTACLES[obstacle])
@@ -193,7 +220,7 @@ class ErasureStreams:
         eraser = self._store.eraser
         lanes = set(eraser.lanes_with_holes() if self._refilled() else ())
         with suppress(StoreError):  # the check for damage reports it
-            lanes |= eraser.lanes_with_bare_letters()
+            lanes |= eraser.lanes_of_letters()
         return lanes
 
     async def _close_holes(self, sending: _Sending, lanes: Sequence[NamespaceId]) -> None:
@@ -214,12 +241,20 @@ class ErasureStreams:
                 answer = await trio.to_thread.run_sync(self._answer, orders, lanes)
                 if orders:
                     self._eraser.due.tell()
+                    self._note_refusal(stream.peer, str(answer["refused"]))
                 if complete:
                     self._unheard.discard(stream.peer)
                 with trio.fail_after(_ANSWER_S):
                     await stream.send_all(encode_frame(json.dumps(answer).encode()))
 
-    def _answer(self, orders: Sequence[Order], lanes: Sequence[NamespaceId]) -> dict[str, object]:
+    def _note_refusal(self, peer: PeerId, why: str) -> None:
+        if why:
+            if peer not in self._refusals:
+                words = "an erasure order of a peer is refused"
+                log(logging.ERROR, words, peer=peer_text(peer), why=why)
+            self._refusals[peer] = why, trio.current_time()
+
+    def _answer(self, orders: Sequence[bytes], lanes: Sequence[NamespaceId]) -> dict[str, object]:
         erased, room = {}, _FRAME_RANGES_MAX
         try:
             refused = self._book.merge(orders)
@@ -236,6 +271,7 @@ class ErasureStreams:
             "refused": refused,
             "fault": self._eraser.fault,
             "erased": erased,
+            "checks": True,
         }
 
 
@@ -244,10 +280,10 @@ class _Sending:
 
     def __init__(self, stream: RelayStream, standing: Confirmation, book: OrderBook) -> None:
         self._stream, self._standing, self._book = stream, standing, book
-        self.answer = _Answer(0, 0, 0, "", {})
+        self.answer = _Answer(0, 0, 0, "", {}, checks=True)
         """The peer's last."""
         self._sent: int | None = None
-        self._refused: list[list[str]] = []
+        self._refused: list[_Offer] = []
         self._refusal, self._retry_at = "", 0.0
         self._awaited: tuple[int, int] | None = None
         """A position in our book, and the one in the peer's at which it has confirmed that."""
@@ -262,29 +298,42 @@ class _Sending:
         """Send what is new; once the peer's own orders were ``heard``, ask how far it has got."""
         book, state = self._book, self._book.state
         if self._sent != state.length:
-            for stop in range(state.length, self._sent or 0, -FRAME_ORDERS_MAX):
+            for offer in self._offers(self._sent or 0, state.length):
                 if self.answer.digest in {state.digest, book.state.digest}:
                     break
-                lines = book.lines(max(stop - FRAME_ORDERS_MAX, self._sent or 0), stop)
-                await self._offer([line.decode() for line in lines])
+                await self._offer(offer)
             await self.ask(complete=True)
             self._sent = state.length
-        while self._refused and trio.current_time() >= self._retry_at:
-            await self._offer(self._refused.pop())
-        if heard and self._standing.confirmed < state.length and not self._refused:
+        if trio.current_time() >= self._retry_at:
+            again, self._refused = self._refused, []
+            for offer in again:
+                await self._offer(offer)
+        # Also after it has confirmed: it takes that back when it finds a line that it must ignore.
+        if heard and not self._refused and (state.length or self._standing.confirmed < 0):
             answer = await self.ask()
             self._awaited = self._awaited or (state.length, answer.length)
             if answer.done >= self._awaited[1]:
                 self._standing.confirmed, self._awaited = self._awaited[0], None
+
+    def _offers(self, start: int, stop: int) -> Iterator[_Offer]:
+        retirements = [at for at in self._book.retirements if start <= at < stop]
+        for field, positions in (("retirements", retirements), ("orders", range(start, stop))):
+            for end in range(len(positions), 0, -FRAME_ORDERS_MAX):
+                yield _Offer(field, positions[max(0, end - FRAME_ORDERS_MAX) : end])
 
     async def ask(self, **request: object) -> _Answer:
         """Make one request."""
         self._take(await self._call(request))
         return self.answer
 
-    async def _offer(self, lines: list[str]) -> None:
-        if refusal := (await self.ask(orders=lines)).refused:
-            self._refused.append(lines)
+    async def _offer(self, offer: _Offer) -> None:
+        book, (field, positions) = self._book, offer
+        if field == "orders":
+            lines = book.lines(positions[0], positions[-1] + 1)
+        else:
+            lines = [*filter(None, map(book.retirements.get, positions))]
+        if refusal := (await self.ask(**{field: [line.decode() for line in lines]})).refused:
+            self._refused.append(offer)
             self._refusal = self._standing.obstacle = refusal
             self._retry_at = trio.current_time() + _RETRY_S
 
@@ -298,20 +347,26 @@ class _Sending:
             value = parse_json(frame)
             erased = {_lane(x): union(map(_range, y)) for x, y in value["erased"].items()}
             numbers = int(value["digest"], 16), int(value["orders"]), int(value["done"])
-            self.answer = _Answer(*numbers, clean(value["refused"], _TEXT_CHARS), erased)
-            fault = clean(value["fault"], _TEXT_CHARS)
-            self._standing.obstacle = self._refusal if self._refused else fault
+            refused, checks = clean(value["refused"], _TEXT_CHARS), value.get("checks") is True
+            self.answer = _Answer(*numbers, refused, erased, checks)
+            obstacle = self._refusal if self._refused else clean(value["fault"], _TEXT_CHARS)
+            if self._book.retirements and not checks:
+                self.answer, obstacle = self.answer._replace(done=-1), _CANNOT_RETIRE
+            if self.answer.done < 0:
+                self._standing.confirmed = -1
+            self._standing.obstacle, self._standing.checks = obstacle, checks
         except _MALFORMED:
             raise _malformed() from None
 
 
-def _request_of(frame: bytes) -> tuple[list[Order], list[NamespaceId], bool]:
+def _request_of(frame: bytes) -> tuple[list[bytes], list[NamespaceId], bool]:
     try:
         value = parse_json(frame)
-        lines, lanes = value.get("orders", []), value.get("lanes", [])
+        lines = value.get("retirements", []) + value.get("orders", [])
+        lanes = value.get("lanes", [])
         if len(lines) > FRAME_ORDERS_MAX or len(lanes) > FRAME_LANES_MAX:
             raise _malformed()
-        orders = [Order.decode(line.encode()) for line in lines]
+        orders = [line.encode(errors="replace") for line in lines]
         return orders, list(map(_lane, lanes)), value.get("complete") is True
     except _MALFORMED:
         raise _malformed() from None

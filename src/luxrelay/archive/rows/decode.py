@@ -55,7 +55,7 @@ from luxrelay.archive.rows.schema import (
 )
 from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_headers
 from luxrelay.bus import constants as c
-from luxrelay.bus._erasure import LETTER_MARK, Erasures
+from luxrelay.bus._erasure import COPY_MARKS, Erasures
 from luxrelay.bus._signatures import verify_signatures
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.schemes import SCHEMES
@@ -134,7 +134,8 @@ def _erased(
     gone = [claimed_sender(header) in rules.erased for header in _values(heads.headers)]
     erased: np.ndarray = np.array([*gone, False])[heads.places]
     erasures, blobs = rules._erasures, batch.column("blob")  # noqa: SLF001
-    letters = _bools(pc.starts_with(blobs, LETTER_MARK).fill_null(fill_value=False))
+    marked = (pc.starts_with(blobs, each).fill_null(fill_value=False) for each in COPY_MARKS)
+    letters = np.logical_or.reduce([_bools(each) for each in marked])
     # Decoding each header would be slow, so only possible matches are looked at.
     times = pc.binary_slice(batch.column("header"), c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
     edge = pa.scalar(erasures.dated_until_ms.to_bytes(8), times.type)

@@ -1,7 +1,7 @@
-"""`ErasedRows`: the rows that erasure orders cover, and the dead letters of erased messages.
+"""`ErasedRows`: the rows that erasure orders cover, and the copies of erased messages.
 
-Spark finds messages by their columns. A dead letter names its original only in its payload, and a
-rejected row has no columns, so the beginnings of those come to the driver.
+Spark finds messages by their columns. A dead letter or a retry names its original only in its
+payload, and a rejected row has no columns, so the beginnings of those come to the driver.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._parsing.textfile import read_text
+from luxrelay._parsing.textfile import read_utf8
 from luxrelay.archive.rows.decode import is_erased
 from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED, Table
 from luxrelay.archive.tables.delta import among
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus import constants as c
-from luxrelay.bus._erasure import LETTER_BYTES_READ, LETTER_MARK, Erasures, Order, OrderScope
+from luxrelay.bus._erase_keys import orders_in_force
+from luxrelay.bus._erasure import COPY_MARKS, LETTER_BYTES_READ, Erasures, Order, OrderScope
 from luxrelay.errors import ArchiveArgumentError, BusArgumentError
 
 if TYPE_CHECKING:
@@ -31,37 +32,27 @@ _COLUMNS: Final = {
     OrderScope.TOPIC: ("namespace_id", "parent_id"),
     OrderScope.SENDER: ("sender_address",),
 }
-_IS_LETTER: Final = f"substring(blob, 1, {len(LETTER_MARK)}) = X'{LETTER_MARK.hex()}'"
+_IS_LETTER: Final = " OR ".join(f"substring(blob, 1, {len(x)}) = X'{x.hex()}'" for x in COPY_MARKS)
 _LETTER: Final = f"IF({_IS_LETTER}, substring(blob, 1, {LETTER_BYTES_READ}), NULL)"
 _SIGNED: Final = f"substring(header, 1, {c.OFFSET_KEY_LEN}) AS signed"
 _NOTHING: Final = "false"
 
 
 def signed_orders(path: Path, signers: Collection[bytes]) -> list[Order]:
-    """Return the orders of a file.
+    """Return the orders of a file that are in force.
 
     Raises:
-        ArchiveArgumentError: it cannot be read, or has a line that none of the keys has signed.
+        ArchiveArgumentError: it cannot be read, or has a line that none of the keys vouches for.
 
     """
     try:
-        lines = read_text(Path(path), _FILE_BYTES_MAX).split("\n")
+        lines = read_utf8(Path(path), _FILE_BYTES_MAX).split(b"\n")
+        return orders_in_force(lines, str(path), signers)
     except OSError as error:
         what = f"the orders cannot be read: {error.strerror}"
         raise ArchiveArgumentError(what, where=str(path)) from error
-    orders = []
-    for number, line in enumerate(map(str.strip, lines), 1):
-        try:
-            orders += [Order.decode(line.encode())] if line else []
-        except ValueError:
-            raise ArchiveArgumentError("it is no erasure order", where=f"{path}:{number}") from None
-        if line and not orders[-1].is_signed_by(signers):
-            what, hint = (
-                "no given signer has signed this order",
-                "name every key of node.erase_keys",
-            )
-            raise ArchiveArgumentError(what, where=f"{path}:{number}", hint=hint)
-    return orders
+    except BusArgumentError as error:
+        raise ArchiveArgumentError(error.what, where=error.where, hint=error.hint) from None
 
 
 class ErasedRows:
@@ -100,10 +91,9 @@ class ErasedRows:
     def _letters(self) -> set[bytes]:
         if (messages := self._rows_of(MESSAGES)) is None:
             return set()
-        rows = (
-            messages.where(_IS_LETTER).selectExpr("content_id", "header", _LETTER).toLocalIterator()
-        )
-        return {bytes(x[0]) for x in rows if is_erased(self._all, x[1], None, bytes(x[2]))}
+        letters = messages.where(_IS_LETTER)
+        rows = letters.selectExpr("content_id", "header", "parent_id", _LETTER).toLocalIterator()
+        return {bytes(x[0]) for x in rows if is_erased(self._all, x[1], x[2], bytes(x[3]))}
 
     def _rejects(self) -> set[bytes]:
         if (table := self._rows_of(REJECTS)) is None:
@@ -131,4 +121,5 @@ def _conditions(erasures: Erasures) -> Iterator[str]:
         times = ", ".join(f"'{target.hex()}', {ms}L" for target, ms in until_ms.items())
         for column in _COLUMNS[scope] if until_ms else ():
             latest = f"try_element_at(map({times}), lower(hex({column})))"
-            yield f"({among(column, until_ms)} AND timestamp <= {latest})"
+            dated = "" if column == "content_id" else f" AND timestamp <= {latest}"
+            yield f"({among(column, until_ms)}{dated})"

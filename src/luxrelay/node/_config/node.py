@@ -220,7 +220,7 @@ class NodeConfig:
         (), key="node.erase_keys", unit="hex", check=list_of(KEY_FIELD, 64)
     )
     """Public key fields whose erasure orders this relay obeys; `luxrelay cluster init` makes one.
-    Give all relays the same, and keep a replaced key listed for the orders that it has signed."""
+    Give all relays the same, and retire a replaced key with `luxrelay node erase --retire`."""
     gateway: GatewayConfig
     channel: ChannelSection = field(default_factory=ChannelSection)
     namespaces: tuple[NamespaceEntry, ...]

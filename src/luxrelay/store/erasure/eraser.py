@@ -13,18 +13,14 @@ from itertools import chain
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._erasure import Erasures, Order
-from luxrelay.bus.seq_ranges import SeqRanges, inside
+from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store.displaced.rows import MESSAGES
 from luxrelay.store.erasure import files
-from luxrelay.store.erasure.search import PAGE_ROWS, ErasedMessage, ErasedSearch
+from luxrelay.store.erasure.search import ErasedMessage, ErasedSearch
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.writing.writer import StoreWriter
-
-_DISPLACED = MESSAGES.removesuffix(b"/")
-"""The prefix of all rows of the default table that have payloads."""
 
 
 class StoreEraser:
@@ -71,7 +67,7 @@ class StoreEraser:
         yield from search.displaced()
 
     def sweep(self, orders: Iterable[Order]) -> int:
-        """Durably delete the messages of enforced orders; return their number."""
+        """Durably delete the messages of enforced orders, check that, and return their number."""
         ledger, writer = self._parts()
         search, count = ErasedSearch(ledger, self._gate, Erasures(orders)), 0
         for page in filter(None, search.in_slots()):
@@ -84,6 +80,8 @@ class StoreEraser:
             self._require(writer).erase_displaced(losers)
             ledger.slices.database.sync()
         self.changes += 1
+        if any(search.in_slots()) or any(search.displaced()):
+            raise StoreError("erased messages are still stored", where="erasure", code="store.io")
         return count + len(losers)
 
     def purge(self, mark: bytes = b"") -> None:
@@ -94,15 +92,13 @@ class StoreEraser:
             logs = files.written_files(database, ".log")
             database.flush()
         files.wait_until_deleted(logs, self._live_files)
-        tables = files.written_files(database, ".sst")
-        with self._gate.passage():
-            meta = database.table(layout.META)
-            files.rewrite(database, meta, _DISPLACED, layout.after(_DISPLACED))
+        with self._gate.passage():  # it has the payloads of displaced messages
+            files.rewrite(database, database.table(layout.META))
         for each in ledger.slices.live:
             with self._gate.passage(), self._deleting:
                 if each in ledger.slices.live:
                     files.rewrite(database, each.table)
-        files.wait_until_deleted(tables, self._live_files)
+        files.wait_until_deleted(files.written_files(database, ".sst"), self._live_files)
         with self._gate.passage():
             with self._require(writer).lock:
                 writer.letters.set_mark(mark)
@@ -117,26 +113,22 @@ class StoreEraser:
         states = [*self._parts()[0].states.values()]
         return [each.namespace_id for each in states if each.contiguous < each.latest]
 
-    def lanes_with_bare_letters(self) -> set[NamespaceId]:
-        """Return the lanes in which the header of a dead letter waits for its payload."""
-        return {layout.split_slot(key)[0] for key in self._bare_letters()}
-
-    def _bare_letters(self) -> list[bytes]:
+    def lanes_of_letters(self) -> set[NamespaceId]:
+        """Return the lanes in which relays have signed dead letters."""
         ledger, writer = self._parts()
-        return ErasedSearch(ledger, self._gate, self.orders).without_payload(writer.relay_keys)
+        return ErasedSearch(ledger, self._gate, self.orders).lanes_of(writer.relay_keys)
 
     def close_holes(self, erased: Mapping[NamespaceId, SeqRanges]) -> None:
         """Record what a peer has erased and this store lacks, as far as the orders allow it."""
         ledger, writer = self._parts()
         search = ErasedSearch(ledger, self._gate, self.orders)
-        erased = {x: search.ordered(x, ranges, writer.relay_keys) for x, ranges in erased.items()}
-        slots = {key: layout.split_slot(key) for key in self._bare_letters()}
-        if bare := [key for key, (lane, seq) in slots.items() if inside(erased.get(lane, ()), seq)]:
-            with self._gate.passage():
-                self._parts()[1].erase(bare[:PAGE_ROWS])
-        for lane, ranges in erased.items():
-            with self._gate.passage():
-                self._parts()[1].close_erased_holes(lane, ranges)
+        for lane, claimed in erased.items():
+            if ranges := search.ordered(lane, claimed, writer.relay_keys):
+                bare = search.without_payload(lane, ranges, writer.relay_keys)
+                with self._gate.passage():
+                    if bare:
+                        self._parts()[1].erase(bare)
+                    self._parts()[1].close_erased_holes(lane, ranges)
 
     def _require(self, writer: StoreWriter) -> StoreWriter:
         """Return the writer, unless the store was opened again and may have lost deletions."""

@@ -23,11 +23,11 @@ _LOOK_S: Final = 0.02
 _SPARE_BYTES: Final = 16 * MIB
 
 
-def rewrite(database: Database, table: RocksTable, start: bytes = b"", stop: bytes = b"") -> None:
-    """Compact a table, or a range of it, if it has deletions.
+def rewrite(database: Database, table: RocksTable) -> None:
+    """Compact a table if it has deletions.
 
     Raises:
-        StoreError: ``store.io``, also if the disk has no room for it.
+        StoreError: ``store.io``, also if the disk has no room for it, or the compaction fails.
 
     """
     if not table.has_deletions():
@@ -40,7 +40,9 @@ def rewrite(database: Database, table: RocksTable, start: bytes = b"", stop: byt
             where=str(database.path),
             code="store.io",
         )
-    database.compact(table, start, stop)
+    if not database.compact(table):
+        what = "rewriting the files of erased messages has failed; the disk may be full"
+        raise StoreError(what, where=str(database.path), code="store.io")
 
 
 def written_files(database: Database, suffix: str) -> set[Path]:

@@ -1,11 +1,14 @@
-"""`LetterIndex`: finds the dead letters of a message, a sender or a topic.
+"""`LetterIndex`: finds the dead letters and retries of a message, a sender or a topic.
+
+Both are called letters here.
 
 A row is a target by which an order can name the original, followed by the letter's message key. It
 is written before the letter and deleted some time after it, so it may lead to nothing.
 
 Earlier releases drop the table `layout.LETTERS`, which they take for a slice that a crash has left.
 So its absence shows that the index must be built. It also has the store's *mark*, which is void for
-the same reason: such a release stores erased messages again. A new store gets the table on demand.
+the same reason: such a release stores erased messages again, or checks no compaction. A new store
+gets the table on demand.
 """
 
 from __future__ import annotations
@@ -14,8 +17,14 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from luxrelay.bus import ContentId
-from luxrelay.bus._erasure import LETTER_BYTES_READ, LETTER_MARK, letter_targets
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus._erasure import (
+    COPY_MARKS,
+    LETTER_BYTES_READ,
+    LETTER_MARK,
+    original_targets,
+    originals,
+)
 from luxrelay.store import blobs, layout
 from luxrelay.store.displaced.index import read_row
 from luxrelay.store.layout import BlobLocation, MessageRow
@@ -26,6 +35,11 @@ _ROWS: Final = b"l"
 _MARK: Final = b"z"
 """Its row exists once the index is complete."""
 _BATCH_LETTERS: Final = 100
+_OF_0_4_0: Final = "slice-letters"
+"""The same without retries. Only a reader meets it: opening for writing drops it."""
+
+_Letter = tuple[bytes, NamespaceId, bytes]
+"""Message key, topic, and the beginning of the payload."""
 
 
 class LetterIndex:
@@ -37,17 +51,18 @@ class LetterIndex:
 
     def letters_of(self, target: bytes) -> list[bytes]:
         """Return the message keys of the letters whose originals an order's target names."""
-        if layout.LETTERS not in self._database.names:
+        names = [x for x in (layout.LETTERS, _OF_0_4_0) if x in self._database.names]
+        if not names:
             return []
-        keys = self._database.table(layout.LETTERS).keys(target, layout.after(target), _ROWS)
+        keys = self._database.table(names[0]).keys(target, layout.after(target), _ROWS)
         return [key[-layout.MESSAGE_KEY_BYTES :] for key in keys]
 
     def note(self, messages: Iterable[IncomingMessage]) -> None:
         """Index the letters among some messages that are about to be stored."""
         if letters := [
-            (layout.slot_key(x.header.namespace_id, x.header.seq) + x.header.content_id, x.blob)
+            (_key_of(x.header), x.parent, x.blob)
             for x in messages
-            if x.blob and x.blob.startswith(LETTER_MARK)
+            if x.blob and x.blob.startswith(COPY_MARKS)
         ]:
             if layout.LETTERS not in self._database.names:
                 self.set_mark(b"")
@@ -85,22 +100,37 @@ class LetterIndex:
         if layout.LETTERS not in self._database.names:
             self._database.create(layout.LETTERS)
 
-    def _stored(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the letters with their keys; a relay's lane of letters begins with one."""
-        for lane in [x.namespace_id for x in self._ledger.states.values() if x.messages]:
-            for key, value in self._slices.scan(layout.HEADERS, lane, layout.after(lane)):
-                if payload := self.payload(layout.decode_row(value)):
-                    if not payload.startswith(LETTER_MARK):
-                        break
-                    yield key, payload[:LETTER_BYTES_READ]
+    def _stored(self) -> Iterator[_Letter]:
+        """Yield the letters without reading every payload.
+
+        A relay's lane of dead letters begins with one, and retries are in the jobs' topics.
+        """
+        states, queues = [x for x in self._ledger.states.values() if x.messages], set[bytes]()
+        for state in states:
+            for key, payload in self._payloads(state.namespace_id):
+                if not payload.startswith(LETTER_MARK):
+                    break
+                queues.update(topic for _, topic in originals(payload, state.parent))
+                yield key, state.parent, payload
+        for state in (each for each in states if each.parent in queues):
+            found = self._payloads(state.namespace_id)
+            yield from ((key, state.parent, x) for key, x in found if x.startswith(COPY_MARKS))
         for entry in self._ledger.displaced.messages():
             if (row := read_row(self._database, entry)) and row.message.blob:
-                key = layout.slot_key(entry.namespace_id, entry.seq) + entry.content_id
-                yield key, row.message.blob[:LETTER_BYTES_READ]
+                yield _key_of(row.message.header), row.parent, row.message.blob[:LETTER_BYTES_READ]
 
-    def _add(self, letters: Iterable[tuple[bytes, bytes]]) -> None:
+    def _payloads(self, lane: NamespaceId) -> Iterator[tuple[bytes, bytes]]:
+        for key, value in self._slices.scan(layout.HEADERS, lane, layout.after(lane)):
+            if payload := self.payload(layout.decode_row(value)):
+                yield key, payload[:LETTER_BYTES_READ]
+
+    def _add(self, letters: Iterable[_Letter]) -> None:
         table, batch = self._database.table(layout.LETTERS), self._database.batch()
-        rows = [(_ROWS + target + key, b"") for key, x in letters for target in letter_targets(x)]
+        rows = [
+            (_ROWS + target + key, b"")
+            for key, parent, payload in letters
+            for target in original_targets(payload, parent)
+        ]
         # Two rows are checked for each new one, so the table's size follows that of the letters.
         checked = list(islice(table.keys(self._cleaned_to, b"", _ROWS), 2 * len(rows)))
         self._cleaned_to = checked[-1] if checked and len(checked) == 2 * len(rows) else b""
@@ -112,3 +142,7 @@ class LetterIndex:
         key = row[-layout.MESSAGE_KEY_BYTES :]
         displaced = self._ledger.displaced.message(ContentId(key[layout.SLOT_BYTES :]))
         return displaced is None and self._slices.get(layout.HEADERS, key) is None
+
+
+def _key_of(header: MsgHeader) -> bytes:
+    return layout.slot_key(header.namespace_id, header.seq) + header.content_id

@@ -9,10 +9,10 @@ from collections.abc import Collection, Container, Iterator
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from luxrelay.bus import MsgHeader, NamespaceId, lane, message_id
-from luxrelay.bus._erasure import Erasures, OrderScope
-from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
-from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union
+from luxrelay.bus import MsgHeader, NamespaceId, lane, message_id, sender_address
+from luxrelay.bus._erasure import Erasures, OrderScope, Subject
+from luxrelay.bus.constants import NAMESPACE_BYTES
+from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.store import layout
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.displaced.index import read_row
@@ -30,8 +30,8 @@ class ErasedMessage(NamedTuple):
 
     header: MsgHeader
     parent: NamespaceId
-    named: MsgHeader
-    """The header that the order applies to: this one, or the original of a dead letter."""
+    named: Subject
+    """What the order applies to: this header, or the original of a dead letter or a retry."""
     named_parent: bytes
 
     @property
@@ -80,14 +80,33 @@ class ErasedSearch:
                 if named := self._erasures.covered(header, row.parent, row.message.blob):
                     yield ErasedMessage(header, row.parent, *named)
 
-    def without_payload(self, senders: Container[bytes]) -> list[bytes]:
-        """Return the keys of some senders' messages without payloads, as far as it looks."""
+    def lanes_of(self, keys: Collection[bytes]) -> set[NamespaceId]:
+        """Return the lanes that have messages of some key fields."""
         with self._gate.passage():
-            hints = list(islice(self._slices.keys(layout.LACKING, b"", b""), _LACKING_MAX))
-            keys = [each[HASH_BYTES:] for each in hints]
-            values = ((key, self._slices.get(layout.HEADERS, key)) for key in keys)
-            rows = ((key, layout.decode_row(value)) for key, value in values if value)
-            return [key for key, row in rows if not row.place and row.sender in senders]
+            return {
+                NamespaceId(row[len(address) :])
+                for address in map(sender_address, keys)
+                for row in self._slices.keys(layout.SENDERS, address, layout.after(address))
+            }
+
+    def without_payload(
+        self, name: NamespaceId, ranges: SeqRanges, senders: Container[bytes]
+    ) -> list[bytes]:
+        """Return the keys of some senders' bare headers in ranges of a lane, a page at most."""
+        with self._gate.passage():
+            head = self._ledger.head(name)
+            rows = (
+                (key, layout.decode_row(value))
+                for first, last in within(minus(ranges, head.erased), 1, head.latest_seq)
+                for key, value in self._slices.scan(
+                    layout.HEADERS,
+                    layout.slot_key(name, first),
+                    layout.after(layout.slot_key(name, last)),
+                )
+            )
+            found = list(islice(rows, _LACKING_MAX))
+            del rows  # an open scan would keep the database from closing
+        return [key for key, row in found if not row.place and row.sender in senders][:PAGE_ROWS]
 
     def ordered(
         self, name: NamespaceId, claimed: SeqRanges, relays: Collection[bytes]

@@ -1,0 +1,184 @@
+"""The orders for a request of `node erase`, and what they delete at this relay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Final
+
+from luxrelay.bus import MsgHeader, sha3_commitment
+from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, unwrap
+from luxrelay.bus._erasure import (
+    LETTER_MARK,
+    UNTIL_MAX_MS,
+    Erasures,
+    Order,
+    OrderScope,
+    Subject,
+    originals,
+    targets_of,
+)
+from luxrelay.bus._pack import PACK_BYTES_MAX, rows_of
+from luxrelay.bus._retry import Original
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.cli.output import table
+from luxrelay.node._parts.store import store_config_of
+from luxrelay.node.config import NodeConfig
+from luxrelay.node.folder import STORE_FOLDER, topic_names
+from luxrelay.store import RelayStore
+from luxrelay.store.durability.folder import MARKER
+from luxrelay.store.erasure.search import ErasedMessage
+
+SINGLE_ORDERS_MAX: Final = 10_000
+"""Orders for single messages that one command adds of each kind; a relay keeps them for ever.
+It does not confirm while messages are left over."""
+_SHOWN_MAX: Final = 10
+
+
+@dataclass(slots=True)
+class Preview:
+    """The result of one search of the store."""
+
+    now_ms: int
+    orders: list[Order] = field(default_factory=list)
+    messages: int = 0
+    dead_letters: int = 0
+    retries: int = 0
+    """Those of the messages that go as copies which `group retry` has made."""
+    records: int = 0
+    """In those of the messages that are packs."""
+    ahead: int = 0
+    """Messages that a wrong clock has dated later than a relay lets an order reach."""
+    first: list[tuple[object, ...]] = field(default_factory=list)
+    """The rows of a table."""
+    unmatched: list[bytes] = field(default_factory=list)
+    """The targets of which this relay has no message."""
+    lookalikes: list[bytes] = field(default_factory=list)
+    """The content ids of messages that stay, and may be retries that name no original."""
+
+    def __str__(self) -> str:
+        rows = self.first
+        lines = [table(("topic", "sender", "sequence", "signed at", "bytes"), rows)] if rows else []
+        if more := self.messages + self.dead_letters - len(rows):
+            lines.append(f"and {more:,} more")
+        lines.append(
+            f"at this relay the order deletes messages: {self.messages:,}, "
+            f"dead letters: {self.dead_letters:,}; it covers what was signed up to "
+            f"{time_text(self.orders[0].until_ms)}, also at the peers"
+        )
+        remarks = (
+            (self.retries, "retries go with their originals: {:,} of these messages"),
+            (self.ahead, "what is dated in the future gets an order of its own: {:,} of them"),
+            (self.records, "packs are deleted whole: {:,} records go with these messages"),
+        )
+        return "\n".join(lines + [text.format(count) for count, text in remarks if count])
+
+
+def time_text(time_ms: int) -> str:
+    """Return a time for people."""
+    return f"{datetime.fromtimestamp(min(time_ms // 1000, 2**37), UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def preview_of(
+    config: NodeConfig, scope: OrderScope, targets: Collection[bytes], clock_ms: Callable[[], int]
+) -> Preview:
+    """Search the store, also while its relay runs."""
+    folder = config.data_dir / STORE_FOLDER
+    if not (folder / MARKER).exists():
+        return _Search(scope, targets, clock_ms()).finished()
+    with RelayStore.open_read_only(folder, store_config_of(config), now_ms=clock_ms()) as store:
+        search = _Search(scope, targets, clock_ms())
+        names, configured = store.topic_rows.read(), topic_names(config.data_dir)
+        for each in store.eraser.find(Order(scope, target, UNTIL_MAX_MS) for target in targets):
+            header, topic = each.header, each.parent
+            is_read = header.blob_len <= PACK_BYTES_MAX or each.named is not header
+            search.take(each, (is_read and store.get_blob(header.blob_commitment)) or b"")
+            if len(search.preview.first) < _SHOWN_MAX:
+                name = names.get(topic) or configured.of(topic) or topic.hex()
+                about = header.sender_address.hex(), header.seq, time_text(header.timestamp)
+                search.preview.first.append((name, *about, header.blob_len))
+        preview = search.finished()
+        preview.lookalikes = search.lookalikes(store)
+    return preview
+
+
+class _Search:
+    """Makes orders that cover every message that it is given."""
+
+    def __init__(self, scope: OrderScope, targets: Collection[bytes], now_ms: int) -> None:
+        self.preview, self._scope, self._targets = Preview(now_ms), scope, targets
+        self._until_ms = {(scope, target): now_ms for target in targets}
+        self._slots: dict[bytes, bytes] = {}
+        """Of the targets that have matched."""
+        self._ahead: dict[bytes, Order] = {}
+        self._retries: dict[bytes, Order] = {}
+        self._jobs: dict[bytes, dict[bytes, int]] = {}
+        """By topic and hash, the sizes of the payloads in dead letters."""
+
+    def take(self, found: ErasedMessage, blob: bytes) -> None:
+        """Count a message, and cover it."""
+        preview, header = self.preview, found.header
+        is_letter = found.named is not header and blob.startswith(LETTER_MARK)
+        job, topic = next(originals(blob, found.parent)) if is_letter else (header, found.parent)
+        preview.dead_letters += is_letter
+        preview.messages += not is_letter
+        preview.records += len(rows_of(blob) or ())
+        self._cover(found.named, found.named_parent)
+        if isinstance(found.named, Original):
+            preview.retries += not is_letter
+            # Relays and archives of 0.4.0 do not read what a retry is a copy of.
+            if len(self._retries) < SINGLE_ORDERS_MAX:
+                self._retries[job.content_id] = _order_for(job)
+        if is_letter and (payload := unwrap(blob.partition(b"\n")[2])[1]):
+            self._jobs.setdefault(topic, {})[sha3_commitment(payload)] = len(payload)
+
+    def _cover(self, named: Subject, topic: bytes) -> None:
+        scope, preview = self._scope, self.preview
+        # An order for many messages refuses new ones up to its date, so relays limit that date.
+        is_ahead = named.timestamp > preview.now_ms + LIVE_TOLERANCE_MS
+        is_single = is_ahead and scope is not OrderScope.MESSAGE
+        for target in filter(self._targets.__contains__, targets_of(named, topic)):
+            self._slots[target] = named.message_id if scope is OrderScope.MESSAGE else b""
+            if named.timestamp > preview.now_ms and not is_single:
+                # One sender's fast clock must not make the order refuse the others' messages.
+                lane = OrderScope.LANE, named.namespace_id
+                key = lane if scope is OrderScope.TOPIC else (scope, target)
+                self._until_ms[key] = max(self._until_ms.get(key, 0), named.timestamp)
+        if is_single and (len(self._ahead) < SINGLE_ORDERS_MAX or named.content_id in self._ahead):
+            self._ahead[named.content_id] = _order_for(named)
+            preview.ahead += 1
+
+    def finished(self) -> Preview:
+        """Return the preview with its orders."""
+        preview, slots = self.preview, self._slots
+        preview.orders = [
+            Order(*x, y, slot=slots.get(x[1], b"")) for x, y in self._until_ms.items()
+        ]
+        preview.orders += (self._retries | self._ahead).values()
+        preview.unmatched = [each for each in self._targets if each not in slots]
+        return preview
+
+    def lookalikes(self, store: RelayStore) -> list[bytes]:
+        """Return messages that stay in the topics of dead letters, and have their payloads."""
+        erasures = Erasures(self.preview.orders)
+        sizes = {
+            topic: range(min(each.values()), max(each.values()) + ENVELOPE_BYTES_MAX + 1)
+            for topic, each in self._jobs.items()
+        }
+
+        def is_copy(header: MsgHeader, topic: bytes) -> bool:
+            if topic not in sizes or header.blob_len not in sizes[topic]:
+                return False
+            blob = store.get_blob(header.blob_commitment) or b""
+            is_equal = sha3_commitment(unwrap(blob)[1]) in self._jobs[topic]
+            return is_equal and not erasures.covers(header, topic, blob)
+
+        found = store.eraser.find(Order(OrderScope.TOPIC, x, UNTIL_MAX_MS) for x in self._jobs)
+        copies = (x.header.content_id for x in found if is_copy(x.header, x.parent))
+        return list(islice(copies, _SHOWN_MAX))
+
+
+def _order_for(message: Subject) -> Order:
+    return Order(OrderScope.MESSAGE, message.content_id, message.timestamp, slot=message.message_id)

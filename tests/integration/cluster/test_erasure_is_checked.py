@@ -1,0 +1,188 @@
+"""What `node erase` confirms is gone, and it says what is not."""
+
+import json
+import shutil
+import time
+
+import pytest
+from forked import run_command
+
+from luxrelay import Client
+from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.cli import _erase_preview, _node_erase
+from luxrelay.cli._running_relay import status_of
+from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner
+
+from .test_erasure_spreads import SECRET, confirmed, data, erase, files_with_secret
+from .test_patterns_carried import ROOM, WAIT_S, Relays
+
+pytestmark = pytest.mark.slow
+JOBS = "/fleet/jobs"
+
+
+@pytest.fixture
+def relays(tmp_path, eventually):
+    made = Relays(tmp_path / "cluster", 2, eventually)
+    yield made
+    made.close()
+
+
+def warnings(relays, number):
+    return [x["text"] for x in relays.status(number)["problems"] if x["check"] == "erasure"]
+
+
+def payloads(relays, number, topic=ROOM):
+    with Client(relays.relay(number)) as client:
+        return [each.payload for each in client.history(topic)]
+
+
+def import_ahead(relays, key, count):
+    """Store messages that a clock has dated a day ahead; return the id of the first."""
+    now_ms, topic = time.time_ns() // 10**6, topic_namespace(ROOM)
+    signer, file = LaneSigner(key, topic), relays.folder / "ahead.jsonl"
+    headers = [signer.sign(SECRET, now_ms + 86_400_000).header for _ in range(count)]
+    line = {"blob": SECRET.hex(), "parentId": topic.hex(), "receivedAt": now_ms}
+    file.write_text("\n".join(json.dumps(line | {"header": each.hex()}) for each in headers))
+    assert run_command("store", "import", data(relays, 1), file).returncode == 0
+    return MsgHeader.decode(headers[0]).content_id.hex()
+
+
+@pytest.mark.long
+def test_what_is_dated_ahead_goes_and_new_messages_still_pass(relays, monkeypatch, eventually):
+    keys = [SigningKey.generate() for _ in range(3)]
+    first, *_ = [import_ahead(relays, key, n) for key, n in zip(keys, (1, 2, 3), strict=True)]
+    relays.start(1, 2)
+
+    # The second relay refuses such messages, so an order that is given there knows no date.
+    assert erase(relays, "--message", first, "--yes", number=2).returncode == 0
+    assert relays.holds(1) == 5
+    sender = "--sender", keys[1].public_field.hex()
+    erase(relays, *sender, "--yes", "--wait-s", 0, number=2)
+    eventually(lambda: "in the future" in erase(relays, "--wait-s", 0, number=2).stdout, WAIT_S)
+    assert confirmed(relays, *sender)["messages"] == 2
+    monkeypatch.setattr(_erase_preview, "SINGLE_ORDERS_MAX", 2)
+    config, key = relays.folder / "relay-1" / "relay.toml", relays.folder / "erase.key"
+    words = "node", "erase", "--config", config, "--key", key, "--topic", ROOM, "--yes"
+    main([*map(str, words), "--wait-s", "0"])
+    eventually(lambda: relays.holds(1) == 1 and warnings(relays, 1), WAIT_S)
+    assert erase(relays, "--wait-s", 0).returncode == 1
+    assert confirmed(relays, "--topic", ROOM)["messages"] == 1
+
+    assert files_with_secret(relays) == []
+    relays.publish(1, [ROOM], b"new", replicas=2)
+    assert payloads(relays, 2) == [b"new"]
+
+
+@pytest.mark.long
+def test_a_bad_line_is_never_confirmed_and_stops_only_an_import(relays, eventually, tmp_path):
+    relays.start(1, 2)
+    relays.publish(1, [ROOM], SECRET, replicas=2)
+    run_command("store", "export", data(relays, 2), "--out", tmp_path / "export")
+    confirmed(relays, "--topic", ROOM)
+    file = data(relays, 2) / "erasures.jsonl"
+    whole = file.read_bytes()
+
+    file.write_bytes(whole + b"no order\n")
+
+    eventually(lambda: "line 2 of erasures.jsonl" in erase(relays, "--wait-s", 0).stdout, WAIT_S)
+    assert [erase(relays, "--wait-s", 0, number=n).returncode for n in (1, 2)] == [1, 1]
+    eventually(lambda: warnings(relays, 2), WAIT_S)
+    assert relays.status(2)["ready"]
+    file.write_bytes(whole.decode().encode("utf-16"))
+    confirmed(relays)
+
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new" / "erasures.jsonl").write_bytes(whole[:-20])
+    done = run_command("store", "import", tmp_path / "new", tmp_path / "export")
+    assert (done.returncode, "erasures.jsonl:1" in done.stderr) == (1, True)
+    assert not (tmp_path / "new" / "store").exists()
+
+
+@pytest.mark.long
+def test_a_leaked_key_is_retired(relays, tmp_path):
+    relays.start(1, 2)
+    relays.publish(1, [ROOM], SECRET, replicas=2)
+    relays.publish(1, [JOBS], b"wanted", replicas=2)
+    run_command("store", "export", data(relays, 2), "--out", tmp_path / "export")
+    relays.stop(2)
+    shutil.copytree(data(relays, 2), tmp_path / "backup")
+    relays.start(2)
+    confirmed(relays, "--topic", ROOM)
+    confirmed(relays, "--topic", JOBS)  # by the thief
+    (old,), key = relays.status(1)["erasure"]["keys"], relays.folder / "erase.key"
+    leaked = key.rename(tmp_path / "leaked.key")
+    new = json.loads(run_command("keys", "new", key, "--json").stdout)["senderPubKey"]
+    assert "still lists" in erase(relays, "--retire", old, "--yes").stderr
+    relays.edit(old, new)
+    for number in (1, 2):
+        relays.stop(number)
+        relays.start(number)
+    genuine, forged = json.loads(erase(relays, "--retire", old, "--dry-run").stdout)["kept"]
+
+    done = confirmed(relays, "--retire", old, "--drop", forged)
+
+    assert (done["kept"], done["dropped"]) == ([genuine], [forged])
+    assert "retired" in erase(relays, "--topic", JOBS, "--yes", "--key", leaked).stderr
+    # This relay knows neither the former key nor any order.
+    relays.destroy(2)
+    shutil.copytree(tmp_path / "backup", data(relays, 2))
+    relays.start(2)
+    confirmed(relays)
+    assert (files_with_secret(relays), payloads(relays, 2, JOBS)) == ([], [b"wanted"])
+    assert warnings(relays, 1) == warnings(relays, 2) == []
+    (tmp_path / "new").mkdir()
+    shutil.copy(data(relays, 1) / "erasures.jsonl", tmp_path / "new")
+    done = run_command("store", "import", tmp_path / "new", tmp_path / "export", "--json")
+    assert json.loads(done.stdout)["stored"] == 1
+
+
+@pytest.mark.long
+def test_a_retry_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, eventually):
+    relays.start(1, 2)
+    where = "--gateway", relays.at(1).gateway, "--token-file", relays.folder / "app.token"
+    with Client(relays.relay(1), replicas=2) as customer, Client(relays.relay(1)) as worker:
+        customer.publish(JOBS, SECRET)
+        with worker.subscribe(JOBS, group="g") as jobs:
+            jobs.receive(WAIT_S).reject("no")
+            eventually(lambda: payloads(relays, 1, f"{JOBS}/dead-letters"), WAIT_S)
+            assert run_command("group", "retry", JOBS, "--all", *where).returncode == 0
+            jobs.receive(WAIT_S).reject("no")
+            eventually(lambda: len(payloads(relays, 1, f"{JOBS}/dead-letters")) == 2, WAIT_S)
+        unmarked = worker.publish(JOBS, SECRET).content_id.hex()
+
+        done = confirmed(relays, "--sender", customer.sender)
+
+    counts = done["messages"], done["retries"], done["deadLetters"]
+    assert (counts, done["samePayload"]) == ((2, 1, 2), [unmarked])
+    confirmed(relays, "--message", unmarked)
+    assert files_with_secret(relays) == []
+
+
+def test_an_order_by_a_clock_that_is_behind_its_only_peer_is_not_confirmed(
+    relays, monkeypatch, capsys
+):
+    def behind(folder):
+        status = status_of(folder)
+        status["network_health"]["clock"] |= {"state": "off", "offset_ms": -600_000}
+        return status
+
+    relays.start(1, 2)
+    monkeypatch.setattr(_node_erase, "status_of", behind)
+    config, key = relays.folder / "relay-1" / "relay.toml", relays.folder / "erase.key"
+    words = "node", "erase", "--config", config, "--key", key, "--topic", ROOM, "--yes"
+    assert main([*map(str, words)]) == 1
+    assert "600 s behind" in capsys.readouterr().out
+
+
+def test_a_connected_relay_that_is_not_listed_is_named(relays, eventually):
+    relays.edit(r"(?ms)^peers = \[.*?\]\n", "", 1)
+    relays.start(1, 2)
+    eventually(lambda: relays.status(1)["peers"], WAIT_S)
+
+    done = confirmed(relays, "--topic", ROOM)
+
+    assert (len(done["relays"]), done["notAsked"]) == (1, [relays.at(2).peer_id])
+    text = run_command("node", "erase", "--config", relays.folder / "relay-1" / "relay.toml").stdout
+    assert f"{relays.at(2).peer_id}: not asked" in text
+    assert "all relays have confirmed" not in text
