@@ -248,7 +248,7 @@ PARTS: dict[str, Part] = {
         "SEEDS=1",
     ),
     "history-erasure": Part(
-        "what is erased is in no file and reaches no reader, and all else arrives",
+        "what is confirmed as erased is in no file and reaches no reader; all else arrives",
         "history SEEDS=1-4 'ARGS=--workloads erasure'",
         "SEEDS=1",
     ),

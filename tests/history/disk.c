@@ -1,11 +1,13 @@
 /* A disk that fills up or hangs, without the right to mount one. It is preloaded into a relay, and
    holds the files under HISTORY_DISK_FOLDER. The first byte of the file HISTORY_DISK is its state:
-   'f' full, 's' syncs hang, 'w' writes hang too, anything else healthy. */
+   'f' full, 'c' full for RocksDB's compactions alone, as if it filled just after each look at its
+   free space, 's' syncs hang, 'w' writes hang too, anything else healthy. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -42,11 +44,17 @@ static void hang(int file, const char *states) {
     while (strchr(states, *state) && holds_file(file)) usleep(50000);
 }
 
+static int is_full(void) {
+    char name[16];
+    if (*state != 'c') return *state == 'f';
+    return !pthread_getname_np(pthread_self(), name, sizeof name) && strstr(name, "rocksdb:low");
+}
+
 /* As on a real disk, a write into blocks that the file has still succeeds. */
 static int refuses(int file, off_t offset, size_t bytes) {
     struct stat found;
     hang(file, "w");
-    if (*state != 'f' || !holds_file(file) || fstat(file, &found)) return 0;
+    if (!is_full() || !holds_file(file) || fstat(file, &found)) return 0;
     if (offset < 0) offset = fcntl(file, F_GETFL) & O_APPEND ? found.st_size : lseek(file, 0, SEEK_CUR);
     if (offset + (off_t)bytes <= (found.st_size + BLOCK - 1) / BLOCK * BLOCK) return 0;
     errno = ENOSPC;

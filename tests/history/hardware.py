@@ -9,7 +9,13 @@ from typing import Literal
 from .relays import Relay
 from .shared_clock import Clock
 
-_DISK_STATES = {"healthy": b"-", "full": b"f", "syncs hang": b"s", "writes hang": b"w"}
+_DISK_STATES = {
+    "healthy": b"-",
+    "full": b"f",
+    "fills": b"c",
+    "syncs hang": b"s",
+    "writes hang": b"w",
+}
 
 
 class Hardware:
@@ -28,6 +34,8 @@ class Hardware:
             "HISTORY_DISK_FOLDER": str(relay.data.resolve()),
         }
 
-    def set_disk(self, state: Literal["healthy", "full", "syncs hang", "writes hang"]) -> None:
+    def set_disk(
+        self, state: Literal["healthy", "full", "fills", "syncs hang", "writes hang"]
+    ) -> None:
         with self._disk.open("r+b") as file:  # in place, because the relay has mapped it
             file.write(_DISK_STATES[state])
