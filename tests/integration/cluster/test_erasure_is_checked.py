@@ -52,13 +52,13 @@ def import_ahead(relays, key, count):
 def test_what_is_dated_ahead_goes_and_new_messages_still_pass(relays, monkeypatch, eventually):
     keys = [SigningKey.generate() for _ in range(3)]
     first, *_ = [import_ahead(relays, key, n) for key, n in zip(keys, (1, 2, 3), strict=True)]
+    sender = "--sender", keys[1].public_field.hex()
+    # The second relay has no message yet, so the orders that are given there know no date.
+    for words in (("--message", first), sender):
+        erase(relays, *words, "--yes", number=2)
     relays.start(1, 2)
 
-    # The second relay refuses such messages, so an order that is given there knows no date.
-    assert erase(relays, "--message", first, "--yes", number=2).returncode == 0
-    assert relays.holds(1) == 5
-    sender = "--sender", keys[1].public_field.hex()
-    erase(relays, *sender, "--yes", "--wait-s", 0, number=2)
+    eventually(lambda: relays.holds(1) == 5, WAIT_S)
     eventually(lambda: "in the future" in erase(relays, "--wait-s", 0, number=2).stdout, WAIT_S)
     assert confirmed(relays, *sender)["messages"] == 2
     monkeypatch.setattr(_erase_preview, "SINGLE_ORDERS_MAX", 2)

@@ -179,7 +179,7 @@ class Eraser:
     def _dated_ahead(self, orders: list[Order]) -> list[tuple[int, ContentId]]:
         """Return what was signed before some orders, but is dated later than now.
 
-        The command covers those that its own relay has, and peers refuse such messages.
+        The command covers only those that its own relay has.
         """
         now_ms = self.book.clock_ms()
         found = self._store.eraser.find(
