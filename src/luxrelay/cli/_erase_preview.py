@@ -38,7 +38,7 @@ _SHOWN_MAX: Final = 10
 
 
 @dataclass(slots=True)
-class Preview:
+class ErasePreview:
     """The result of one search of the store."""
 
     now_ms: int
@@ -83,7 +83,7 @@ def time_text(time_ms: int) -> str:
 
 def preview_of(
     config: NodeConfig, scope: OrderScope, targets: Collection[bytes], clock_ms: Callable[[], int]
-) -> Preview:
+) -> ErasePreview:
     """Search the store, also while its relay runs."""
     folder = config.data_dir / STORE_FOLDER
     if not (folder / MARKER).exists():
@@ -108,7 +108,7 @@ class _Search:
     """Makes orders that cover every message that it is given."""
 
     def __init__(self, scope: OrderScope, targets: Collection[bytes], now_ms: int) -> None:
-        self.preview, self._scope, self._targets = Preview(now_ms), scope, targets
+        self.preview, self._scope, self._targets = ErasePreview(now_ms), scope, targets
         self._until_ms = {(scope, target): now_ms for target in targets}
         self._slots: dict[bytes, bytes] = {}
         """Of the targets that have matched."""
@@ -150,7 +150,7 @@ class _Search:
             self._ahead[named.content_id] = _order_for(named)
             preview.ahead += 1
 
-    def finished(self) -> Preview:
+    def finished(self) -> ErasePreview:
         """Return the preview with its orders."""
         preview, slots = self.preview, self._slots
         preview.orders = [
