@@ -65,8 +65,10 @@ export function contentOf({ blob, header }) {
 export function envelopeTexts(envelope) {
   if (!envelope) return [];
   const { id, delayMs, retry, records, attributes } = envelope;
+  // A retry lists its cluster and its originals behind its groups, which is too long to show.
+  const shown = ([name, value]) => `${name}=${retry && name === "luxrelay.groups" ? value.replace(/,\w+:.*/s, "") : value}`;
   const delay = delayMs < 1000 ? `${delayMs} ms` : span(delayMs / 1000);
-  return [records && `pack of ${records} ${records > 1 ? "records" : "record"}`, id && `id ${id}`, delayMs && `delay ${delay}`, retry && "retried", ...attributes.map((each) => each.join("="))].filter(Boolean);
+  return [records && `pack of ${records} ${records > 1 ? "records" : "record"}`, id && `id ${id}`, delayMs && `delay ${delay}`, retry && "retried", ...attributes.map(shown)].filter(Boolean);
 }
 
 /** Each part has a box of its own, so that no value can pose as a further attribute. */
