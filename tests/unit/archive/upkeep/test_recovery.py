@@ -160,7 +160,7 @@ def test_the_command_leaves_out_what_the_folders_orders_cover(archive_of, tmp_pa
     path = archive_of(tmp_path / "archive", both := [_message(1), _message(2)])
     header, store = MsgHeader.decode(both[0].header), tmp_path / "data" / "store"
     store.parent.mkdir()
-    order = Order(OrderScope.MESSAGE, header.content_id, header.timestamp)
+    order = Order(OrderScope.MESSAGE, header.content_id, header.timestamp).signed(KEYS[0])
     store.with_name("erasures.jsonl").write_bytes(order.encode() + b"\n")
 
     command = ["archive", "restore", "--out", str(path), "--store", str(store), "--days", "20000"]
