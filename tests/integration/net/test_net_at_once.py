@@ -98,3 +98,14 @@ async def test_what_would_wait_is_left_to_publish(world: Any) -> None:
         await world.until(lambda: len(two.delivered) == len(items))
         assert one.driver.counters.unsendable == 0
         nursery.cancel_scope.cancel()
+
+
+async def test_only_the_peers_that_a_publisher_names_make_it_wait(world: Any) -> None:
+    async with trio.open_nursery() as nursery:
+        one, two = await pair(world, nursery, queue_frames_max=8, patience_s=60.0)
+        items = [(world.topic, world.envelope(seq, size=8_000)) for seq in range(1, 51)]
+        taken = next(n for n, item in enumerate(items) if not one.driver.publish_now([item]))
+
+        assert one.driver.publish_now([items[taken]], waits_for={two.host.peer_id}) is None
+        assert one.driver.publish_now([items[taken]], waits_for=()) == [1]
+        nursery.cancel_scope.cancel()

@@ -17,10 +17,16 @@ PATIENCE_S, TTL_S = 10, 600
 
 
 def watch(
-    *steps, unheard=lambda: False, seconds=120, shown=lambda found: " ".join(x.text for x in found)
+    *steps,
+    unheard=lambda: False,
+    seconds=120,
+    shown=lambda found: " ".join(x.text for x in found),
+    **options,
 ):
     """Return the second in which the pass ended, and the warnings of each second."""
-    refill = StartupRefill(needed=True, patience_s=PATIENCE_S, ttl_s=TTL_S, unheard=unheard)
+    refill = StartupRefill(
+        needed=True, patience_s=PATIENCE_S, ttl_s=TTL_S, unheard=unheard, **options
+    )
     for number, step in enumerate(steps):
 
         async def attempt(step=step):
@@ -50,6 +56,14 @@ def test_a_pass_with_nothing_missing_does_not_wait():
 def test_a_step_is_not_given_up_while_it_progresses():
     ended, warnings = watch(lambda now: Attempt("some" if now < 60 else "", progressed=True))
     assert (ended, any(warnings)) == (61, False)
+
+
+def test_a_pass_with_a_deadline_ends_in_spite_of_progress():
+    def step(now):
+        return Attempt("some" if now < 50 else "", progressed=True)
+
+    ended, warnings = watch(step, step, longest_s=20.5)
+    assert (ended, bool(warnings[25]), warnings[-1]) == (21, True, "")
 
 
 def test_a_peer_that_is_gone_costs_the_patience_once_and_a_warning_until_it_is_back():

@@ -96,11 +96,11 @@ def test_a_second_peer_is_asked_only_beside_one_that_brings_nothing():
 def test_a_peer_that_always_fails_is_given_up():
     needs, tries = level(A), 0
     needs.add([A], ROOM, 0.0, certain=True)
-    for tenths in range(600):
+    for tenths in range(1_200):
         if needs.begin(tenths / 10):
             needs.ended(A, [ROOM], 0.0, tenths / 10)
             tries += 1
-    assert (tries, needs.marked(60.0)) == (FAILURES_MAX, set())
+    assert (tries, needs.is_waiting()) == (FAILURES_MAX, False)
 
 
 @pytest.mark.parametrize(("trickles", "longest_s"), [(False, MARK_S), (True, 10 * MARK_S)])

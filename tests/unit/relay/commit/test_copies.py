@@ -11,7 +11,7 @@ from luxrelay._relay.commit.rates import NodeRates
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, TopicKind, global_topic
-from luxrelay.sync import PublishItem
+from luxrelay.sync import PublishItem, WireMessage
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT
 HEADERS = global_topic("test", TopicKind.HEADERS_GLOBAL)
@@ -46,6 +46,18 @@ def test_both_topics_pass_a_header_on(bench: Any, together: bool, global_first: 
     assert kinds == [ACCEPT, ACCEPT]
     assert bench.store.stats().messages == 1
     assert bench.store.get_blob(header.blob_commitment, bench.now) == b"hello"
+
+
+def test_what_a_repair_has_brought_first_is_still_passed_on_once(bench):
+    header = bench.header(1)
+    bench.is_unlisted = lambda _address: True
+    bench.ingest.commits.subscribe(bench.gossip_ingest.committed)
+    fetched = WireMessage(header.encode(), b"hello", bench.now, bench.now)
+    assert bench.ingest.history(next(iter(bench.policies)), [fetched], "peer")[0].accepted
+
+    assert bench.gossip_ingest.read([own(bench, header, b"other")]) == [REJECT]
+    assert bench.gossip_ingest.read([own(bench, header)]) == [ACCEPT]
+    assert bench.gossip_ingest.read([own(bench, header)]) == [IGNORE]
 
 
 def test_a_topic_passes_a_header_on_once(bench: Any) -> None:
