@@ -22,6 +22,8 @@ PARTS = {
     "shapes": ("shapes",),
     "release": ("release",),
     "packs": ("packs",),
+    "mesh": ("mesh",),
+    "large-store": ("large_store",),
     "group": ("group",),
     "crowd": ("crowd",),
     "crowd-clients": ("crowd clients",),
@@ -45,7 +47,10 @@ PARTS = {
     "archive-stream": ("archive_stream",),
 }
 """Each part's programs, with their arguments."""
-ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "packs", "spark-reads", "whole"}
+ON_REQUEST = {
+    "archive-spark", "archive-growth", "archive-stream", "large-store", "packs", "spark-reads",
+    "whole",
+}  # fmt: skip
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 TIMEOUT_S = 5_400
 """Longest that a program may take on a machine that has other work."""
