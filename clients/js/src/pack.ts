@@ -19,8 +19,8 @@ const EMPTY_ENVELOPE = blobOf("", {}, true);
 const BEFORE_ATTRIBUTES = EMPTY_ENVELOPE.subarray(0, -1);
 const NONE = new Uint8Array();
 const RECORDS_MAX = 4096;
-/** A larger blob does not travel with its header between relays, and takes another round trip. */
-export const PACK_BYTES_MAX = 64 * 1024;
+/** The largest blob that gossip carries with its header. Each relay must ask its peers for a larger one. */
+export const PACK_BYTES_MAX = 48 * 1024;
 
 /** A record's payload, and its encoded attributes. */
 export type Row = readonly [Uint8Array, Uint8Array];

@@ -25,7 +25,7 @@ test("waiting records share signatures, and arrive in order", async (t) => {
   await publisher.flush();
   const messages = await receive(await openSubscriber(t), texts.length);
   assert.deepEqual(textsOf(messages), texts);
-  assert.ok(messages.length < 20 && messages.every(({ header }) => header.blobLen <= 65_536));
+  assert.ok(messages.length < 20 && messages.every(({ header }) => header.blobLen <= 49_152));
   assert.equal(publisher.stats.stored, texts.length);
 });
 

@@ -24,8 +24,9 @@ from luxrelay.bus._envelope import MARKER, MessageEnvelope, read_envelope
 PACK_MARKER: Final = b"\xfflux.pack.1\x00"
 """Shows a reader of an earlier release what it has got, and is no text that it could misread."""
 RECORDS_MAX: Final = 4096
-PACK_BYTES_MAX: Final = 64 * 1024
-"""A larger blob does not travel with its header between relays, and takes another round trip."""
+PACK_BYTES_MAX: Final = 48 * 1024
+"""The largest blob that gossip carries with its header. Each relay must ask its peers for a larger
+one, which costs many times as much."""
 
 Row: TypeAlias = tuple[bytes, bytes]
 """A record's payload, and its `encode_attributes`."""

@@ -20,7 +20,7 @@ from luxrelay.bus._erasure import (
     originals,
     targets_of,
 )
-from luxrelay.bus._pack import PACK_BYTES_MAX, rows_of
+from luxrelay.bus._pack import rows_of
 from luxrelay.bus._retry import Original
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.cli.output import table
@@ -34,6 +34,8 @@ from luxrelay.store.erasure.search import ErasedMessage
 SINGLE_ORDERS_MAX: Final = 10_000
 """Orders for single messages that one command adds of each kind; a relay keeps them for ever.
 It does not confirm while messages are left over."""
+_PACK_BYTES_MAX: Final = 64 * 1024
+"""The largest pack of any release's clients."""
 _SHOWN_MAX: Final = 10
 
 
@@ -93,7 +95,7 @@ def preview_of(
         names, configured = store.topic_rows.read(), topic_names(config.data_dir)
         for each in store.eraser.find(Order(scope, target, UNTIL_MAX_MS) for target in targets):
             header, topic = each.header, each.parent
-            is_read = header.blob_len <= PACK_BYTES_MAX or each.named is not header
+            is_read = header.blob_len <= _PACK_BYTES_MAX or each.named is not header
             search.take(each, (is_read and store.get_blob(header.blob_commitment)) or b"")
             if len(search.preview.first) < _SHOWN_MAX:
                 name = names.get(topic) or configured.of(topic) or topic.hex()

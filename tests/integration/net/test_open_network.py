@@ -10,6 +10,7 @@ from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner
+from luxrelay.gossip.announcements import INLINE_BLOB_MAX
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 pytestmark = pytest.mark.slow
@@ -70,6 +71,11 @@ def test_a_killed_relay_finds_its_peers_without_the_bootstrap_relay(new_node, ev
     at = node.start()  # at another port, so it is the one that must dial
 
     eventually(lambda: stored(at) == 3)
+
+
+def has_mesh(at):
+    meshes = get(at.http, "/status")[1]["mesh"]
+    return any(size for name, size in meshes.items() if "/namespace/" in name)
 
 
 def health(at):
@@ -166,9 +172,7 @@ def test_a_burst_of_the_operators_client_is_not_throttled_by_a_peer(new_node, ev
     node.sections["sync"]["reconcile_interval_ms"] = 0
     node.sections["limits"] = {"burst_s": 4}  # a loaded machine delivers in bunches
     at = node.start()
-    eventually(
-        lambda: any(n for x, n in get(hub.http, "/status")[1]["mesh"].items() if "/namespace/" in x)
-    )
+    eventually(lambda: has_mesh(hub))
 
     with Client(hub.gateway, token) as client:
         for number in range(4_000):
@@ -189,3 +193,22 @@ def test_both_ends_warn_of_a_pattern_that_reaches_no_peer(new_node, eventually, 
     eventually(lambda: health(hub) == health(at) == (200, ["patterns"]))
     assert main(["node", "check", "--config", str(node.config)]) == 0
     assert "does not bring the topics of patterns" in "".join(capsys.readouterr())
+
+
+def test_a_full_pack_travels_with_its_header(new_node, eventually):
+    hub_node = relay(new_node, "hub")
+    hub = hub_node.start()
+    token, _ = TokenFile(hub_node.folder / "data", 10).new("app", ["publish", "read"], now_ms())
+    node = spoke(new_node, "peer", hub)
+    node.sections["sync"]["reconcile_interval_ms"] = 0
+    at = node.start()
+    eventually(lambda: has_mesh(hub))
+
+    with Client(hub.gateway, token, pack=True) as client:
+        for _ in range(5_000):
+            client.send(TOPIC, bytes(100))
+
+    eventually(lambda: stored(at) == stored(hub))
+    with Client(at.gateway) as client:
+        page = client.history(TOPIC, limit=5_000)
+    assert INLINE_BLOB_MAX - 200 < max(each.header.blob_len for each in page) <= INLINE_BLOB_MAX

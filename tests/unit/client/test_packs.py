@@ -51,7 +51,7 @@ async def sent(relay, payloads, **limits):
     return lanes
 
 
-@pytest.mark.parametrize(("payloads", "count"), [(LINES, 5), ([b""] * (RECORDS_MAX + 1), 2)])
+@pytest.mark.parametrize(("payloads", "count"), [(LINES, 7), ([b""] * (RECORDS_MAX + 1), 2)])
 @virtual
 async def test_waiting_records_fill_packs(payloads, count):
     lanes = await sent(relay := Relay(), payloads)
@@ -134,7 +134,7 @@ async def test_packs_shrink_to_a_limit_of_the_relay(code):
 
 
 @pytest.mark.parametrize("code", [Code.BLOB_TOO_LARGE, Code.RATE_LIMITED])
-@pytest.mark.parametrize("count", [100, 640, 3000], ids=["one pack", "a small last one", "many"])
+@pytest.mark.parametrize("count", [100, 480, 3000], ids=["one pack", "a small last one", "many"])
 @virtual
 async def test_packs_shrink_to_a_limit_that_was_lowered(code, count):
     await (lanes := await sent(relay := Relay(code=code), LINES)).flush()
