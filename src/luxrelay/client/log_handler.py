@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus._pack import Row
@@ -45,9 +45,17 @@ class _Process:
         self._pid = pid
         self.queues: dict[LogQueue, float] = {}
         """Each with its handler's ``wait_s``."""
-        self.exiting = self._gave_up = False
+        self._exiting = self._gave_up = False
         is_worker = any(name in sys.modules for name in _WEB_SERVERS)
         self._hooks = ExitHooks(self._exit, forked=pid != _IMPORTING_PID and not is_worker)
+
+    def must_close(self) -> bool:
+        """Return whether no thread may outlast a log call."""
+        # uWSGI forks its workers without telling Python. They would wait for ever for the GIL, if
+        # a thread had it just then.
+        uwsgi: Any = sys.modules.get("uwsgi")
+        is_parent = hasattr(uwsgi, "worker_id") and not uwsgi.worker_id() and not uwsgi.mule_id()
+        return self._exiting or is_parent  # at the exit, no later hook would flush
 
     def flushes_at_exit(self) -> bool:
         """Return False if it may end without running any hook."""
@@ -59,15 +67,15 @@ class _Process:
         self.queues[queue] = wait_s
 
     def close(self, queue: LogQueue, wait_s: float) -> None:
-        """Close a queue; an exit waits only once for relays that are away."""
+        """Close a queue; if each log call does, only the first waits long for a relay."""
         if not queue.close(min(wait_s, _SAME_SHUTDOWN_S) if self._gave_up else wait_s):
-            self._gave_up = self.exiting
+            self._gave_up = self.must_close()
 
     def _exit(self) -> None:
         if self._pid != os.getpid():  # a forked child inherits the hook
             _process(os.getpid())._exit()  # noqa: SLF001
             return
-        self.exiting = True
+        self._exiting = True
         for queue, wait_s in list(self.queues.items()):
             self.close(queue, wait_s)
 
@@ -164,7 +172,7 @@ class LogHandler(logging.Handler):
         process = _process(os.getpid())
         queue = self._queue(process)
         queue.put(row, self._block_s)
-        if process.exiting:  # no later hook would flush it
+        if process.must_close():
             self._close_queue()
         elif not process.flushes_at_exit():
             queue.flush(self._wait_s, once=True)

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -154,14 +155,13 @@ def test_a_full_queue_drops_and_publishes_how_many(audit, node, pausable, topic,
 def test_a_full_queue_blocks_if_asked_to(audit, node, pausable, topic):
     logger, handler = audit(topic, pausable, queue_bytes_max=5000, block_s=math.inf)
     node.process.send_signal(signal.SIGSTOP)
-    writer = threading.Thread(target=lambda: list(map(logger.info, numbers(300))))
-    writer.start()
-    writer.join(1)
-    assert writer.is_alive()
-    node.process.send_signal(signal.SIGCONT)
-    writer.join(PATIENCE_S)
+    with ThreadPoolExecutor(64) as writers:  # more than fit when the queue has room again
+        calls = [writers.submit(logger.info, text) for text in numbers(1000)]
+        waiting = wait(calls, 1).not_done
+        node.process.send_signal(signal.SIGCONT)
     handler.flush()
-    assert texts_in(pausable, topic) == numbers(300)
+    assert len(waiting) > 900
+    assert sorted(texts_in(pausable, topic)) == sorted(numbers(1000))
 
 
 def test_closing_counts_what_a_paused_relay_has_not_taken(audit, node, pausable, topic, capfd):

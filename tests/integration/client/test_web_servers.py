@@ -48,7 +48,7 @@ application.route("/<name>")(work)
 """,
 }
 AT_IMPORT = 'work(f"import-{os.getpid()}-{os.urandom(4).hex()}")\n'
-"""With ``--preload``, the server then forks beside the handler's threads."""
+"""A server that preloads the application then forks after the handler's first records."""
 GUNICORN = "-m gunicorn --no-control-socket -w 2 -t 120 --graceful-timeout 120 shop:application"
 SERVERS = {
     "sync": "",
@@ -58,6 +58,7 @@ SERVERS = {
     "gevent": "-k gevent",
     "gevent-preload": "-k gevent --preload",
     "uwsgi": "",
+    "uwsgi-preload": "",
     "uwsgi-threads": "--threads 4",
 }
 SHORT = {("gevent", "django"), ("sync-preload", "flask")}
@@ -110,6 +111,14 @@ class Visitors:
                 each.join()
 
 
+def write_application(folder, server, framework):
+    settings = page_blocks("python")[0]
+    (folder / "shop.py").write_text(settings + COMMON + APPLICATIONS[framework] + AT_IMPORT)
+    (options,) = page_blocks("ini")
+    lazy = "lazy-apps = true\n" if server == "uwsgi-preload" else ""
+    (folder / "uwsgi.ini").write_text(options.replace(lazy, ""))
+
+
 def has_ended(pid):
     try:
         os.kill(pid, 0)
@@ -128,19 +137,21 @@ def has_ended(pid):
 def test_every_record_is_stored_once_or_counted(node, tmp_path, eventually, server, framework):
     words = command(server, address := f"127.0.0.1:{held_port()}")
     relay, visitors = started(node, gossip={"carry": "open"}), Visitors(address)
-    settings = page_blocks("python")[0]
-    (tmp_path / "shop.py").write_text(settings + COMMON + APPLICATIONS[framework] + AT_IMPORT)
-    (tmp_path / "uwsgi.ini").write_text(*page_blocks("ini"))
+    write_application(tmp_path, server, framework)
 
     def serves(count):
         goal = len(visitors.workers) + count
         eventually(lambda: len(visitors.workers) >= goal)
 
+    def has_booted(old):
+        """Wait for both workers: gunicorn loses a signal for one that is still starting."""
+        eventually(lambda: len(set(visitors.workers) - old) == 2)
+
     def reload():
         old = set(visitors.workers)
         web.send_signal(signal.SIGHUP)
         eventually(lambda: all(map(has_ended, old)))
-        serves(20)
+        has_booted(old)
 
     with (log := tmp_path / "log").open("ab") as file:
         options = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file, "cwd": tmp_path}
@@ -151,7 +162,7 @@ def test_every_record_is_stored_once_or_counted(node, tmp_path, eventually, serv
         first = eventually(visitors.visit)
         eventually(lambda: f"{first} 0" in [each.text for each in records_in(relay, TOPIC)])
         with visitors.crowd():
-            serves(20)
+            has_booted(set())
             reload()
             node.process.send_signal(signal.SIGSTOP)
             serves(100)  # more than the queues take

@@ -117,11 +117,14 @@ class LogQueue:
 
     def put(self, row: Row | None, block_s: float) -> None:
         """Queue a record, or count it as dropped; None stands for one that could not be made."""
-        if row is not None and not self._has_room():
-            self._wait(self._has_room, block_s, self._stuck_since())
+        size = 0 if row is None else row_bytes(row)
+        # Decided once: another caller may take the room that this one has waited for.
+        fits = size and (
+            self._has_room() or self._wait(self._has_room, block_s, self._stuck_since())
+        )
         with self._lock:
-            if row is not None and self._has_room():
-                self._put_bytes += row_bytes(row)
+            if row is not None and fits:
+                self._put_bytes += size  # without a call, in which a signal handler could log
                 self._rows.append(row)
             else:
                 self._dropped += 1
@@ -179,15 +182,17 @@ class LogQueue:
         def left_s() -> float:
             return max(since, self._progress_at) + wait_s - time.monotonic()
 
-        if not reached() and left_s() > 0:
+        if not (is_reached := reached()) and left_s() > 0:
             self._waiters.add(changed := ThreadWakeup())
             try:
                 self._wake()  # a log call that a signal has interrupted may not have done so yet
-                while not (reached() or self.ended) and (left := left_s()) > 0:
+                while not ((is_reached := reached()) or self.ended) and (left := left_s()) > 0:
                     changed.wait(min(left, POLL_S))
             finally:
                 self._waiters.discard(changed)
-        return reached() or self.ended
+        if is_reached:
+            self._waited_at = -math.inf
+        return is_reached or self.ended
 
     def _wake(self) -> None:
         if self._thread is not None and (flag := self._arrived) is not self._woken:

@@ -147,9 +147,10 @@ class LoopThread:
         self._logger_id = self._turns = 0
         self._error: BaseException | None = None
         context = Context() if context is None else context
-        start_beside(partial(context.copy().run, self._log), "luxrelay-log")
+        self._threads = [start_beside(partial(context.copy().run, self._log), "luxrelay-log")]
         try:
-            start_native(partial(context.copy().run, self._run), "luxrelay-loop", self._note_end)
+            run = partial(context.copy().run, self._run)
+            self._threads.append(start_native(run, "luxrelay-loop", self._note_end))
             self._wait_for_start()
         except RuntimeError:  # the system starts no further thread
             self._note_end()
@@ -208,6 +209,9 @@ class LoopThread:
         self._end()
         if threading.get_ident() != self._logger_id:
             self._wait_until(lambda: self._log_ended, _LOG_FLUSH_S)
+        if self._log_ended:  # only their last steps are left, during which a host must not fork
+            for thread in filter(None, self._threads):
+                thread.join(_LOG_FLUSH_S)
 
     def _end(self, *, switch: bool = True) -> None:
         self.soon(self._stopping.set)

@@ -17,8 +17,10 @@ def patching_gevent() -> Any:
     return sys.modules["gevent"] if is_patched and is_patched("threading") else None
 
 
-def start_native(run: Callable[[], None], name: str, then: Callable[[], None]) -> None:
-    """Start a daemon thread of the operating system.
+def start_native(
+    run: Callable[[], None], name: str, then: Callable[[], None]
+) -> threading.Thread | None:
+    """Start a daemon thread of the operating system; return it, unless gevent has patched those.
 
     A greenlet will not do for an event loop: asyncio has one a thread, and the application's
     greenlets would take themselves for asynchronous code.
@@ -45,17 +47,18 @@ def start_native(run: Callable[[], None], name: str, then: Callable[[], None]) -
                 then()
 
     if gevent is None:
-        threading.Thread(target=run_to_end, name=name, daemon=True).start()
-    else:
-        gevent.monkey.get_original("_thread", "start_new_thread")(run_to_end, ())
+        return start_beside(run_to_end, name)
+    gevent.monkey.get_original("_thread", "start_new_thread")(run_to_end, ())
+    return None
 
 
-def start_beside(run: Callable[[], None], name: str) -> None:
+def start_beside(run: Callable[[], None], name: str) -> threading.Thread | None:
     """Start a daemon thread, or a greenlet: `threading` would wait for it, which a hub cannot."""
     if (gevent := patching_gevent()) is None:
-        threading.Thread(target=run, name=name, daemon=True).start()
-    else:
-        gevent.spawn(run)
+        (thread := threading.Thread(target=run, name=name, daemon=True)).start()
+        return thread
+    gevent.spawn(run)
+    return None
 
 
 class ThreadWakeup:
