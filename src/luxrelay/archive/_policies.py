@@ -26,6 +26,7 @@ from luxrelay.bus._policy_chain import Document, PolicyChain, Version, decode_do
 from luxrelay.bus._saved_chain import CHAINS_FOLDER, SUFFIXES, SavedChain
 from luxrelay.errors import ArchiveError, PolicyError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync._policy_exchange import Chains, decode, encode, openings, reply
+from luxrelay.sync.rpc.faults import is_denied
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -176,6 +177,8 @@ def _ask(held: Chains, options: SourceOptions, relay: str) -> _FetchedChains:
     except SyncRemoteError as error:
         if error.unimplemented:
             return _FetchedChains(chains, "a relay of an earlier release does not pass versions on")
+        if is_denied(error):
+            return _FetchedChains(chains, "a gateway does not pass versions on; a sync port does")
         return _FetchedChains({}, error.what)
     for name, number in newest.items():
         if number > (last := chains[name].versions[-1].number):

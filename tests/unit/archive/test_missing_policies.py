@@ -78,3 +78,14 @@ def test_a_version_that_a_relay_did_not_give_fails_only_the_batch_that_needs_it(
         code(ahead, third)
     assert recover(raised.value.__notes__[0]).where == ahead
     assert code(ahead, third, complete) == 0
+
+
+def test_the_given_policies_do_for_a_gateway_that_passes_no_versions_on(relay, tmp_path):
+    folder = ArchiveFolder(tmp_path, Marker(checkpoint="made", checkpoints=1))
+    gateway, given = relay(grpc.StatusCode.PERMISSION_DENIED), [version(1), version(2)]
+
+    rules = current_rules(
+        ArchiveRules.of(given, network="test"), folder, SourceOptions(relays=(gateway,))
+    )
+
+    assert rules._unfetched == {gateway: "a gateway does not pass versions on; a sync port does"}
