@@ -33,7 +33,7 @@ def test_defence(name: str, tmp_path: Path) -> None:
     )
     (copy / "node_modules").symlink_to(CLIENT / "node_modules")
     compiler = [copy / "node_modules/.bin/esbuild", "--outdir=dist", "--log-level=error"]
-    subprocess.run([*compiler, *copy.glob("src/*.ts")], cwd=copy, check=True, timeout=120)
+    subprocess.run([*compiler, *copy.glob("src/**/*.ts")], cwd=copy, check=True, timeout=120)
     file, title = TESTS[name]
 
     done = subprocess.run(

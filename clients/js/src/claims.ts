@@ -1,17 +1,18 @@
-/** The heads of one witness that a subscriber has not reached. There is no I/O here. */
+/** The heads of one witness that a reader has not reached. There is no I/O here. */
 
 import type { LaneEnd } from "./gateway.js";
 
 const LANES_MAX = 65_536;
+/** Consecutive heads without a message, after which a witness is ignored for a turn. */
+const UNPROVEN_MAX = 4;
 
 export interface Claim {
   /** The oldest head that is still owed; a lane that keeps changing would otherwise never be overdue. */
   readonly head: LaneEnd;
+  readonly since: number;
   newest: LaneEnd;
-  /** How many audits have found it owed. */
-  audits: number;
-  /** The time of the reader's relay by which it should have the message; 0 if unknown. */
-  dueMs: number;
+  /** The reader's own relay says that it has the message too. */
+  isHeld?: boolean;
 }
 
 export class Claims {
@@ -22,15 +23,19 @@ export class Claims {
   cursor: { readonly text: string; readonly at: number } | undefined;
   /** Whether heads were discarded since the witness last began to list them all. */
   lossy = false;
+  ignoredUntil = -Infinity;
 
-  constructor(private readonly isOwed: (head: LaneEnd) => boolean) {}
+  constructor(
+    private readonly isOwed: (head: LaneEnd) => boolean,
+    private readonly now = (): number => performance.now(),
+  ) {}
 
   add(head: LaneEnd): void {
     if (!this.isOwed(head)) return;
-    const known = this.lanes.get(head.lane);
+    const [known, since] = [this.lanes.get(head.lane), this.now()];
     if (known) known.newest = head;
-    else if (this.lanes.size < LANES_MAX) this.lanes.set(head.lane, { head, newest: head, audits: 0, dueMs: 0 });
-    else [this.cursor, this.lossy] = [undefined, true];
+    else if (this.lanes.size >= LANES_MAX || since < this.ignoredUntil) [this.cursor, this.lossy] = [undefined, true];
+    else this.lanes.set(head.lane, { head, since, newest: head });
   }
 
   /** Notes that all heads up to a cursor have been added. */
@@ -40,14 +45,25 @@ export class Claims {
 
   /** Ends a claim; a newer head of its lane takes its place. */
   settle({ head, newest }: Claim): void {
-    this.lanes.delete(head.lane);
-    if (newest.latestSeq !== head.latestSeq || newest.latestTimestamp !== head.latestTimestamp) this.add(newest);
+    const isOther = newest.latestSeq !== head.latestSeq || newest.latestTimestamp !== head.latestTimestamp;
+    if (this.lanes.delete(head.lane) && isOther) this.add(newest);
   }
 
-  /** Returns the claims that are still owed, and ends the others. */
-  owed(): Claim[] {
+  /** Ends the claims that were met; returns those of at least this age, the newest first. */
+  unmet(ageMs: number): Claim[] {
     for (const claim of [...this.lanes.values()]) if (!this.isOwed(claim.head)) this.settle(claim);
-    return [...this.lanes.values()];
+    const aged = [...this.lanes.values()].filter(({ since }) => this.now() - since >= ageMs);
+    return aged.sort((x, y) => y.head.latestTimestamp - x.head.latestTimestamp);
+  }
+
+  /** Notes whether the witness has shown the message of a head; undefined if it has not answered. */
+  answered(claim: Claim, shows: boolean | undefined, turnMs: number): void {
+    // After a failure the head stays: an honest witness does not repeat one that is unchanged.
+    if (shows === false) this.settle(claim);
+    this.unproven = shows ? 0 : this.unproven + 1;
+    if (this.unproven < UNPROVEN_MAX) return;
+    this.discard();
+    this.ignoredUntil = this.now() + (shows === false ? turnMs : 0);
   }
 
   discard(): void {

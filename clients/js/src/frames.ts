@@ -1,9 +1,11 @@
 /** The JSON frames of a subscription. */
 
-import type { SubscriberEvent } from "./events.js";
 import { array, hex, integer, type JsonObject, object, string } from "./json.js";
 import type { Failover } from "./failover.js";
-import type { LaneStart, Position, Progress } from "./position.js";
+import type { Input, Subscribed } from "./reader/actions.js";
+import { type LaneTable, resumeAfter, UNREAD } from "./reader/lanes.js";
+import type { Reader } from "./reader/machine.js";
+import type { MessageRecord } from "./records.js";
 import { parsing, refusal } from "./responses.js";
 import type { StartMembers } from "./start.js";
 
@@ -11,25 +13,6 @@ import type { StartMembers } from "./start.js";
 export const NAMED_MAX = 4096;
 /** Members that older relays refuse. */
 export const OPTIONAL_MEMBERS = ["displaced", "timestamps", "handled", "progress"];
-
-export interface Subscribed {
-  readonly type: "subscribed";
-  /** Where each lane starts. */
-  readonly lanes: Starts;
-  /** Whether frames with further lanes follow. */
-  readonly more: boolean;
-  /** See `Position.since`. */
-  readonly since: number;
-  /** The relay's time. This and the rest are 0 at a relay of an earlier release. */
-  readonly nowMs: number;
-  /** What is dated up to here has expired. */
-  readonly expiredMs: number;
-  readonly horizonMs: number;
-  /** When the last message arrived in any lane that the relay has forgotten, and so cannot report gaps of. */
-  readonly forgottenMs: number;
-}
-
-type Starts = (readonly [string, LaneStart])[];
 
 /** Continues `Subscribed`. */
 export interface MoreStarts extends Pick<Subscribed, "lanes" | "more"> {
@@ -42,37 +25,31 @@ export interface Named {
   readonly name: unknown;
 }
 
-/** All stored messages have been sent, and the lanes end here. */
-export interface Live extends Pick<Subscribed, "lanes"> {
-  readonly type: "live";
-}
+export type StreamEvent = Exclude<Input, MessageRecord> | MoreStarts | Named;
 
-export type StreamEvent =
-  Exclude<SubscriberEvent, { type: "live" }> | Live | Subscribed | MoreStarts | Progress | Named;
-
-function positionsOf(position: Position, lanes: readonly string[]): JsonObject {
-  const dated = lanes.map((name) => [name, position.of(name).timestamp] as const).filter(([, timestamp]) => timestamp);
+function positionsOf(table: LaneTable, lanes: readonly string[]): JsonObject {
+  const marks = lanes.map((name) => [name, resumeAfter(table.lanes.get(name) ?? UNREAD)] as const);
+  const dated = marks.filter(([, { timestamp }]) => timestamp);
   return {
-    positions: Object.fromEntries(lanes.map((name) => [name, position.resumeAfter(name)])),
-    timestamps: Object.fromEntries(dated),
+    positions: Object.fromEntries(marks.map(([name, { seq }]) => [name, seq])),
+    timestamps: Object.fromEntries(dated.map(([name, { timestamp }]) => [name, timestamp])),
   };
 }
 
 /** Returns a request, and the frames with the positions for which it has no room. */
 export function subscribeFrames(
   { namespace, patterns }: Failover,
-  position: Position,
+  { table, since }: Reader,
   start: StartMembers | undefined,
   omitted: ReadonlySet<string>,
 ): [JsonObject, JsonObject[]] {
-  const { since } = position;
-  const lanes = [...position.lanes.keys()];
+  const lanes = [...table.lanes.keys()];
   // A position for the topic itself shows the relay that this resumes a subscription.
   if (since) lanes.push(namespace);
   // Every lane is named, so one without a position is new or was dropped; earlier relays allow that for patterns only.
   const rest: JsonObject[] = [];
   while ((patterns ?? !omitted.has("progress")) && lanes.length > NAMED_MAX) {
-    const part = positionsOf(position, lanes.splice(-NAMED_MAX));
+    const part = positionsOf(table, lanes.splice(-NAMED_MAX));
     rest.unshift({ type: "positions", ...part, more: rest.length > 0 });
   }
   const members = {
@@ -81,11 +58,11 @@ export function subscribeFrames(
     progress: true,
     after: 0,
     ...(since ? { since } : start),
-    ...positionsOf(position, lanes.slice(-NAMED_MAX)),
+    ...positionsOf(table, lanes.slice(-NAMED_MAX)),
     format: "binary",
     blobs: "later",
     displaced: true,
-    handled: position.contested.last(NAMED_MAX),
+    handled: table.memory.contested.last(NAMED_MAX),
   };
   return [Object.fromEntries(Object.entries(members).filter(([name]) => !omitted.has(name))), rest];
 }

@@ -89,6 +89,12 @@ export interface Page {
   readonly impaired: string;
 }
 
+interface PageOptions {
+  readonly limit?: number | undefined;
+  readonly sinceMs?: number;
+  readonly descending?: boolean;
+}
+
 export function endOf(value: JsonObject): LaneEnd {
   return {
     lane: hex(value["namespaceId"], 20),
@@ -229,8 +235,17 @@ export class Gateway {
     return this.json(`/v1/namespaces/${head.lane}/gaps`, (value) => array(value["gaps"]).map(object).map(rangeOf));
   }
 
-  page(lane: string, [first, last]: Range, cursor: string, boundNetwork: string): Promise<Page> {
+  page(
+    lane: string,
+    [first, last]: Range,
+    cursor: string,
+    boundNetwork: string,
+    more: PageOptions = {},
+  ): Promise<Page> {
     const query = new URLSearchParams({ after_seq: `${first - 1}`, to_seq: `${last}`, limit: "256", cursor });
+    if (more.limit) query.set("limit", `${more.limit}`);
+    if (more.sinceMs) query.set("from_ms", `${more.sinceMs}`);
+    if (more.descending) query.set("descending", "true");
     return this.#page(`/v1/namespaces/${lane}/messages?${query.toString()}`, boundNetwork);
   }
 

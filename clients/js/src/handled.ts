@@ -14,21 +14,29 @@ const DIGITS = 16;
 
 /** The ids that were added last. */
 export class RecentIds {
-  readonly #ids = new Set<string>();
+  /** Each with its message's timestamp, if that is known. */
+  readonly #ids = new Map<string, number>();
   /** Kept, because a new iterator would step over every deleted id again. */
-  readonly #oldest = this.#ids.values();
+  readonly #oldest = this.#ids.entries();
   /** Those that were added since the caller last cleared this; undefined if nobody saves them. */
   fresh: string[] | undefined;
+
+  /** Every message that was added with a later timestamp is remembered. */
+  forgottenMs = 0;
 
   constructor(private readonly countMax: number) {}
 
   /** Returns false if the message was remembered already. */
-  add({ contentId }: Pick<Header, "contentId">): boolean {
+  add({ contentId, timestamp = 0 }: Pick<Header, "contentId"> & { timestamp?: number }): boolean {
     const id = contentId.slice(0, DIGITS);
     if (this.#ids.has(id)) return false;
-    this.#ids.add(id);
+    this.#ids.set(id, timestamp);
     this.fresh?.push(id);
-    if (this.#ids.size > this.countMax) this.#ids.delete(this.#oldest.next().value ?? "");
+    if (this.#ids.size > this.countMax) {
+      const [oldest, dateMs] = this.#oldest.next().value ?? ["", 0];
+      this.#ids.delete(oldest);
+      this.forgottenMs = Math.max(this.forgottenMs, dateMs);
+    }
     return true;
   }
 
@@ -36,13 +44,8 @@ export class RecentIds {
     return this.#ids.has(contentId.slice(0, DIGITS));
   }
 
-  /** Whether an id may have been forgotten. */
-  get isFull(): boolean {
-    return this.#ids.size >= this.countMax;
-  }
-
   last(count: number): string[] {
-    return [...this.#ids].slice(-count);
+    return [...this.#ids.keys()].slice(-count);
   }
 
   /** Adds ids that were joined into one text. */

@@ -14,7 +14,7 @@ const TOPICS_MAX = 256;
 const HEADS_OF_A_FRAME = 1000;
 /**
  * A witness must not keep the client busy. A stream may begin with a listing of twice the lanes that a relay has by
- * default. Each call of `follow` then allows a few more frames, and enough for twice the lanes that its readers have.
+ * default. Each period then allows a few more frames, and enough for twice the lanes that its readers have.
  */
 const FRAMES_MAX = 512;
 const FRAMES_OF_A_PERIOD = 8;
@@ -60,6 +60,8 @@ interface Followed {
   readonly pack: readonly Watched[];
   /** How many more the stream may have. */
   frames: number;
+  /** By `performance.now`, when it was last given more. */
+  at: number;
 }
 
 export class HeadStreams {
@@ -88,17 +90,12 @@ export class HeadStreams {
       ([, { pack }]) => merge || !pack.some(({ claims }) => wanted.has(claims)),
     );
     for (const [stream] of needless) this.#streams.delete(stream);
-    for (const followed of this.#streams.values()) {
-      const lanes = followed.pack.reduce((sum, each) => sum + each.lanes.size + each.claims.lanes.size, 0);
-      const more = FRAMES_OF_A_PERIOD + (2 * lanes) / HEADS_OF_A_FRAME;
-      followed.frames = Math.min(followed.frames, FRAMES_MAX) + more;
-      for (const { claims } of followed.pack) wanted.delete(claims);
-    }
+    for (const { pack } of this.#streams.values()) for (const { claims } of pack) wanted.delete(claims);
     if (!this.#socket?.isOpen) this.#socket = new RelaySocket(http.openSocket(token, true), http, token, true);
     const everyMs = Math.min(Math.max(EVERY_MS_MIN, Math.round(http.connection.timeoutMs)), EVERY_MS_MAX);
     for (const pack of packed(watched.filter(({ claims }) => wanted.has(claims)))) {
       const stream = this.#socket.add(http, token, "heads", requestOf(pack, everyMs), []);
-      const followed = { pack, frames: FRAMES_MAX };
+      const followed = { pack, frames: FRAMES_MAX, at: performance.now() };
       for (const { claims } of pack) claims.lossy = false;
       this.#streams.set(stream, followed);
       this.#read(stream, followed).catch((error: unknown) => {
@@ -124,6 +121,12 @@ export class HeadStreams {
     for (const each of pack) byTopic.set(each.relays.namespace, [...(byTopic.get(each.relays.namespace) ?? []), each]);
     for await (const frame of stream.frames()) {
       if (!this.#streams.has(stream)) return;
+      const periods = Math.floor((performance.now() - followed.at) / this.http.connection.timeoutMs);
+      if (periods) {
+        const lanes = pack.reduce((sum, each) => sum + each.lanes.size + each.claims.lanes.size, 0);
+        const more = FRAMES_OF_A_PERIOD + (2 * lanes) / HEADS_OF_A_FRAME;
+        [followed.frames, followed.at] = [Math.min(followed.frames, FRAMES_MAX) + more, performance.now()];
+      }
       if (--followed.frames < 0) throw new RemoteError(`${url} sends too many heads`);
       parsing(url, () => {
         const { type, heads, cursor } = object(JSON.parse(string(frame)));

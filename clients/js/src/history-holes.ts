@@ -3,12 +3,11 @@
 import type { Gap } from "./events.js";
 import { type Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
+import { fetchRanges } from "./range-fetcher.js";
 import { add, covers, intersect, type Range, subtract } from "./ranges.js";
+import { type Answer, type Answers, judge } from "./reader/verdicts.js";
 import type { MessageRecord } from "./records.js";
 import { RelayHeads } from "./relay-heads.js";
-
-/** Up to where a relay has deleted what it does not give: by expiry, and in any way; and what it has erased. */
-type Deleted = readonly [expired: number, any: number, erased: readonly Range[]];
 
 /** Returns the holes of each lane; the records are in the order of a page. */
 function holesOf(records: readonly MessageRecord[]): Map<string, Range[]> {
@@ -30,8 +29,8 @@ function holesOf(records: readonly MessageRecord[]): Map<string, Range[]> {
 
 export class HoleSearch {
   readonly #heads: RelayHeads;
-  /** By lane: what no relay has given, and what the relays that answered have deleted. */
-  readonly #lanes = new Map<string, { open: Range[]; deleted: Deleted[] }>();
+  /** By lane: what no relay has given, and what each has said of that. */
+  readonly #lanes = new Map<string, { open: Range[]; answers: Answers }>();
 
   constructor(
     private readonly relays: Failover,
@@ -46,11 +45,11 @@ export class HoleSearch {
     const { relays } = this;
     const found: MessageRecord[] = [];
     for (const [lane, open] of holesOf(records)) {
-      const state = { open, deleted: [] as Deleted[] };
+      const state = { open, answers: [] as (Answer | undefined)[] };
       this.#lanes.set(lane, state);
-      for (const gateway of [relays.current, ...relays.others(relays.current)]) {
-        const deleted = state.open.length ? await orNothing(this.#read(gateway, lane, state, found)) : undefined;
-        if (deleted) state.deleted.push(deleted);
+      for (const gateway of new Set([relays.current, ...relays.all])) {
+        const asks = state.open.length && (gateway === relays.current || !gateway.http.state.silent);
+        state.answers.push(asks ? await orNothing(this.#read(gateway, lane, state, found)) : undefined);
       }
     }
     return found;
@@ -59,50 +58,26 @@ export class HoleSearch {
   /** Returns the gaps that remain in the page after `fill`. */
   gaps(records: readonly MessageRecord[], topic: string): Gap[] {
     return [...holesOf(records)].flatMap(([lane, holes]) => {
-      const { open = [], deleted = [] } = this.#lanes.get(lane) ?? {};
-      const agreed = (kind: 0 | 1, last: number): boolean =>
-        deleted.length > 0 && deleted.every((each) => each[kind] >= last);
+      const { open = [], answers = [] } = this.#lanes.get(lane) ?? {};
       return holes
         .flatMap((hole) => intersect(open, ...hole))
-        .map(([first, last]): Gap => {
-          if (deleted.length > 0 && deleted.every((each) => covers(each[2], first, last))) {
-            return { type: "gap", lane, first, last, reason: "evicted", topic, erased: true };
-          }
-          const reason = agreed(0, last) ? "expired" : agreed(1, last) ? "evicted" : "missing";
-          return { type: "gap", lane, first, last, reason, topic };
-        });
+        .flatMap(([first, last]) => judge({ type: "gap", lane, first, last, reason: "missing", topic }, answers))
+        .map(({ gap }) => gap);
     });
   }
 
-  /** Reads the span of a lane's holes at once, since a queue may have one after each message. */
-  async #read(gateway: Gateway, lane: string, state: { open: Range[] }, found: MessageRecord[]): Promise<Deleted> {
-    const { boundNetwork } = await this.relays.knownLimits(gateway);
-    const {
-      floorSeq = 0,
-      contiguousSeq = 0,
-      latestSeq = 0,
-      messages = 0,
-      erased = [],
-    } = (await this.#heads.head(gateway, lane)) ?? {};
-    const last = state.open.at(-1)?.[1] ?? 0;
-    let [next, count, whole] = [Math.max(state.open[0]?.[0] ?? 0, floorSeq + 1), 0, true];
-    while (next <= last) {
-      // The page has room only for the newest.
-      if (count > 2 * this.limit && next < last - this.limit) [next, whole] = [last - this.limit, false];
-      const from = next;
-      const page = await gateway.page(lane, [from, last], "", boundNetwork);
-      for (const record of page.records) {
-        const { namespaceId, seq } = record.header;
-        if (namespaceId !== lane || seq < next || seq > last) continue;
-        [next, count] = [seq + 1, count + 1];
-        if (!covers(state.open, seq)) continue;
-        state.open = subtract(state.open, seq);
-        found.push(record);
+  /** Reads the newest first, since the page has room only for those. */
+  async #read(gateway: Gateway, lane: string, state: { open: Range[] }, found: MessageRecord[]): Promise<Answer> {
+    for (let ranges = state.open, count = 0; ;) {
+      const answer = await fetchRanges(this.relays, this.#heads, gateway, { lane, ranges }, true);
+      const { messages = [] } = answer;
+      for (const record of messages) {
+        if (covers(state.open, record.header.seq)) found.push(record);
+        state.open = subtract(state.open, record.header.seq);
       }
-      if (!page.cursor) break;
-      if (next === from) return [floorSeq, floorSeq, erased];
+      ranges = intersect(ranges, 1, (messages.at(-1)?.header.seq ?? 0) - 1);
+      if (!answer.hasMore || !ranges.length) return answer;
+      if ((count += messages.length) >= this.limit) return {};
     }
-    // A queue deletes above the floor, and then has fewer messages than sequences.
-    return [floorSeq, whole && messages < latestSeq - floorSeq ? Math.max(floorSeq, contiguousSeq) : floorSeq, erased];
   }
 }

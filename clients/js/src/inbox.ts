@@ -1,12 +1,6 @@
-/** Verified messages and events that wait for the application. */
+/** Verified messages, events and changes of the position that wait for the application. */
 
-import { RemoteError } from "./errors.js";
-import type { SubscriberEvent } from "./events.js";
-import { isRelayError } from "./failover.js";
-import type { Gateway } from "./gateway.js";
-import { isUnverifiable } from "./header.js";
-import type { JudgedGap, Progress } from "./position.js";
-import type { MessageRecord } from "./records.js";
+import type { Item } from "./reader/actions.js";
 import { Condition, nextTask } from "./wait.js";
 
 const ITEMS_MAX = 64;
@@ -14,71 +8,63 @@ const BYTES_MAX = 8 * 1024 * 1024;
 /** Verifying a long history would otherwise freeze a page. */
 const BUSY_MS_MAX = 10;
 
-export type Item = MessageRecord | Progress | JudgedGap | SubscriberEvent;
+export type Queued = Exclude<Item, { type: "started" }>;
 
-function sizeOf(item: Item | undefined): number {
-  return item?.type === "record" ? (item.payload?.length ?? 0) : 0;
+function sizeOf(item: Queued | undefined): number {
+  const record = item?.type === "passed" ? item.record : item;
+  return record?.type === "record" ? (record.payload?.length ?? 0) : 0;
 }
 
 export class Inbox {
   readonly changed = new Condition();
-  readonly #items: Item[] = [];
+  readonly #items: Queued[] = [];
   #bytes = 0;
+  /** Counts the times that the application has made room. */
+  #drains = 0;
   #yieldedAt = 0;
+  /** Until when a new message last had to wait for room. */
+  #fullUntil = -Infinity;
 
   constructor(private readonly signal: AbortSignal) {}
 
-  get isFull(): boolean {
+  get #isFull(): boolean {
     return this.#items.length >= ITEMS_MAX || this.#bytes >= BYTES_MAX;
   }
 
-  /** Returns the highest sequence of a lane that waits here as a message or a gap. */
-  reached(lane: string): number {
-    let seq = 0;
-    for (const item of this.#items) {
-      if (item.type === "gap" && item.lane === lane && item.reason !== "displaced") seq = Math.max(seq, item.last);
-      if (item.type === "record" && item.header.namespaceId === lane && !item.contested) {
-        seq = Math.max(seq, item.header.seq);
-      }
-    }
-    return seq;
+  /** Returns whether a new message has had to wait for room since a time. */
+  wasFull(since: number): boolean {
+    return this.#fullUntil >= since;
   }
 
-  /** Waits while the inbox is full. */
-  async put(item: Item): Promise<void> {
-    await this.changed.until(() => !this.isFull, this.signal);
-    this.#items.push(item);
-    this.#bytes += sizeOf(item);
-    this.changed.notify();
+  /** Resolves once there was room, although a busier task may have taken it since. */
+  async room(isNew: boolean): Promise<void> {
+    if (this.#isFull) {
+      const drains = this.#drains;
+      if (isNew) this.#fullUntil = Infinity;
+      await this.changed.until(() => drains !== this.#drains, this.signal);
+      if (isNew) this.#fullUntil = performance.now();
+    }
     if (performance.now() - this.#yieldedAt > BUSY_MS_MAX) {
       await nextTask();
       this.#yieldedAt = performance.now();
     }
+    this.signal.throwIfAborted();
   }
 
-  /** Puts a message, after asking its relay for a payload that is missing. */
-  async putRecord(record: MessageRecord, gateway: Gateway): Promise<void> {
-    let { payload } = record;
-    try {
-      if (!isUnverifiable(record.header)) payload ??= await gateway.payload(record.header);
-    } catch (error) {
-      if (!isRelayError(error) || error instanceof RemoteError) throw error; // otherwise it becomes a gap
-    }
-    await this.put({ ...record, payload });
+  /** It does not wait, so that the inbox has the order of the reader's decisions. */
+  put(item: Queued): void {
+    this.#items.push(item);
+    this.#bytes += sizeOf(item);
+    this.changed.notify();
   }
 
-  peek(): Item | undefined {
+  peek(): Queued | undefined {
     return this.#items[0];
   }
 
   shift(): void {
     this.#bytes -= sizeOf(this.#items.shift());
+    if (!this.#isFull) this.#drains++;
     this.changed.notify();
-  }
-
-  /** Resolves when every message and gap has been taken, and so is part of the position. */
-  drained(): Promise<void> {
-    const moves = (item: Item): boolean => ["record", "gap", "beyond", "progress"].includes(item.type);
-    return this.changed.until(() => !this.#items.some(moves), this.signal);
   }
 }

@@ -18,8 +18,8 @@ export class PatternGateway extends Gateway {
   }
 
   /** Every use of a relay begins with this, so one without patterns fails here. */
-  override async limits(): Promise<Limits> {
-    const limits = await super.limits();
+  override async limits(clock?: () => number): Promise<Limits> {
+    const limits = await super.limits(clock);
     if (limits.hasPatterns) return limits;
     throw olderRelay(this.http.url, { status: 404, problem: { code: "gateway.absent" } }, "patterns");
   }

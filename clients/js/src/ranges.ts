@@ -20,3 +20,11 @@ export function add(ranges: readonly Range[], first: number, last: number): Rang
   const joined: Range = [Math.min(first, touching[0]?.[0] ?? first), Math.max(last, touching.at(-1)?.[1] ?? last)];
   return [...intersect(ranges, 0, joined[0] - 1), joined, ...intersect(ranges, joined[1] + 1, Infinity)];
 }
+
+export function union(ranges: readonly Range[], others: readonly Range[]): Range[] {
+  return others.reduce<Range[]>((found, each) => add(found, ...each), [...ranges]);
+}
+
+export function minus(ranges: readonly Range[], others: readonly Range[]): Range[] {
+  return others.reduce<Range[]>((rest, each) => subtract(rest, ...each), [...ranges]);
+}

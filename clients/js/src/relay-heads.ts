@@ -4,8 +4,9 @@
  */
 
 import { type Failover, orNothing } from "./failover.js";
-import type { Gateway, Head } from "./gateway.js";
-import { CLOCKS_APART_MS, LANES_LIMIT_MAX, type LaneStart } from "./position.js";
+import { CLOCK_ERROR_MS_MAX, type Gateway, type Head } from "./gateway.js";
+import { LANES_LIMIT_MAX } from "./position.js";
+import type { Mark } from "./reader/actions.js";
 
 /** Single heads asked of one relay within a timeout; for more, all heads are listed once. */
 const LOOKUPS_MAX = 16;
@@ -54,39 +55,42 @@ export class RelayHeads {
 }
 
 /**
- * Returns the latest date that a start can have, or undefined if no other relay tells the time. A start that a relay
- * dated tomorrow would hide the messages until then. This clock may be behind, so it alone refutes nothing.
+ * Returns what to add to this machine's clock, given the time of the current relay. One relay alone must not move it,
+ * or it could date a start tomorrow; so the relay that is nearest to this machine decides.
  */
-export async function latestDate(relays: Failover, claimedMs: number): Promise<number | undefined> {
-  if (claimedMs <= Date.now() + CLOCKS_APART_MS) return Date.now() + CLOCKS_APART_MS;
+export async function clockOffset(relays: Failover, relayMs: number): Promise<number> {
+  const ownMs = relayMs && relayMs - Date.now();
+  if (Math.abs(ownMs) <= CLOCK_ERROR_MS_MAX) return 0;
+  if (relays.all.length < 2) return ownMs;
   await relays.askOthers((gateway) => gateway.limits(Date.now));
-  const times = relays.others(relays.current).flatMap(({ timeMs }) => timeMs || []);
-  return times.length ? Math.max(Date.now(), Math.min(...times)) + CLOCKS_APART_MS : undefined;
+  const others = relays.others(relays.current).flatMap(({ timeMs, offsetMs }) => (timeMs ? offsetMs : []));
+  return [ownMs, ...others].sort((x, y) => Math.abs(x) - Math.abs(y))[0] ?? 0;
 }
 
 /**
- * Returns the lanes in which another relay is ahead of the current one, and where they end; with `all`, the others too.
+ * Returns where the lanes end at any relay. A head needs no proof if the current relay has it or two have reached it;
+ * but a date in the future would hide what is published until then, so that needs two or a proof.
  */
-export async function latestStarts(relays: Failover, all: boolean): Promise<Map<string, LaneStart>> {
-  const others = relays.others(relays.current);
-  const [own, ...listings] = await Promise.all([
-    listHeads(relays, relays.current),
-    ...others.map((gateway) => orNothing(listHeads(relays, gateway))),
-  ]);
-  const found = new Map<string, LaneStart>();
-  for (const head of all ? own.values() : []) {
-    found.set(head.lane, { seq: head.latestSeq, timestamp: head.latestTimestamp });
+export async function latestStarts(relays: Failover): Promise<Map<string, Mark>> {
+  const gateways = [relays.current, ...relays.others(relays.current)];
+  const listings = await Promise.all(
+    gateways.map((gateway, index) => (index ? orNothing(listHeads(relays, gateway)) : listHeads(relays, gateway))),
+  );
+  const found = new Map<string, Mark>();
+  for (const lane of new Set(listings.flatMap((heads) => [...(heads?.keys() ?? [])]))) {
+    const heads = listings.flatMap((each) => each?.get(lane) ?? []).sort((x, y) => y.latestSeq - x.latestSeq);
+    const seq = Math.max(listings[0]?.get(lane)?.latestSeq ?? 0, heads[1]?.latestSeq ?? 0);
+    const dates = heads.flatMap((each) => (each.latestSeq === seq ? each.latestTimestamp : [])).sort((x, y) => y - x);
+    const newestMs = Math.min(dates[0] ?? 0, gateways[1] ? Date.now() : Infinity);
+    if (seq) found.set(lane, { seq, timestamp: Math.max(newestMs, dates[1] ?? 0) });
   }
-  for (const [index, gateway] of others.entries()) {
+  for (const [index, gateway] of gateways.entries()) {
     let unproven = 0;
     for (const { lane, latestSeq: seq, latestTimestamp } of listings[index]?.values() ?? []) {
-      if (seq <= (found.get(lane)?.seq ?? own.get(lane)?.latestSeq ?? 0)) continue;
-      // A single relay that overstated a head could make a subscriber skip future messages.
-      const confirmed = listings.filter((heads) => (heads?.get(lane)?.latestSeq ?? 0) >= seq).length > 1;
+      const known = found.get(lane) ?? { seq: 0, timestamp: Infinity };
+      if (seq < known.seq || (seq === known.seq && latestTimestamp <= known.timestamp)) continue;
       const { boundNetwork } = await relays.knownLimits(gateway);
-      const timestamp = confirmed
-        ? latestTimestamp
-        : (await orNothing(gateway.header(lane, seq, boundNetwork)))?.timestamp;
+      const timestamp = (await orNothing(gateway.header(lane, seq, boundNetwork)))?.timestamp;
       if (timestamp !== undefined) found.set(lane, { seq, timestamp });
       else if (gateway.http.state.silent || ++unproven === UNPROVEN_MAX) break;
     }

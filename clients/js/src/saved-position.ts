@@ -8,14 +8,13 @@
  */
 
 import { array, integer, type JsonObject, object } from "./json.js";
-import { CLOCKS_APART_MS, IDS_MAX, type Position } from "./position.js";
+import { HANDLED_MAX, IDS_MAX, type Position } from "./position.js";
+import { CLOCKS_APART_MS } from "./reader/lanes.js";
 import { KEEP_MS_UNKNOWN, lockSoon, type Release, type Store, storing } from "./store.js";
 
 /** A segment of the log is full beyond so many lanes, or ids. */
 const RECENT_MAX = 64;
 const RECENT_IDS_MAX = 256;
-/** Ids of handled messages in a snapshot. An older one is repeated if its sequence is signed again. */
-const HANDLED_MAX = 16_384;
 /** Retired positions in each of sixteen values. The oldest is forgotten beyond this, and its reader starts again. */
 const RETIRED_MAX = 1024;
 
@@ -65,15 +64,18 @@ export class SavedPosition {
       if (!snapshot) {
         const [, times] = (await this.#retired()).find(([name]) => name === this.name) ?? [];
         if (times) this.position.restoreTimes(object(times));
+        this.#restoreRetired();
         return !!times;
       }
       this.#generation = integer(snapshot["generation"]);
       for (let index = 0; ; index++) {
         const segment = await this.#read(this.#segmentName(index));
-        if (segment?.["generation"] !== this.#generation) return true;
+        if (segment?.["generation"] !== this.#generation) break;
         this.#beginSegment(index);
         this.#restore(segment); // counts as changed, so the next write of the segment has it again
       }
+      this.#restoreRetired(snapshot);
+      return true;
     });
   }
 
@@ -195,6 +197,11 @@ export class SavedPosition {
     [this.#segment, this.#savedIds, handled.fresh, contested.fresh] = [index, 0, [], []];
   }
 
+  /** A retired position, or one of an earlier release, has forgotten every lane at the horizon. */
+  #restoreRetired(snapshot?: JsonObject): void {
+    this.position.retired.restore(snapshot?.["retired"] ?? [this.position.horizonMs]);
+  }
+
   #restore(saved: JsonObject): void {
     this.position.restoreTimes(saved);
     for (const row of array(saved["lanes"])) this.position.restore(row);
@@ -222,6 +229,7 @@ export class SavedPosition {
       ...position.times,
       lanes: rows,
       ...ids,
+      ...(name === this.name && { retired: position.retired }),
     });
     const write = async (): Promise<void> => {
       await this.store.set(name, text);

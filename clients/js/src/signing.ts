@@ -4,7 +4,7 @@
  */
 
 import type { Connection } from "./connection.js";
-import { RemoteError } from "./errors.js";
+import { logWarning, RemoteError } from "./errors.js";
 import type { Http } from "./http.js";
 import type { JsonObject } from "./json.js";
 import { probeRelay } from "./probe.js";
@@ -15,6 +15,9 @@ const VOTES_MS = 1000;
 
 /** Without an entry while there has only been a tie. */
 const decided = new WeakMap<Connection, string>();
+
+/** Those that have warned of one relay under two addresses. */
+const warned = new WeakSet<Connection>();
 
 /** Returns the name to which a relay says that signatures are bound; empty if they are not. */
 export function boundNetworkOf({ signing, network }: JsonObject): string {
@@ -53,6 +56,11 @@ export async function requireMajority(own: Http, all: readonly Http[]): Promise<
       Promise.any(enough).catch(() => undefined),
     );
     own.signal.throwIfAborted();
+  }
+  const [same] = answers().find(([url, { peerId }]) => url !== own.url && peerId && peerId === ours["peerId"]) ?? [];
+  if (same && !warned.has(connection)) {
+    warned.add(connection);
+    logWarning(new Error(`${own.url} and ${same} are one relay, so neither checks the other`));
   }
   const [most, next] = sides();
   if (most && most[1].length !== next?.[1].length) decided.set(connection, most[0]);

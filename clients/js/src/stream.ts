@@ -1,34 +1,26 @@
-/** Keeps a subscription open at some relay, and fills the inbox from it. */
+/** Keeps a subscription open at some relay, and gives its events to the reader. */
 
 import type { SocketStream } from "./socket-stream.js";
 import { logWarning, RefusedError, RemoteError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move } from "./failover.js";
-import {
-  type MoreStarts,
-  type Named,
-  OPTIONAL_MEMBERS,
-  parseFrame,
-  type StreamEvent,
-  type Subscribed,
-  subscribeFrames,
-} from "./frames.js";
+import { OPTIONAL_MEMBERS, parseFrame, type StreamEvent, subscribeFrames } from "./frames.js";
 import type { Gateway } from "./gateway.js";
 import { olderRelay } from "./responses.js";
 import type { Inbox } from "./inbox.js";
-import type { Fetched, Intake } from "./intake.js";
+import { isUnverifiable } from "./header.js";
+import type { Input, Subscribed } from "./reader/actions.js";
+import { CLOCKS_APART_MS } from "./reader/lanes.js";
+import { ReaderDriver } from "./reader-driver.js";
+import type { Senders } from "./senders.js";
 import { openStream } from "./relay-socket.js";
-import { CLOCKS_APART_MS, LANES_LIMIT_MAX, type LaneStart, type Position } from "./position.js";
+import { LANES_LIMIT_MAX, type Position } from "./position.js";
 import { type MessageRecord, verifiedRecords } from "./records.js";
-import { latestDate, latestStarts } from "./relay-heads.js";
+import { clockOffset, latestStarts } from "./relay-heads.js";
 import type { StartMembers } from "./start.js";
 import { after } from "./wait.js";
 import type { Witnesses } from "./witnesses.js";
 
-/** Whatever horizon a relay names, a lane is kept for so many timeouts by this clock, up to ten minutes. */
-const KEPT_TIMEOUTS = 120;
-const KEPT_MS_MAX = 600_000;
-const WAITING_MAX = 4096;
-/** With several relays, the first subscription must be taken within so many timeouts; later the audit notices. */
+/** With several relays, the first subscription must be taken within so many timeouts; later a witness shows it. */
 const OPENING_TIMEOUTS = 3;
 
 /** Merges the frames that list the lanes' starts. They apply only together, since a lane without one is read from 0. */
@@ -42,20 +34,10 @@ function withStarts(head: Subscribed | undefined, event: StreamEvent | undefined
 }
 
 export class Stream {
-  /** The horizon of the current relay when it took the subscription. */
-  horizonMs = 0;
+  readonly driver: ReaderDriver;
   /** Whether a frame is being handled, so that others may wait behind it. */
   isHandling = false;
-  /** Of the last progress that the current relay has sent. */
-  completeMs = 0;
-  #awaitsOldest = false;
-  /** The current relay's clock minus `performance.now`; 0 if it does not say. */
-  #clockMs = 0;
   #handledBytes = 0;
-  /** What the current relay has declared that it will not send: by date, by lane, or in lanes that it cannot follow. */
-  #expiredMs = 0;
-  readonly #waiting = new Map<string, number>();
-  #dropsLanes = false;
   #stream: SocketStream | undefined;
   #outage = false;
   /** It doubles, so that many positions get through a slow link. */
@@ -66,27 +48,23 @@ export class Stream {
     private readonly relays: Failover,
     private readonly position: Position,
     private readonly inbox: Inbox,
-    private readonly intake: Intake,
-    private readonly witnesses: Witnesses,
+    private readonly senders: Senders,
+    witnesses: Witnesses,
     /** Where a new position starts; undefined once it has begun, since nothing may be skipped then. */
     private start: StartMembers | undefined,
-    private readonly onSubscribed: () => void,
-  ) {}
+  ) {
+    this.driver = new ReaderDriver(relays, position, inbox, senders, witnesses, this, !!start);
+  }
 
   /** Grows while the relay's socket is in use, or this stream works through what has arrived. */
   get bytes(): number {
     return this.relays.current.http.state.receivedBytes + this.#handledBytes;
   }
 
-  /** The current relay's time; 0 if it does not say. */
-  get relayMs(): number {
-    return this.#clockMs && this.#clockMs + performance.now();
-  }
-
   /** Runs until the subscriber closes, or no relay can serve it. */
   async run(): Promise<never> {
     for (;;) {
-      await this.inbox.drained();
+      await this.inbox.room(false);
       const gateway = this.relays.current;
       try {
         await this.#read(gateway);
@@ -104,23 +82,6 @@ export class Stream {
     this.#stream?.close();
   }
 
-  /** Names a relay for messages that another had, and leaves it, unless it has declared that it lacks them. */
-  async blame(from: Gateway, { witness, newestMs, ...range }: Fetched): Promise<void> {
-    if (newestMs <= this.#expiredMs || this.#dropsLanes || range.last <= (this.#waiting.get(range.lane) ?? 0)) return;
-    if (!(await this.leave(from, witness))) return;
-    await this.inbox.put({ type: "withheld", relay: from.http.url, witness: witness.http.url, ...range });
-  }
-
-  /** Moves the client's subscribers to a witness that is ahead; returns whether it has. */
-  async leave(from: Gateway, witness: Gateway): Promise<boolean> {
-    const { relays } = this;
-    // An impaired relay may be ahead in what only it was given; the subscriber would come back.
-    const worse = (await relays.impairment(witness)) && (await relays.impairment(from)) === "";
-    if (worse || from !== relays.current) return false;
-    this.witnesses.move(from, witness);
-    return true;
-  }
-
   /** Leaves each relay that becomes impaired for a better one. */
   async watch(): Promise<never> {
     for (;;) this.#leave(await this.relays.untilBetter(this.relays.signal));
@@ -128,7 +89,9 @@ export class Stream {
 
   #leave(move: Move | undefined): boolean {
     const { relays, inbox } = this;
-    const warn = (error: Error): void => void inbox.put({ type: "disconnected", error }).catch(() => undefined);
+    const warn = (error: Error): void => {
+      inbox.put({ type: "disconnected", error });
+    };
     if (!relays.move(move, relays.opened ? warn : logWarning)) return false;
     if (relays.opened) this.moveTo(relays.current);
     return true;
@@ -145,10 +108,9 @@ export class Stream {
     // An earlier relay gives no timestamps with the starts of a pattern.
     const undated = !!patterns && omitted.has("progress");
     this.position.limit(positionsMax);
-    if (this.#startsAtLatest && (undated || all.length > 1)) {
-      for (const [name, start] of await latestStarts(this.relays, undated)) this.position.begin(name, start);
-    }
-    const [request, rest] = subscribeFrames(this.relays, this.position, this.start, omitted);
+    if (this.#startsAtLatest && (undated || all.length > 1)) await this.#startAtHeads();
+    const { driver } = this;
+    const [request, rest] = subscribeFrames(this.relays, driver.reader, this.start, omitted);
     const stream = (this.#stream = await openStream(http, "subscribe", request, rest));
     const waitMs = this.relays.opened || all.length < 2 ? Infinity : this.#openingTimeouts * http.timeoutMs;
     const stopWaiting = after(waitMs, () => {
@@ -158,6 +120,11 @@ export class Stream {
     });
     try {
       if (gateway !== this.relays.current) return; // `moveTo` was called meanwhile
+      driver.setTime();
+      driver.reader.opened(
+        all.indexOf(gateway),
+        ["after", "last", "since"].some((name) => request[name]),
+      );
       let subscribed: Subscribed | undefined;
       let topic = patterns ? undefined : gateway.topic;
       for await (const frame of stream.frames()) {
@@ -168,12 +135,11 @@ export class Stream {
           subscribed = withStarts(subscribed, event, http.url);
           if (!subscribed.more) await this.#subscribed(subscribed, gateway);
         } else if (event?.type === "topic") topic = patterns?.learn(event.name) ?? topic;
-        else if (event && event.type !== "subscribed" && event.type !== "positions") await this.#handle(event, gateway);
+        else if (event && event.type !== "subscribed" && event.type !== "positions") await this.#handle(event);
         if (typeof frame !== "string") {
           if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
           for (const record of verifiedRecords(frame, topic, boundNetwork)) {
-            if (this.#awaitsOldest) await this.#noteOldest(record);
-            await this.#blameFor(gateway, await this.intake.message(record, gateway));
+            await this.#handle(await this.#withPayload(record, gateway));
           }
         }
         this.isHandling = false;
@@ -181,111 +147,70 @@ export class Stream {
       }
     } finally {
       stopWaiting();
+      driver.reader.closed();
       this.isHandling = false;
       stream.close();
     }
-  }
-
-  /**
-   * Counts a new reader as up to date until the first message of its topic's backlog. It gets no progress before the end
-   * of that backlog, and a relay that restarts meanwhile cannot vouch for the time to live before its start.
-   */
-  async #noteOldest({ header, late }: MessageRecord): Promise<void> {
-    this.#awaitsOldest = false;
-    const completeMs = Math.min(header.timestamp - CLOCKS_APART_MS, this.position.beganMs);
-    if (late || completeMs <= this.position.completeMs) return;
-    await this.inbox.put({ type: "progress", completeMs, horizonMs: 0 });
-  }
-
-  async #blameFor(gateway: Gateway, fetched: Fetched | undefined): Promise<void> {
-    if (fetched) await this.blame(gateway, fetched);
   }
 
   get #startsAtLatest(): boolean {
     return !!this.start && "after" in this.start && this.start.after === "latest";
   }
 
-  async #handle(event: Exclude<StreamEvent, Subscribed | MoreStarts | Named>, gateway: Gateway): Promise<void> {
-    const { relays, position, inbox, intake } = this;
-    const { patterns } = relays;
-    switch (event.type) {
-      case "gap": {
-        const topic = patterns ? event.topic && patterns.learn(event.topic).name : gateway.topic.name;
-        const undated = (event.newestMs ?? 0) > Date.now() + CLOCKS_APART_MS;
-        return this.#blameFor(gateway, await intake.gap({ ...event, topic, undated }, gateway));
-      }
-      case "live":
-        relays.succeeded();
-        for (const [lane, { seq }] of event.lanes) {
-          if (position.startsAfresh && !intake.reached(lane)) continue;
-          await this.#blameFor(gateway, await intake.passTo(lane, seq, gateway.topic.name || undefined, gateway));
-          if (gateway !== relays.current) return;
-        }
-        return inbox.put({ type: "live" });
-      case "progress": {
-        const keptMs = Math.min(KEPT_TIMEOUTS * relays.failoverMs, KEPT_MS_MAX);
-        this.completeMs = event.completeMs;
-        return inbox.put({
-          ...event,
-          horizonMs: Math.min(event.horizonMs, Math.floor(Math.max(0, Date.now() - keptMs))),
-        });
-      }
-      case "waiting":
-        if (this.#waiting.size >= WAITING_MAX) this.#waiting.clear();
-        this.#waiting.set(event.lane, event.last);
-        break;
-      case "dropped":
-        this.#dropsLanes ||= event.lanes > 0;
+  async #startAtHeads(): Promise<void> {
+    const { table } = this.driver.reader;
+    for (const [name, start] of await latestStarts(this.relays)) {
+      // The heads of several relays have shown that its date is true, whatever this clock says.
+      const origin = { seq: start.seq, timestamp: Math.max(start.timestamp, table.clockMs) };
+      if (start.seq > (table.lanes.get(name)?.seq ?? 0)) this.position.update(name, { ...start, origin });
+      table.lanes.set(name, { ...this.position.of(name) });
     }
-    return inbox.put(event);
   }
 
-  /** Takes the relay's word for where lanes start. Only a reader that has asked for such a start does. */
-  async #begin({ lanes, since, expiredMs, nowMs }: Subscribed): Promise<void> {
-    const { relays, position, start } = this;
-    const askedMs = start && "since" in start ? start.since : 0;
-    // A lane without a date would never be compared. Only earlier relays, which give no time, omit that of a recent one.
-    const earlyMs = Math.min(nowMs || Infinity, Date.now()) - CLOCKS_APART_MS;
-    const dateOf = ({ seq, timestamp }: LaneStart): number => seq && (timestamp || (nowMs ? earlyMs : Infinity));
-    const claimedMs = lanes.reduce((most, [, each]) => Math.max(most, dateOf(each)), since);
-    const latestMs = relays.all.length > 1 ? await latestDate(relays, claimedMs) : undefined;
-    const believed = (each: LaneStart, latestMs: number): number =>
-      each.timestamp > latestMs ? earlyMs : Math.min(dateOf(each), latestMs);
-    for (const [name, each] of lanes.filter(([name]) => start ?? !position.lanes.has(name))) {
-      position.begin(name, latestMs ? { ...each, timestamp: Math.max(0, believed(each, latestMs)) } : each, since);
+  /** A large payload reaches a relay after its header; without it, the message becomes a gap. */
+  async #withPayload(record: MessageRecord, gateway: Gateway): Promise<MessageRecord> {
+    if (record.payload || isUnverifiable(record.header) || !this.senders.accepts(record)) return record;
+    for (const each of [gateway, ...this.relays.others(gateway)]) {
+      try {
+        return { ...record, payload: await each.payload(record.header) };
+      } catch (error) {
+        if (!isRelayError(error) || (error instanceof RemoteError && each === gateway)) throw error;
+      }
     }
-    position.noteUnlisted();
-    if (!start) return;
-    if (!relays.patterns) position.since = Math.min(since, Math.max(latestMs ?? since, askedMs));
-    const skippedMs = "last" in start ? expiredMs : askedMs ? askedMs - 1 : Infinity;
-    position.startMs = Math.max(0, Math.min(skippedMs, earlyMs));
+    return record;
+  }
+
+  async #handle(event: Input): Promise<void> {
+    const { relays, driver } = this;
+    if (event.type === "live") relays.succeeded();
+    if (event.type === "gap") {
+      const { patterns, current } = relays;
+      await driver.take({
+        ...event,
+        topic: patterns ? event.topic && patterns.learn(event.topic).name : current.topic.name,
+      });
+    } else await driver.take(event);
+    driver.reader.table.limit(this.position.lanesMax);
   }
 
   async #subscribed(subscribed: Subscribed, gateway: Gateway): Promise<void> {
-    const { nowMs, expiredMs, horizonMs, forgottenMs } = subscribed;
-    const { position, start } = this;
-    this.#clockMs = nowMs && nowMs - performance.now();
-    [this.completeMs, this.#expiredMs, this.#dropsLanes] = [0, Math.min(expiredMs, Date.now()), false];
-    this.#waiting.clear();
-    if (start ? !("after" in start && start.after === 0) : position.since && subscribed.since)
-      await this.#begin(subscribed);
-    if (start && nowMs) {
-      position.passedMs = expiredMs;
-      position.completeMs = this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1);
+    const { relays, position, start, driver } = this;
+    const { nowMs, expiredMs, forgottenMs } = subscribed;
+    driver.offsetMs = await clockOffset(relays, nowMs);
+    if (start) {
+      const clockMs = Date.now() + driver.offsetMs;
+      const skippedMs = "last" in start ? expiredMs : "since" in start ? start.since - 1 : start.after ? Infinity : 0;
+      position.startMs = Math.max(0, Math.min(skippedMs, Math.min(clockMs, Date.now()) - CLOCKS_APART_MS));
+      position.passedMs = Math.min(expiredMs, clockMs);
+      position.completeMs = nowMs && (this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1));
     }
-    this.#awaitsOldest = !!start && !this.relays.patterns;
-    this.start = undefined;
-    this.horizonMs = horizonMs;
-    position.beganMs = nowMs;
-    this.relays.opened = true;
-    this.onSubscribed();
-    if (this.#outage) await this.inbox.put({ type: "reconnected", relay: gateway.http.url });
+    if (this.#outage) this.inbox.put({ type: "reconnected", relay: gateway.http.url });
     this.#outage = false;
-    // A position of an earlier release does not say when it was last up to date.
-    const sinceMs = position.completeMs || position.newestMs;
-    if (forgottenMs <= sinceMs) return;
-    if (sinceMs) await this.inbox.put({ type: "missed", sinceMs });
-    await this.inbox.put({ type: "progress", completeMs: forgottenMs, horizonMs: 0 });
+    // A subscription by pattern names every lane, and needs no time to resume.
+    await driver.take(relays.patterns ? { ...subscribed, since: 0 } : subscribed);
+    if (start) position.since = driver.reader.since;
+    [this.start, relays.opened] = [undefined, true];
+    this.inbox.changed.notify();
   }
 
   #omitRefusedMember(error: unknown): boolean {
@@ -301,8 +226,8 @@ export class Stream {
 
   async #failed(gateway: Gateway, error: unknown): Promise<void> {
     if (this.relays.opened && isRelayError(error)) {
-      if (error instanceof RemoteError) await this.inbox.put({ type: "rejected", relay: gateway.http.url, error });
-      else if (!this.#outage) await this.inbox.put({ type: "disconnected", error });
+      if (error instanceof RemoteError) this.inbox.put({ type: "rejected", relay: gateway.http.url, error });
+      else if (!this.#outage) this.inbox.put({ type: "disconnected", error });
       this.#outage = true;
     }
     const where = error instanceof RefusedError && String(error.problem["where"]);

@@ -5,21 +5,14 @@
  * So the saved position never includes a message that the application has not handled.
  */
 
-import { Audit } from "./audit.js";
 import { connect, type Connection } from "./connection.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
-import { isDeleted, logEvent, type SubscriberEvent } from "./events.js";
+import { logEvent, type SubscriberEvent } from "./events.js";
 import { Failover } from "./failover.js";
-import { GapSearch } from "./gap-search.js";
-import { isUnverifiable } from "./header.js";
-import { Inbox, type Item } from "./inbox.js";
-import { Intake } from "./intake.js";
+import { Inbox, type Queued } from "./inbox.js";
 import { Message } from "./message.js";
 import { type ByPattern, Patterns, warnOfWildcards } from "./patterns.js";
 import { Position } from "./position.js";
-import { covers } from "./ranges.js";
-import { Refill } from "./refill.js";
-import { RelayHeads } from "./relay-heads.js";
 import { SavedPosition } from "./saved-position.js";
 import { Senders } from "./senders.js";
 import { type Last, type StartMembers, startMembers } from "./start.js";
@@ -64,10 +57,7 @@ export class Subscriber implements AsyncIterable<Message> {
   readonly #relays: Failover;
   readonly #position = new Position();
   readonly #senders: Senders;
-  readonly #heads: RelayHeads;
-  readonly #refill: Refill;
   readonly #onEvent: (event: SubscriberEvent) => void;
-  #stream: Stream | undefined;
   #saved: SavedPosition | undefined;
   #sweeping: Promise<void> | undefined;
   #failure: { error: unknown } | undefined;
@@ -85,14 +75,13 @@ export class Subscriber implements AsyncIterable<Message> {
     const subscriber = new Subscriber(
       pattern === undefined ? (topic as string) : new Patterns(pattern),
       relay,
-      refillMs,
       onEvent,
       new Senders(options.senders),
     );
     try {
       await opening(subscriber.#stop, options.signal, async () => {
         const resumed = options.store && (await subscriber.#restore(options.store, options.name ?? ""));
-        await subscriber.#subscribe(resumed ? undefined : members, Witnesses.of(relay));
+        await subscriber.#subscribe(resumed ? undefined : members, Witnesses.of(relay), refillMs);
         subscriber.#sweeping = options.store && sweep(options.store, Date.now, subscriber.#stop.signal);
       });
     } catch (error) {
@@ -105,7 +94,6 @@ export class Subscriber implements AsyncIterable<Message> {
   private constructor(
     topic: string | Patterns,
     relay: Connection,
-    refillMs: number,
     onEvent: (event: SubscriberEvent) => void,
     senders: Senders,
   ) {
@@ -114,8 +102,6 @@ export class Subscriber implements AsyncIterable<Message> {
     this.topic = typeof topic === "string" ? topic : (topic.texts[0] ?? "");
     if (typeof topic === "string") warnOfWildcards(topic);
     this.#senders = senders;
-    this.#heads = new RelayHeads(this.#relays, this.#position.lanes);
-    this.#refill = new Refill(this.#relays, this.#position, this.#inbox, this.#heads, refillMs);
     this.#onEvent = onEvent;
   }
 
@@ -161,33 +147,23 @@ export class Subscriber implements AsyncIterable<Message> {
     const resumed = await this.#saved.load();
     const texts = this.#relays.patterns?.texts;
     if (texts) this.#position.setScope(parseInt(valueName("", ...texts).slice(-12), 16));
-    this.#position.noteUnlisted();
     return resumed;
   }
 
-  async #subscribe(start: StartMembers | undefined, witnesses: Witnesses): Promise<void> {
-    const [relays, position, inbox, senders] = [this.#relays, this.#position, this.#inbox, this.#senders];
-    const search = new GapSearch(relays, this.#heads);
-    const intake = new Intake(relays, position, inbox, search, senders);
-    const stream = new Stream(relays, position, inbox, intake, witnesses, start, () => {
-      this.#refill.hurry();
-      this.#inbox.changed.notify();
-    });
-    this.#stream = stream;
+  async #subscribe(start: StartMembers | undefined, witnesses: Witnesses, refillMs: number): Promise<void> {
+    const relays = this.#relays;
+    const stream = new Stream(relays, this.#position, this.#inbox, this.#senders, witnesses, start);
     this.#background(stream.run());
     while (!relays.opened) {
       if (this.#failure) throw this.#failure.error;
       await this.#inbox.changed.wait();
     }
     if (relays.all.length > 1) {
-      const refill = this.#refill.hurry.bind(this.#refill);
-      this.#background(
-        new Audit({ relays, position, inbox, intake, search, senders, stream, witnesses, refill }).run(),
-      );
+      this.#background(stream.driver.check());
       this.#background(stream.watch());
     }
     await this.#saved?.save(this.#stop.signal);
-    this.#background(this.#refill.run());
+    this.#background(stream.driver.refill(refillMs));
   }
 
   #background(task: Promise<never>): void {
@@ -236,43 +212,17 @@ export class Subscriber implements AsyncIterable<Message> {
   }
 
   /** Applies the first item of the inbox to the position. */
-  #deliver(item: Item): Message | undefined {
+  #deliver(item: Queued): Message | undefined {
     const position = this.#position;
-    if (item.type === "progress") {
-      this.#inbox.shift();
-      if (position.advance(item)) this.#refill.hurry();
-      return undefined;
+    this.#inbox.shift();
+    if (item.type === "record") {
+      position.pass(item);
+      return item.payload && new Message(item.header, item.payload, item.late, item.topic.name);
     }
-    if (item.type === "record" && item.contested) {
-      this.#inbox.shift();
-      return this.#senders.accepts(item) && position.takeContested(item) && item.payload
-        ? new Message(item.header, item.payload, true, item.topic.name)
-        : undefined;
-    }
-    // The message stays in the inbox meanwhile, so it survives an `onEvent` that throws.
-    let events: SubscriberEvent[] = item.type === "record" ? position.approach(item) : [];
-    if (!events.length) {
-      this.#inbox.shift();
-      if (item.type === "beyond") {
-        const forgotten = position.isBehind(item.lane, this.#stream?.horizonMs);
-        // What fills a gap at a lane's end looks to the relay as if it had been signed again.
-        const fills = item.anew && covers(position.of(item.lane).gaps, item.held + 1, item.position);
-        if (item.anew) position.rewind(item.lane, item.held);
-        if (forgotten || fills) return undefined;
-      }
-      if (item.type !== "record") events = item.type === "gap" ? position.pass(item) : [item];
-      else if (!this.#senders.accepts(item)) position.take(item);
-      else if (isUnverifiable(item.header)) events = position.skip(item);
-      else if (!item.payload) events = position.postpone(item);
-      else {
-        const late = item.late || item.header.seq < position.of(item.header.namespaceId).seq;
-        return position.take(item) ? new Message(item.header, item.payload, late, item.topic.name) : undefined;
-      }
-    }
-    const isOpen = events.some((event) => event.type === "gap" && !isDeleted(event));
-    if (isOpen || ("unconfirmed" in item && item.unconfirmed)) this.#refill.hurry();
-    for (const event of events)
-      if (!("lane" in event) || this.#senders.owns(event.lane) !== false) this.#onEvent(event);
+    if (item.type === "passed") position.pass(item.record);
+    else if (item.type === "lane") position.update(item.name, item.position);
+    else if (item.type === "progress") position.advance(item);
+    else if (!("lane" in item) || this.#senders.owns(item.lane) !== false) this.#onEvent(item);
     return undefined;
   }
 }

@@ -12,11 +12,11 @@ import type { Gateway } from "./gateway.js";
 import { ReadersPoll } from "./head-poll.js";
 import { HeadStreams, type Watched } from "./head-streams.js";
 import { Http } from "./http.js";
+import { TURN_PERIODS } from "./reader/machine.js";
 import { RelayState } from "./relay-state.js";
 import { Condition, sleep } from "./wait.js";
 
-/** In timeouts: a witness's turn, and the time between two polls. */
-export const TURN_TIMEOUTS = 12;
+/** In timeouts: the time between two polls. */
 const POLL_TIMEOUTS = 3;
 /** How long a relay is polled before its socket is tried again; it may have been upgraded. */
 const POLLED_MS = 300_000;
@@ -114,7 +114,7 @@ class Rotation {
     void this.#run();
   }
 
-  rest(url: string, periods = TURN_TIMEOUTS): void {
+  rest(url: string, periods = TURN_PERIODS): void {
     const witness = this.#witnesses.find(({ http }) => http.url === url);
     if (witness) witness.restsUntil = Math.max(witness.restsUntil, performance.now() + periods * this.#periodMs);
   }
@@ -130,7 +130,7 @@ class Rotation {
         continue;
       }
       await this.#turn(witness).catch(() => {
-        this.rest(witness.http.url, Math.min(POLL_TIMEOUTS * 2 ** witness.failures++, TURN_TIMEOUTS));
+        this.rest(witness.http.url, Math.min(POLL_TIMEOUTS * 2 ** witness.failures++, TURN_PERIODS));
       });
       this.#witnesses.push(...this.#witnesses.splice(this.#witnesses.indexOf(witness), 1));
     }
@@ -170,14 +170,16 @@ class Rotation {
     periods: number,
     step: (watched: Watched[], beginsTurn: boolean) => Promise<void>,
   ): Promise<void> {
-    for (let passed = 0; this.#isAvailable(witness); passed += periods) {
-      const beginsTurn = passed % TURN_TIMEOUTS === 0;
-      if (beginsTurn && passed) {
+    // The turn is measured, since a hidden page sleeps for a minute.
+    for (let endsAt = 0; this.#isAvailable(witness);) {
+      const beginsTurn = performance.now() >= endsAt;
+      if (beginsTurn && endsAt) {
         witness.failures = 0;
         const waits = this.#witnesses.some((each) => each !== witness && this.#isAvailable(each));
         // The next turn of a relay that is polled may try its socket again.
         if (waits || periods === POLL_TIMEOUTS) return;
       }
+      if (beginsTurn) endsAt = performance.now() + (TURN_PERIODS - 0.5) * this.#periodMs;
       await step(await this.#watched(witness), beginsTurn);
       await sleep(periods * this.#periodMs, this.stop.signal);
     }

@@ -4,9 +4,10 @@ import { test } from "node:test";
 
 import { Client, logEvent, memoryStore, Publisher } from "../dist/index.js";
 import { Position } from "../dist/position.js";
+import { RetiredLanes } from "../dist/reader/retired.js";
 import { SavedPosition } from "../dist/saved-position.js";
 import { sweep } from "../dist/sweep.js";
-import { a, anHourLater, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
+import { a, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
 import { openPublisher, openSubscriber, put, signed, take, topicOf, untilEvent } from "./support.js";
 
 const [alice, bob] = [keyNumber(1), keyNumber(2)];
@@ -35,7 +36,7 @@ async function sizeOf(store) {
 }
 
 test("a position that never ends levels off, in memory and in its store", async () => {
-  const [store, position, sizes] = [memoryStore(), new Position(), []];
+  const [store, position, sizes] = [memoryStore(), new Position(new RetiredLanes(100)), []];
   const saved = new SavedPosition(position, store, "position");
   await saved.load();
   for (let now = 1; now <= 6000; now++) {
@@ -52,7 +53,8 @@ test("a position that never ends levels off, in memory and in its store", async 
   position.advance({ completeMs: 9000, horizonMs: 8000 });
   await saved.save();
   assert.deepEqual(await store.names(), ["position"]);
-  assert.ok((await sizeOf(store)) < 200);
+  const { retired, ...rest } = JSON.parse(await store.get("position"));
+  assert.deepEqual([retired.length, JSON.stringify(rest).length < 200], [1 + 100, true]);
 });
 
 test("a lane without a timestamp is dated when it is first seen, also over a restart", async () => {
@@ -83,47 +85,58 @@ test("the limit on lanes is the relay's", () => {
   assert.deepEqual([position.lanes.size, position.lanes.has("0"), position.lanes.has("149999")], [99_000, false, true]);
 });
 
-test("a dropped lane is read from its oldest message whatever the start was, and is no gap", async (t) => {
+test("a retired lane repeats nothing from before the start, and goes on without a gap", async (t) => {
   const [store, old] = [memoryStore(), signed(t, alice, 1, "before the start")];
   await put(a, old);
   const { timestamp } = old.header;
-  anHourLater(t);
-  const dropping = telling({}, progress(timestamp + 2, timestamp + 1));
-  const first = await openSubscriber(t, { store, start: "latest", relay: dropping.connect([a]) });
+  const retiring = telling({ expiredMs: 0 }, progress(timestamp + 2, timestamp + 1));
+  const first = await openSubscriber(t, { store, start: "latest", relay: retiring.connect([a]) });
   await untilEvent(first, "live");
   await first.close();
+  await put(a, signed(t, alice, 2, "after it", { timestamp: Date.now() + 5 }));
 
-  const network = telling({}, deleted(laneNumber(7), 4, { newestMs: timestamp }));
+  const network = new Network();
   const second = await openSubscriber(t, { store, start: "latest", relay: network.connect([a]) });
 
-  assert.deepEqual(await take(second, 1), ["before the start"]);
+  assert.deepEqual(await take(second, 1), ["after it"]);
   await untilEvent(second, "live");
   assert.deepEqual([lastRequest(network).positions, spans(second)], [{}, []]);
 });
 
-test("what an archive sends again of a dropped lane is passed over, unless the run has a new pattern", async (t) => {
+test("no horizon and no time of expiry hides a hole, also over a restart", async (t) => {
+  const [store, tomorrow] = [memoryStore(), Date.now() + DAY_MS];
+  const [one, , three] = numbered(3).map((text, index) => signed(t, alice, index + 1, text));
+  const lying = (...frames) => telling({ expiredMs: tomorrow }, ...frames).connect([a]);
+  const first = await openSubscriber(t, { store, relay: lying(frameOf(one), progress(tomorrow, tomorrow)) });
+  await take(first, 1);
+  await untilEvent(first, "live");
+  await first.close();
+
+  const hole = deleted(one.header.namespaceId, 2, { newestMs: one.header.timestamp });
+  const second = await openSubscriber(t, { store, relay: lying(hole, frameOf(three)) });
+  assert.deepEqual([await take(second, 1), spans(second)], [["message 3"], [[2, 2, "expired"]]]);
+});
+
+test("what an archive sends again of a retired lane is passed over, also with a new pattern", async (t) => {
   const [store, patterns] = [memoryStore(), [topicOf(t)]];
   const archived = [
     JSON.stringify({ type: "topic", topic: topicOf(t) }),
     frameOf(signed(t, alice, 1, "archived", { timestamp: 400 })),
   ];
   const run = async (...frames) => {
-    const subscriber = await openSubscriber(
-      t,
-      { store, relay: telling({ forgottenMs: 0 }, ...frames).connect([a]) },
-      { pattern: patterns },
-    );
+    const relay = telling({ forgottenMs: 0, expiredMs: 0 }, ...frames).connect([a]);
+    const subscriber = await openSubscriber(t, { store, relay }, { pattern: patterns });
     const texts = [];
     await eventually(async () => (texts.push((await subscriber.receive(0))?.text), subscriber.eventsOf("live").length));
     await subscriber.close();
     return texts.filter(Boolean);
   };
-  const dropping = progress(2000, 500);
+  const retiring = progress(2000, 500);
 
-  assert.deepEqual(await run(...archived, dropping), ["archived"]);
-  assert.deepEqual(await run(...archived, dropping), []);
+  assert.deepEqual(await run(...archived, retiring), ["archived"]);
+  assert.deepEqual(await run(...archived, retiring), []);
   patterns.push(`${topicOf(t)}/*`);
-  assert.deepEqual(await run(...archived, dropping), ["archived"]);
+  assert.deepEqual(await run(...archived, retiring), []);
 });
 
 test("a relay whose clock was ahead makes no stored message look archived", async (t) => {
@@ -140,8 +153,7 @@ test("a relay whose clock was ahead makes no stored message look archived", asyn
 test("a lane that goes on after the position has dropped it has no gap", async (t) => {
   const [old, next] = [signed(t, alice, 1, "one"), signed(t, alice, 2, "two", { timestamp: Date.now() + 5 })];
   await put(a, old);
-  anHourLater(t);
-  const relay = telling({}, progress(old.header.timestamp + 2, old.header.timestamp + 1)).connect([a]);
+  const relay = telling({ expiredMs: 0 }, progress(old.header.timestamp + 2, old.header.timestamp + 1)).connect([a]);
   const subscriber = await openSubscriber(t, { relay });
   await take(subscriber, 1);
   await untilEvent(subscriber, "live");
@@ -244,8 +256,7 @@ test("an open gap ends when its lane is behind the horizon", async (t) => {
   const continued = signed(t, alice, 8, "continued");
   await put(a, continued);
   const { timestamp } = continued.header;
-  anHourLater(t);
-  const relay = telling({}, progress(timestamp + 2, timestamp + 1)).connect([a]);
+  const relay = telling({ expiredMs: 0 }, progress(timestamp + 2, timestamp + 1)).connect([a]);
   const subscriber = await openSubscriber(t, { relay });
   await take(subscriber, 1);
   await untilEvent(subscriber, "gap", 2);

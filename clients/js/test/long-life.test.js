@@ -11,7 +11,7 @@ import { Position } from "../dist/position.js";
 import { SavedPosition } from "../dist/saved-position.js";
 import { startRelay } from "./dev-relay.js";
 import { a, direct, eventually, keyNumber, Network, openPublisher, openSubscriber, put, signed } from "./support.js";
-import { anHourLater, take, topicOf, untilEvent } from "./support.js";
+import { take, topicOf, untilEvent } from "./support.js";
 
 const [folder, children] = [mkdtempSync(join(tmpdir(), "luxrelay-js-")), []];
 after(async () => {
@@ -30,13 +30,11 @@ async function savedPosition(store) {
 }
 
 /** Receives until the saved position has no lane. */
-async function untilEmpty(t, subscriber, store) {
-  const later = anHourLater(t);
+async function untilEmpty(subscriber, store) {
   await eventually(async () => {
     assert.equal(await subscriber.receive(50), undefined);
     return !(await savedPosition(store))[0].lanes.size;
   });
-  later.restore();
 }
 
 test("orders pass through a service, and what it keeps goes with them", async (t) => {
@@ -55,7 +53,7 @@ test("orders pass through a service, and what it keeps goes with them", async (t
   };
 
   for (let number = 0; number < 30; number++) await order(number, `created ${number}`);
-  await untilEmpty(t, reader, readerStore);
+  await untilEmpty(reader, readerStore);
   for (let number = 30; number < 33; number++) await order(number, `created ${number}`);
   await eventually(async () => (await store.names()).filter((name) => name.startsWith("lane-")).length <= 3);
   assert.equal(await order(0, "paid"), 2);
@@ -75,7 +73,7 @@ test("a sender that begins again is read by who has dropped its lane, and by who
   for (const subscriber of [staying, leaving]) assert.deepEqual(await take(subscriber, 2), ["one", "two"]);
   await leaving.ack();
   await leaving.close();
-  await untilEmpty(t, staying, stores[0]);
+  await untilEmpty(staying, stores[0]);
   const late = await openSubscriber(t, { relay });
   await untilEvent(late, "live");
 

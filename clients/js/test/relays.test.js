@@ -180,7 +180,8 @@ async function erasedAtA(t, headAtB) {
   network.onFrame = (frame) => [String(frame).includes('"type":"gap"') ? JSON.stringify(gap) : frame];
   network.onRequest = (url, relay) => {
     const own = relay === a ? { erased: [[2, 2]] } : headAtB;
-    if (isHead(url)) return headOf(namespaceId, { latestSeq: 3, contiguousSeq: 3, messages: 2, ...own });
+    if (isHead(url))
+      return headOf(namespaceId, { earliestSeq: 1, latestSeq: 3, contiguousSeq: 3, messages: 2, ...own });
   };
   return { line, relay: network.connect([a, b]) };
 }

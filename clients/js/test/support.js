@@ -186,12 +186,6 @@ export function frameOf({ header, payload }, flags = 1) {
   return new Uint8Array(Buffer.concat([prefix, header.bytes, payload])).buffer;
 }
 
-/** Sets this clock forward, since a reader keeps a lane for ten minutes whatever its relay says; returns the mock. */
-export function anHourLater(t) {
-  const { now } = Date;
-  return t.mock.method(Date, "now", () => now() + 3_600_000).mock;
-}
-
 export const isLive = (frame) => typeof frame === "string" && JSON.parse(frame).type === "live";
 
 export async function loseAnswer(forward) {

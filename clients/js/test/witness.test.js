@@ -1,12 +1,13 @@
 // A reader counts for itself, and compares its relay with the others. A and B are not peers.
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 
 import { ArgumentError, Client, connect, memoryStore } from "../dist/index.js";
 import { RelayState } from "../dist/relay-state.js";
 import { Member } from "../dist/server/member.js";
 import { openWebSocket } from "../dist/websocket-node.js";
-import { a, anHourLater, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
+import { a, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
 import { openSubscriber, put, signed, take, topicOf, untilEvent } from "./support.js";
 
 const [alice, bob] = [keyNumber(1), keyNumber(2)];
@@ -107,16 +108,33 @@ test("a relay that withholds a sender is named once, after the messages", async 
   assert.deepEqual(subscriber.eventsOf("withheld"), [{ type: "withheld", relay: a.url, witness: b.url, ...range }]);
 });
 
-test("a relay that keeps its stream busy is left after a turn, and is not named", async (t) => {
+test("what a busy relay withholds is fetched, and the relay is neither named nor left", async (t) => {
   await both(...lineOf(t, 1));
   const tap = tapped((frame, relay) => (frame.type === "progress" ? [] : withoutMessages(frame, relay)));
   const subscriber = await openSubscriber(t, { relay: tap.relay });
   const timer = setInterval(() => tap.sockets[0].inject({ type: "padding", padding: " ".repeat(10_000) }), 50);
   t.after(() => clearInterval(timer));
-  await idle(subscriber, 6);
 
   assert.deepEqual(await take(subscriber, 1), ["message 1"]);
-  assert.deepEqual(subscriber.eventsOf("withheld"), []);
+  await idle(subscriber, 2);
+  assert.deepEqual([subscriber.eventsOf("withheld"), subscriber.eventsOf("reconnected")], [[], []]);
+});
+
+test("a page that runs chained timers once a minute notices in time", async (t) => {
+  // As in Chromium, a timer is chained if the callback of another has set it, five deep.
+  const [{ setTimeout: real }, depth] = [globalThis, new AsyncLocalStorage()];
+  t.mock.method(globalThis, "setTimeout", (action, delayMs, ...more) => {
+    const level = (depth.getStore() ?? 0) + 1;
+    const isThrottled = level >= 5 && Math.abs(delayMs - PERIOD_MS) < 50;
+    return real(() => depth.run(level, action, ...more), isThrottled ? 600_000 : delayMs);
+  });
+  const tap = tapped((frame, relay) => (depth.enterWith(0), withoutMessages(frame, relay)));
+  const subscriber = await openSubscriber(t, { relay: tap.relay });
+  await eventually(() => tap.opened("heads").length);
+  await idle(subscriber, 8);
+  await both(...lineOf(t, 1));
+
+  assert.deepEqual(await take(subscriber, 1), ["message 1"]);
 });
 
 test("an application that does not read makes nothing overdue", async (t) => {
@@ -147,6 +165,19 @@ test("a witness that floods with true heads loses its turn", async (t) => {
   const tap = tapped((frame) => Array(frame.type === "heads" ? 600 : 1).fill(frame));
   await take(await openSubscriber(t, { relay: tap.relay }), 1);
   await eventually(() => tap.sockets.some(({ relay, real }) => relay === b && real.readyState > 1));
+});
+
+test("one relay under two addresses is a warning, once", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const again = { ...a, url: a.url.replace("127.0.0.1", "localhost") };
+  for (const relays of [
+    [a, b],
+    [a, again],
+  ]) {
+    const relay = new Network().connect(relays);
+    for (const name of ["one", "two"]) await openSubscriber(t, { relay, name });
+    assert.equal(warn.mock.calls.filter((call) => /are one relay/.test(call.arguments)).length, +(relays[1] === again));
+  }
 });
 
 test("a relay that never takes the subscription is left", async (t) => {
@@ -212,7 +243,6 @@ test("a hole before the first message of a lane is sought also once other lanes 
   const [one, two] = lineOf(t, 2);
   await both(old);
   await put(b, one);
-  anHourLater(t);
   const network = new Network();
   const progress = JSON.stringify({ type: "progress", completeMs: 1, horizonMs: old.header.timestamp });
   network.onFrame = (frame) => (isLive(frame) ? [progress, frame] : [frame]);
@@ -221,7 +251,7 @@ test("a hole before the first message of a lane is sought also once other lanes 
   await untilEvent(subscriber, "live");
   network.sockets[0].onmessage({ data: frameOf(two) });
 
-  assert.deepEqual(await take(subscriber, 2), ["message 2", "message 1"]);
+  assert.deepEqual(await take(subscriber, 2), numbered(2));
   assert.deepEqual(subscriber.eventsOf("gap"), []);
 });
 

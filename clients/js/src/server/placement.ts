@@ -101,7 +101,7 @@ export class Placement implements Reader {
   async #fromLagging(from: Gateway, trouble: string): Promise<Move | undefined> {
     const later = this.relays.all.slice(this.relays.all.indexOf(from) + 1);
     for (const [witness, claims] of [...this.#claims]) {
-      const unmet = claims.owed().filter((claim) => claim.audits++);
+      const unmet = claims.unmet(this.relays.failoverMs);
       const heads = later.includes(witness) ? unmet.map(({ head }) => head) : [];
       const lag = await orNothing(this.#provenLag(from, witness, heads));
       for (const claim of unmet) if (claim.head !== lag) claims.settle(claim); // that one is tried again

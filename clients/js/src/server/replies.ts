@@ -7,7 +7,7 @@ import { NAMED_MAX, parseFrame } from "../frames.js";
 import type { Gateway } from "../gateway.js";
 import { openStream } from "../relay-socket.js";
 import { verifiedRecords } from "../records.js";
-import type { LaneStart } from "../position.js";
+import type { Mark } from "../reader/actions.js";
 import { Message } from "../message.js";
 import { Condition } from "../wait.js";
 import { decodeReply, type Reply, replyPrefix, RequestFailedError } from "./requests.js";
@@ -27,7 +27,7 @@ export class Replies {
   readonly #relays: Failover;
   readonly #calls = new Map<string, PendingCall>();
   /** Undefined until the first subscription, which starts at the end. */
-  #positions: Map<string, LaneStart> | undefined;
+  #positions: Map<string, Mark> | undefined;
 
   constructor(
     relay: Connection,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from . import traces
 from .histories import History, play
 
 SAMPLE = range(40)
@@ -11,3 +12,8 @@ SAMPLE = range(40)
 def test_history(seed):
     history = play(History(seed))
     assert not history.broken(), str(history)
+
+
+@pytest.mark.slow
+def test_the_traces_are_those_of_this_reader():
+    assert traces.FILE.read_text() == traces.text(), traces.__doc__
