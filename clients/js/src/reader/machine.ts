@@ -23,7 +23,7 @@ const WAIT_PERIODS = 12;
 const BUSY_PERIODS = 2;
 /** Fetched in one check beside a busy stream, which may bring them too. */
 const BUSY_MESSAGES_MAX = 16;
-/** New messages of a stream that counts as reading a backlog, and the factor by which it is left later. */
+/** Messages of a stream that counts as reading a backlog, and the factor by which it is left later. */
 const [BACKLOG_PER_S, BACKLOG_PATIENCE] = [20, 4];
 /** Heads of one witness that one check looks up at the stream's relay. */
 const LOOKUPS_MAX = 4;
@@ -100,7 +100,7 @@ export class Reader {
   #stream = new StreamState(0, 0, false, false);
   #movedAt = -Infinity;
   #checkedAt = -Infinity;
-  /** How many messages have moved a lane since the last check, and the oldest of them. */
+  /** How many messages the stream has brought since the last check, and the oldest of them. */
   #taken = 0;
   #oldestMs = Infinity;
   /** The periods after which a slow relay is left; it doubles, for the link may be slow. */
@@ -189,10 +189,8 @@ export class Reader {
     if (this.#expectsOldest) this.#noteOldest(record);
     const found = seq - 1 === table.lanes.get(name)?.seq ? undefined : yield* this.#approach(record);
     const lane = table.get(name);
-    if (seq > lane.seq && !record.contested) {
-      [lane.movedAt, this.#oldestMs] = [table.now, Math.min(this.#oldestMs, timestamp)];
-      this.#taken++;
-    }
+    if (seq > lane.seq && !record.contested) lane.movedAt = table.now;
+    [this.#taken, this.#oldestMs] = [this.#taken + 1, Math.min(this.#oldestMs, timestamp)];
     // An archive sends a forgotten lane again; no stored message had expired at the start.
     table.take(record, false, record.expiresMs <= stream.nowMs);
     // A contested message only proves that the others exist; they may still follow.

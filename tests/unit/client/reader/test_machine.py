@@ -42,18 +42,27 @@ async def test_a_backlog_on_a_slow_link_is_read_once_and_in_order():
     assert (b.given, reader.events) == (0, [])
 
 
-@pytest.mark.parametrize(("age_ms", "bound_s"), [(0, 4 * PERIOD_S), (9000, TURN_S + 3 * PERIOD_S)])
+@pytest.mark.parametrize("kind", ["new", "backdated", "contested"])
 @virtual
-async def test_a_flood_that_outruns_the_application_hides_nothing(age_ms, bound_s):
+async def test_a_flood_that_outruns_the_application_hides_nothing(kind):
     (a, b), flood = busy_pair(), Sender()
     a.log += (hidden := Sender().signs(3))
-    began_ms, got = true_ms(), []
+    old_ms, got, (repeat,) = true_ms() - 9000, [], flood.signs()
+    bound_s = 4 * PERIOD_S if kind == "new" else TURN_S + 3 * PERIOD_S
     async with reading((await opened(a, b))[0], config=SubscriberConfig(queue_max=2)) as reader:
         while trio.current_time() < bound_s:
-            a.script += flood.signs(2, began_ms - age_ms if age_ms else true_ms() + 1)
+            more = flood.signs(2, old_ms if kind == "backdated" else true_ms() + 1)
+            if kind == "contested":  # none of these moves a lane
+                more = [
+                    *(replace(Sender().signs()[0], late=True, contested=True) for _ in more),
+                    repeat,
+                ]
+            a.script += more
             got.append((await take(reader.reader)).header)
             await trio.sleep(0.5)
-    assert [x for x in got if x.namespace_id != flood.lane] == [x.header for x in hidden]
+    assert [x for x in got if x.namespace_id == hidden[0].header.namespace_id] == [
+        x.header for x in hidden
+    ]
     assert not reader.of(Withheld | Reconnected)
 
 

@@ -50,7 +50,7 @@ _BUSY_PERIODS: Final = 2
 _BUSY_MESSAGES_MAX: Final = 16
 """Fetched in one check beside a busy stream, which may bring them too."""
 _BACKLOG_PER_S: Final = 20
-"""New messages of a stream that counts as reading a backlog: about the slowest link's rate."""
+"""Messages of a stream that counts as reading a backlog: about the slowest link's rate."""
 _BACKLOG_PATIENCE: Final = 4
 """By this factor such a stream is left later, and still within the default time to live."""
 _WAITING_MAX: Final = 4096
@@ -132,7 +132,7 @@ class Reader:
         """Up to where the stream has declared that it lacks the ends of lanes."""
         self._moved_at = self._checked_at = -math.inf
         self._taken, self._oldest_ms = 0, math.inf
-        """How many messages have moved a lane since the last check, and the oldest of them."""
+        """How many messages the stream has brought since the last check, and the oldest of them."""
         self._patience = TURN_PERIODS
         """The periods after which a slow relay is left; it doubles, for the link may be slow."""
 
@@ -232,8 +232,8 @@ class Reader:
             found = yield from self._approach(message)
             lane = table.get(name)
         if seq > lane.seq and not message.contested:
-            lane.moved_at, self._taken = table.now, self._taken + 1
-            self._oldest_ms = min(self._oldest_ms, header.timestamp)
+            lane.moved_at = table.now
+        self._taken, self._oldest_ms = self._taken + 1, min(self._oldest_ms, header.timestamp)
         # An archive sends a forgotten lane again; no stored message had expired at the start.
         table.take(message, is_old=message.expires_at <= stream.began.now_ms)
         # A contested message only proves that the others exist; they may still follow.
