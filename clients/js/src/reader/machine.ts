@@ -100,6 +100,7 @@ export class Reader {
   #stream = new StreamState(0, 0, false, false);
   #movedAt = -Infinity;
   #checkedAt = -Infinity;
+  #takenAt = -Infinity;
   /** How many messages the stream has brought since the last check, and the oldest of them. */
   #taken = 0;
   #oldestMs = Infinity;
@@ -191,6 +192,7 @@ export class Reader {
     const lane = table.get(name);
     if (seq > lane.seq && !record.contested) lane.movedAt = table.now;
     [this.#taken, this.#oldestMs] = [this.#taken + 1, Math.min(this.#oldestMs, timestamp)];
+    this.#takenAt = table.now;
     // An archive sends a forgotten lane again; no stored message had expired at the start.
     table.take(record, false, record.expiresMs <= stream.nowMs);
     // A contested message only proves that the others exist; they may still follow.
@@ -465,7 +467,9 @@ export class Reader {
   /** A stream that brings older messages may be in a backlog, so the lane has to stand for a turn. */
   #staysAway({ head, since }: Claim, oldestMs: number): boolean {
     if (head.latestTimestamp < oldestMs) return this.#periods(since) >= BUSY_PERIODS;
-    return this.#periods(Math.max(since, this.table.find(head.lane)?.movedAt ?? since)) >= TURN_PERIODS;
+    const movedAt = this.table.find(head.lane)?.movedAt ?? -Infinity;
+    // Unless another lane has moved since, the whole stream has stood.
+    return movedAt < this.#takenAt && this.#periods(Math.max(since, movedAt)) >= TURN_PERIODS;
   }
 
   /** Returns a head of which the stream's relay admits that it lacks it, if one is found. */

@@ -130,7 +130,7 @@ class Reader:
         self._stream = _Stream(0, 0.0)
         self._waiting: dict[NamespaceId, int] = {}
         """Up to where the stream has declared that it lacks the ends of lanes."""
-        self._moved_at = self._checked_at = -math.inf
+        self._moved_at = self._checked_at = self._taken_at = -math.inf
         self._taken, self._oldest_ms = 0, math.inf
         """How many messages the stream has brought since the last check, and the oldest of them."""
         self._patience = TURN_PERIODS
@@ -233,7 +233,8 @@ class Reader:
             lane = table.get(name)
         if seq > lane.seq and not message.contested:
             lane.moved_at = table.now
-        self._taken, self._oldest_ms = self._taken + 1, min(self._oldest_ms, header.timestamp)
+        self._taken, self._taken_at = self._taken + 1, table.now
+        self._oldest_ms = min(self._oldest_ms, header.timestamp)
         # An archive sends a forgotten lane again; no stored message had expired at the start.
         table.take(message, is_old=message.expires_at <= stream.began.now_ms)
         # A contested message only proves that the others exist; they may still follow.
@@ -523,7 +524,8 @@ class Reader:
         if claim.end.timestamp < oldest_ms:
             return self._periods(claim.since) >= _BUSY_PERIODS
         lane = self.table.find(claim.end.lane) or Lane()
-        return self._periods(max(claim.since, lane.moved_at)) >= TURN_PERIODS
+        is_overtaken = lane.moved_at < self._taken_at  # or the whole stream has stood
+        return is_overtaken and self._periods(max(claim.since, lane.moved_at)) >= TURN_PERIODS
 
     def _admitted(self, claims: Sequence[HeadClaim]) -> Steps[list[HeadClaim]]:
         """Return a head of which the stream's relay admits that it lacks it, if one is found."""
