@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import pytest
 import trio
 from tests.unit.client.test_core import take, virtual
-from tests.unit.client.test_forgetting import FLEETING, LANE, ScriptedRelay, T, gap, message, run
+from tests.unit.client.test_forgetting import FLEETING, LANE, A, ScriptedRelay, T, gap, message, run
 from tests.unit.client.test_witnesses import PERIOD_S, TURN_S, Padding, Sender, cluster, reading
 from tests.unit.client.virtual import MemoryRelay, opened, true_ms
 
@@ -113,6 +113,31 @@ async def test_an_excused_gap_is_a_hole_once_a_message_below_it_is_delivered():
         a.script.append(Progress(true_ms() + 9000, true_ms()))
         assert await reader.gets(2 * TURN_S) == [1]
     assert [(each.first, each.last) for each in reader.of(Gap)] == [(2, 2)]
+
+
+@virtual
+async def test_the_first_messages_of_a_new_beginning_are_sought_at_the_others():
+    a, b = cluster(2, ScriptedRelay)
+    a.log, again = [], [message(seq, T + 50) for seq in (1, 2)]
+    async with reading((await opened(a, b))[0], A) as reader:
+        a.script += [message(seq, T) for seq in (1, 2, 3)]
+        assert await reader.gets(1) == [1, 2, 3]
+        a.script.append(again[1])
+        b.log += again
+        assert await reader.gets(2 * PERIOD_S) == [2, 1]
+
+
+@virtual
+async def test_a_withheld_sender_is_fetched_although_its_newest_message_is_erased():
+    class Erasing(MemoryRelay):
+        async def head(self, lane):
+            return replace(await super().head(lane), latest_seq=3, contiguous_seq=3)
+
+    (b, a), sender = cluster(2, Erasing), Sender()
+    b.log += sender.signs(2)
+    a.shows, b.claims = lambda _: False, lambda ends: [each._replace(seq=3) for each in ends]
+    async with reading((await opened(a, b))[0]) as reader:
+        assert await reader.gets(6 * PERIOD_S) == [1, 2]
 
 
 @pytest.mark.parametrize(("remembered", "reported"), [(2, [(3, 3)]), (1, [])])

@@ -5,7 +5,8 @@ import pytest
 from . import traces
 from .histories import History, play
 
-SAMPLE = range(40)
+SAMPLE = *range(40), 46, 48, 56, 62, 70, 102, 124, 262, 290, 314, 531, 738
+"""The later ones have found a fault, or kill a mutant of tests/mutants/reader.toml."""
 
 
 @pytest.mark.parametrize("seed", SAMPLE)
