@@ -153,6 +153,14 @@ def _ask_all(chains: Chains, options: SourceOptions) -> dict[str, _FetchedChains
     )
 
 
+def _after_refusal(error: SyncRemoteError, chains: Chains) -> _FetchedChains:
+    if error.unimplemented:
+        return _FetchedChains(chains, "a relay of an earlier release does not pass versions on")
+    if is_denied(error):
+        return _FetchedChains(chains, "a gateway does not pass versions on; a sync port does")
+    return _FetchedChains({}, error.what)
+
+
 def _ask(held: Chains, options: SourceOptions, relay: str) -> _FetchedChains:
     chains = dict(held)
     newest: dict[NamespaceId, int] = {}
@@ -175,11 +183,7 @@ def _ask(held: Chains, options: SourceOptions, relay: str) -> _FetchedChains:
     except (SyncUnreachableError, PolicyError) as error:
         return _FetchedChains({}, error.what)
     except SyncRemoteError as error:
-        if error.unimplemented:
-            return _FetchedChains(chains, "a relay of an earlier release does not pass versions on")
-        if is_denied(error):
-            return _FetchedChains(chains, "a gateway does not pass versions on; a sync port does")
-        return _FetchedChains({}, error.what)
+        return _after_refusal(error, chains)
     for name, number in newest.items():
         if number > (last := chains[name].versions[-1].number):
             why = f"it has version {number} for {name.hex()}, but gave no valid version {last + 1}"
