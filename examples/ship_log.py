@@ -3,6 +3,7 @@
 The position is saved only after the relay has stored the lines before it, so a run that is killed
 repeats one batch and loses no line. After a rotation, by renaming or by copying and truncating, it
 first finishes the rotated files, such as ``app.log.1``. It warns if they are gone or compressed.
+It also ships lines that are still appended to the last three of them.
 
 A line that is too long for one message is split. Each part but the last has ``continued=true``.
 """
@@ -16,7 +17,7 @@ from typing import BinaryIO
 
 from luxrelay import Client, PublishError
 
-TOPIC, BATCH_BYTES, SHORT_BYTES = "/logs/1/app", 1024 * 1024, 4096
+TOPIC, BATCH_BYTES, SHORT_BYTES, FILES_KEPT = "/logs/1/app", 1024 * 1024, 4096, 4
 log, saved = Path(sys.argv[1]), Path(f"{sys.argv[1]}.offset")
 
 
@@ -27,23 +28,36 @@ def mark_of(file: BinaryIO, offset: int) -> str:
     return hashlib.sha256(first + last).hexdigest()
 
 
-def unfinished() -> tuple[list[Path], int]:
-    """Return the files that have new lines, the oldest first, and the offset in the first."""
-    if not saved.exists():
-        return [log], 0
-    mark, offset = saved.read_text().split()
-    rotated = re.compile(re.escape(log.name) + r"[-._\d]+")
-    files = [each for each in log.parent.iterdir() if rotated.fullmatch(each.name)]
-    # Of those with the same time, app.log.2 is older than app.log.1.
-    files = [*sorted(sorted(files, reverse=True), key=os.path.getmtime), log]
+def find(files: list[Path], position: str) -> int | None:
+    """Return the index of the newest file in which a saved position lies."""
+    mark, offset = position.split()
     for index, path in reversed(list(enumerate(files))):
         with path.open("rb") as file:
             # Earlier versions of this program saved the inode.
             known = mark_of(file, int(offset)), str(path.stat().st_ino)
             if mark in known and int(offset) <= path.stat().st_size:
-                return files[index:], int(offset)
+                return index
+    return None
+
+
+def unfinished() -> dict[Path, str]:
+    """Return the files that may have new lines, the oldest first, each with its position."""
+    current = [log] if log.exists() or not saved.exists() else []  # it may be about to be created
+    if not saved.exists():
+        return dict.fromkeys(current, "")
+    *earlier, last = saved.read_text().splitlines()
+    rotated = re.compile(re.escape(log.name) + r"[-._\d]+")
+    files = [each for each in log.parent.iterdir() if rotated.fullmatch(each.name)]
+    # Of those with the same time, app.log.2 is older than app.log.1.
+    files = sorted(sorted(files, reverse=True), key=os.path.getmtime)
+    # A process that has not reopened the log yet still appends to a rotated file.
+    late = {files.pop(index): x for x in earlier if (index := find(files, x)) is not None}
+    files += current
+    if (index := find(files, last)) is not None:
+        return late | dict.fromkeys(files[index:], "") | {files[index]: last}
     print(f"{log} was replaced, and its last lines may be missing", file=sys.stderr)
-    return [x for x in files if x == log or x.stat().st_mtime > saved.stat().st_mtime], 0
+    new = [x for x in files if x == log or x.stat().st_mtime > saved.stat().st_mtime]
+    return late | dict.fromkeys(new, "")
 
 
 def send(client: Client, text: bytes, *, continued: bool) -> None:
@@ -61,8 +75,9 @@ def send(client: Client, text: bytes, *, continued: bool) -> None:
         send(client, text[len(text) // 2 :], continued=continued)
 
 
-def ship(client: Client, file: BinaryIO, offset: int, *, growing: bool) -> None:
-    """Publish a file from an offset on."""
+def ship(client: Client, file: BinaryIO, path: Path) -> None:
+    """Publish a file from its position on."""
+    offset, growing = int(positions[path].partition(" ")[2] or 0), path == log
     mark = mark_of(file, offset)
     while batch := os.pread(file.fileno(), BATCH_BYTES, offset):
         is_full, whole = len(batch) == BATCH_BYTES, batch[: batch.rfind(b"\n") + 1]
@@ -76,14 +91,14 @@ def ship(client: Client, file: BinaryIO, offset: int, *, growing: bool) -> None:
             send(client, line.removesuffix(b"\r"), continued=is_full and not whole)
         client.flush()
         mark, offset = following, offset + len(batch)
+        positions[path] = f"{mark} {offset}"
         draft = saved.with_suffix(".new")
-        draft.write_text(f"{mark} {offset}")
+        draft.write_text("\n".join([*filter(None, positions.values())][-FILES_KEPT:]))
         draft.replace(saved)
 
 
-paths, start = unfinished()
+positions = unfinished()
 with Client(key="shipper.pem", pack=True) as shipper:
-    for each in paths:
+    for each in positions:
         with each.open("rb") as opened:
-            ship(shipper, opened, start, growing=each == log)
-        start = 0
+            ship(shipper, opened, each)

@@ -5,6 +5,7 @@ Source: docs/how-to/audit-log.md.
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 import os
@@ -35,6 +36,7 @@ _SAME_SHUTDOWN_S: Final = 1.0
 """`logging.shutdown` flushes and then closes, which must not wait a second time."""
 _WEB_SERVERS: Final = ("gunicorn.arbiter", "uwsgi")
 """Modules of servers whose forked workers run exit hooks."""
+_OWN_LOGGERS: Final = ("luxrelay", "asyncio")
 _IMPORTING_PID: Final = os.getpid()
 
 
@@ -158,9 +160,9 @@ class LogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a record; where the process may end without notice, also wait until it is stored.
 
-        The handler's own warnings go to standard error instead.
+        The warnings of the handler's own work go to standard error instead.
         """
-        if SHIPPING.get():
+        if (is_shipping := SHIPPING.get()) and not _is_of_finalizer(record):
             if record.levelno >= logging.WARNING:
                 report(record.getMessage())
             return
@@ -171,8 +173,11 @@ class LogHandler(logging.Handler):
             self.handleError(record)
         process = _process(os.getpid())
         queue = self._queue(process)
-        queue.put(row, self._block_s)
-        if process.must_close():
+        queue.put(row, 0 if is_shipping else self._block_s)
+        if is_shipping:  # this thread may be the one that empties the queue, so it cannot wait
+            if process.must_close():
+                queue.finish()
+        elif process.must_close():
             self._close_queue()
         elif not process.flushes_at_exit():
             queue.flush(self._wait_s, once=True)
@@ -207,6 +212,17 @@ class LogHandler(logging.Handler):
         if (queue := self._queues.pop(pid := os.getpid(), None)) is not None:
             has_waited = time.monotonic() - self._gave_up_at < _SAME_SHUTDOWN_S
             _process(pid).close(queue, 0.0 if has_waited else self._wait_s)
+
+
+def _is_of_finalizer(record: logging.LogRecord) -> bool:
+    """Return whether the application logs, from a garbage collection in one of our threads."""
+    if record.name.partition(".")[0] in _OWN_LOGGERS or not gc.isenabled():
+        return False
+    # A collection does nothing while another is running. `gc.callbacks` would say so directly, but
+    # would slow down all of the host's collections, and swallow a Ctrl-C that arrives in one.
+    before = gc.get_stats()
+    gc.collect(0)
+    return gc.get_stats() == before
 
 
 def _limit(value: object, name: str, lowest: int) -> float:

@@ -206,6 +206,27 @@ def test_a_dropped_handler_stores_its_queue_and_ends_its_threads(relay, topic, e
     assert texts_in(relay, topic) == ["last"]
 
 
+def test_a_finalizer_that_runs_in_the_handler_s_thread_is_published(run, relay, topic):
+    program = """
+        import gc
+        class Connection:
+            def __del__(self):
+                logging.info("closed")
+        def token():
+            gc.collect()
+            return relay.token
+        configure(relays=relay.url, token=token)
+        gc.set_threshold(10**9)
+        cycle = Connection()
+        cycle.itself = cycle
+        del cycle
+        logging.info("opened")
+        logging.getLogger().handlers[0].flush()
+    """
+    assert run(CONFIGURED + textwrap.dedent(program), "") == ""
+    assert texts_in(relay, topic) == ["opened", "closed"]
+
+
 @pytest.mark.parametrize("first", ["", GEVENT], ids=["threads", "gevent"])
 def test_it_does_not_publish_what_its_own_threads_log(run, relay, topic, first):
     program = """

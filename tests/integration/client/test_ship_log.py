@@ -53,6 +53,21 @@ def test_the_rest_of_rotated_files_comes_first(ship, relay, tmp_path):
     assert texts_in(relay, TOPIC) == lines
 
 
+def test_lines_that_are_appended_after_a_rotation_are_shipped(ship, relay, tmp_path):
+    log, old = tmp_path / "app.log", tmp_path / "app.log.1"
+    append(log, "first")
+    assert not ship()
+    log.rename(old)
+    append(old, "before the new file")
+    assert not ship()
+    append(log, "new")
+    assert not ship()
+    append(old, "late")
+    append(log, "newer")
+    assert not ship()
+    assert texts_in(relay, TOPIC) == ["first", "before the new file", "new", "late", "newer"]
+
+
 def test_a_truncation_without_a_copy_is_warned_of(ship, relay, tmp_path):
     (log := tmp_path / "app.log").write_text("header\nold\n")
     assert not ship()

@@ -118,12 +118,18 @@ class LogQueue:
     def put(self, row: Row | None, block_s: float) -> None:
         """Queue a record, or count it as dropped; None stands for one that could not be made."""
         size = 0 if row is None else row_bytes(row)
-        # Decided once: another caller may take the room that this one has waited for.
-        fits = size and (
-            self._has_room() or self._wait(self._has_room, block_s, self._stuck_since())
-        )
+        fits = False
+        try:
+            # Decided once: another caller may take the room that this one has waited for.
+            fits = bool(size) and (
+                self._has_room() or self._wait(self._has_room, block_s, self._stuck_since())
+            )
+        finally:  # also when a signal handler ends the wait with an exception
+            self._append(row if fits else None, size)
+
+    def _append(self, row: Row | None, size: int) -> None:
         with self._lock:
-            if row is not None and fits:
+            if row is not None:
                 self._put_bytes += size  # without a call, in which a signal handler could log
                 self._rows.append(row)
             else:
