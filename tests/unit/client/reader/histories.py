@@ -34,7 +34,7 @@ from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError
 
-from .relays import DISCREET, LIES, TOPICS, HonestRelay, Liar, seq_of, signed, signer
+from .relays import LIES, SUBTLE, TOPICS, HonestRelay, Liar, seq_of, signed, signer
 
 PERIOD_S = 5.0
 START_S, BUSY_S, END_S = 100, 250, 420
@@ -100,7 +100,7 @@ class History:
         count, drawn = rng.choice([1, 2, 2, 2, 3, 3]), {x: rng.choice(y) for x, y in LIES.items()}
         if count == 1:  # alone it would only cost a reconnection every tenth of a second
             drawn["closes_after_s"] = drawn["closes_after_s"] or 20
-        drawn |= rng.choice([{}, DISCREET])
+        drawn |= rng.choice([{}, SUBTLE])
         self.liar = Liar(rng, drawn) if rng.random() < 0.75 else None
         ttls = (rng.choice([20, 120, 600, 600]) for _ in range(count - bool(self.liar)))
         self.honest = [HonestRelay(each) for each in ttls]

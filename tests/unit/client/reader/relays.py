@@ -344,7 +344,7 @@ LIES = {
     "closes_after_s": [math.inf, math.inf, math.inf, 0, 20],
 }
 """The fields that a liar may falsify, each with what it may say; a history draws one of each."""
-DISCREET = {"instead": "nothing", "live": "lowered", "start": "true", "closes_after_s": math.inf}
+SUBTLE = {"instead": "nothing", "live": "lowered", "start": "true", "closes_after_s": math.inf}
 """Most combinations give a liar away at once, so every second one keeps to these."""
 
 
