@@ -59,6 +59,8 @@ class ErasePreview:
     """The targets of which this relay has no message."""
     lookalikes: list[bytes] = field(default_factory=list)
     """The content ids of messages that stay, and may be retries that name no original."""
+    originals: dict[bytes, None] = field(default_factory=dict)
+    """The content ids of jobs that stay although their dead letters or retries go."""
 
     def __str__(self) -> str:
         rows = self.first
@@ -95,7 +97,8 @@ def preview_of(
         names, configured = store.topic_rows.read(), topic_names(config.data_dir)
         for each in store.eraser.find(Order(scope, target, UNTIL_MAX_MS) for target in targets):
             header, topic = each.header, each.parent
-            is_read = header.blob_len <= _PACK_BYTES_MAX or each.named is not header
+            may_be_copy = each.named is not header or scope is OrderScope.MESSAGE
+            is_read = header.blob_len <= _PACK_BYTES_MAX or may_be_copy
             search.take(each, (is_read and store.get_blob(header.blob_commitment)) or b"")
             if len(search.preview.first) < _SHOWN_MAX:
                 name = names.get(topic) or configured.of(topic) or topic.hex()
@@ -128,6 +131,8 @@ class _Search:
         preview.messages += not is_letter
         preview.records += len(rows_of(blob) or ())
         self._cover(found.named, found.named_parent)
+        if self._scope is OrderScope.MESSAGE:
+            self._note_original(blob, found.parent)
         if isinstance(found.named, Original):
             preview.retries += not is_letter
             # Relays and archives of 0.4.0 do not read what a retry is a copy of.
@@ -135,6 +140,13 @@ class _Search:
                 self._retries[job.content_id] = _order_for(job)
         if is_letter and (payload := unwrap(blob.partition(b"\n")[2])[1]):
             self._jobs.setdefault(topic, {})[sha3_commitment(payload)] = len(payload)
+
+    def _note_original(self, blob: bytes, topic: bytes) -> None:
+        # Anybody can claim to have copied a message, so the operator decides whether that goes too.
+        named = [each for each, _ in originals(blob, topic)]
+        for first in [each for each in named if isinstance(each, Original)][:1] or named[-1:]:
+            if first.content_id not in self._targets and first.message_id not in self._targets:
+                self.preview.originals[first.content_id] = None
 
     def _cover(self, named: Subject, topic: bytes) -> None:
         scope, preview = self._scope, self.preview
@@ -172,6 +184,8 @@ class _Search:
 
         def is_copy(header: MsgHeader, topic: bytes) -> bool:
             if topic not in sizes or header.blob_len not in sizes[topic]:
+                return False
+            if header.content_id in self.preview.originals:
                 return False
             blob = store.get_blob(header.blob_commitment) or b""
             is_equal = sha3_commitment(unwrap(blob)[1]) in self._jobs[topic]

@@ -184,6 +184,7 @@ def _erasing(arguments: argparse.Namespace, config: NodeConfig, relay: _Relay) -
     preview = preview_of(config, scope, targets, relay.now_ms)
     unmatched = [targets[each] for each in preview.unmatched]
     lookalikes = [each.hex() for each in preview.lookalikes]
+    originals = [each.hex() for each in preview.originals]
     result = {
         "messages": preview.messages,
         "deadLetters": preview.dead_letters,
@@ -191,10 +192,16 @@ def _erasing(arguments: argparse.Namespace, config: NodeConfig, relay: _Relay) -
         "packedRecords": preview.records,
         "unmatched": unmatched,
         "samePayload": lookalikes,
+        "originals": originals,
         "untilMs": preview.orders[0].until_ms,
     }
     # No error, because the messages may be at a peer or in an archive alone.
     warnings = [f"this relay had no message for {each}; check the spelling" for each in unmatched]
+    warnings += [
+        f"only a dead letter or a retry was named; its job and the other copies stay until you "
+        f"erase that with --message {each}"
+        for each in originals
+    ]
     warnings += [
         f"a message with the payload of an erased dead letter stays; if it is a retry that was "
         f"put back without naming its original, erase it with --message {each}"

@@ -100,7 +100,7 @@ def test_a_bad_line_is_never_confirmed_and_stops_only_an_import(relays, eventual
 
 
 @pytest.mark.long
-def test_a_leaked_key_is_retired(relays, tmp_path):
+def test_a_leaked_key_is_retired(relays, tmp_path, eventually):
     relays.start(1, 2)
     relays.publish(1, [ROOM], SECRET, replicas=2)
     relays.publish(1, [JOBS], b"wanted", replicas=2)
@@ -118,6 +118,7 @@ def test_a_leaked_key_is_retired(relays, tmp_path):
     for number in (1, 2):
         relays.stop(number)
         relays.start(number)
+    eventually(lambda: any("restored store" in each for each in warnings(relays, 1)), WAIT_S)
     genuine, forged = json.loads(erase(relays, "--retire", old, "--dry-run").stdout)["kept"]
 
     done = confirmed(relays, "--retire", old, "--drop", forged)
@@ -130,7 +131,7 @@ def test_a_leaked_key_is_retired(relays, tmp_path):
     relays.start(2)
     confirmed(relays)
     assert (files_with_secret(relays), payloads(relays, 2, JOBS)) == ([], [b"wanted"])
-    assert warnings(relays, 1) == warnings(relays, 2) == []
+    eventually(lambda: warnings(relays, 1) == warnings(relays, 2) == [], WAIT_S)
     (tmp_path / "new").mkdir()
     shutil.copy(data(relays, 1) / "erasures.jsonl", tmp_path / "new")
     done = run_command("store", "import", tmp_path / "new", tmp_path / "export", "--json")
@@ -142,13 +143,17 @@ def test_a_retry_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, even
     relays.start(1, 2)
     where = "--gateway", relays.at(1).gateway, "--token-file", relays.folder / "app.token"
     with Client(relays.relay(1), replicas=2) as customer, Client(relays.relay(1)) as worker:
-        customer.publish(JOBS, SECRET)
+        job = customer.publish(JOBS, SECRET).content_id.hex()
         with worker.subscribe(JOBS, group="g") as jobs:
             jobs.receive(WAIT_S).reject("no")
             eventually(lambda: payloads(relays, 1, f"{JOBS}/dead-letters"), WAIT_S)
             assert run_command("group", "retry", JOBS, "--all", *where).returncode == 0
             jobs.receive(WAIT_S).reject("no")
             eventually(lambda: len(payloads(relays, 1, f"{JOBS}/dead-letters")) == 2, WAIT_S)
+        copies = [*worker.history(f"{JOBS}/dead-letters"), *worker.history(JOBS)]
+        for name in {each.header.content_id.hex() for each in copies}:
+            done = json.loads(erase(relays, "--message", name, "--dry-run").stdout)
+            assert (done["originals"], done["samePayload"]) == ([job] * (name != job), [])
         unmarked = worker.publish(JOBS, SECRET).content_id.hex()
 
         done = confirmed(relays, "--sender", customer.sender)

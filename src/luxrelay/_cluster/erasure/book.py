@@ -122,6 +122,8 @@ class OrderBook:
         """When the first of the ignored lines that are dated in the future may count."""
         self._genuine: dict[bytes, Retirement] = {}
         self._marked: set[bytes] = set()
+        self._signers: frozenset[bytes] = frozenset()
+        """The keys of lines that have counted; it is replaced, and never changed."""
         self._keys = EraseKeys(authority.keys, (), self._marked)
         self._new: list[Order] = []
         self._digest = self._withdrawn = 0
@@ -167,6 +169,10 @@ class OrderBook:
                 self._note(self._present, self.state.stamp, len(self._present.lines))
             new, self._new = self._new, []
             return [each for each in new if each.digest in self._positions], self.state
+
+    def has_unretired_key(self) -> bool:
+        """Return whether orders count only by this store's mark; it does not block."""
+        return bool(self._signers.difference(self.authority.keys, self._keys.retired))
 
     def orders(self) -> list[Order]:
         """Return all orders that count."""
@@ -263,6 +269,7 @@ class OrderBook:
                 self._new.append(statement)
             else:
                 self.retirements = self.retirements | {len(self._lines): line}
+            self._signers |= {statement.key}
             self._positions[digest] = len(self._lines)
             self._lines.append(line)
             self._digest ^= int.from_bytes(digest)

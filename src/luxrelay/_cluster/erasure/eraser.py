@@ -34,6 +34,10 @@ _AHEAD: Final = (
     "messages of an erased sender or topic stay, because they are dated in the future",
     "if this relay's clock is right, give the order again at this relay",
 )
+_UNRETIRED: Final = (
+    "the key of some orders has left node.erase_keys, so a new or restored store ignores them",
+    "retire that key with `luxrelay node erase --retire`",
+)
 _REMEDIES: Final = {
     UNLISTED: "list its key, or retire that key with `luxrelay node erase --retire`",
     NOT_KEPT: "keep or drop it with `luxrelay node erase --retire`, or delete the line",
@@ -80,14 +84,18 @@ class Eraser:
     @property
     def fault(self) -> str:
         """Why it does not get on; empty if it does."""
-        return next((f"{each.text}; {each.remedy}" for each in self.problems()), "")
+        return next((f"{text}; {remedy}" for text, remedy in self._obstacles()), "")
 
     def problems(self) -> Iterator[Problem]:
-        """Warn of what keeps this relay from confirming; any thread."""
+        """Warn of what keeps this relay from confirming, or would after a restore; any thread."""
+        found = [*self._obstacles(), *[_UNRETIRED] * self.book.has_unretired_key()]
+        return (Problem("erasure", *each, failing=False) for each in found)
+
+    def _obstacles(self) -> list[tuple[str, str]]:
         faults = [*self._faults.copy().values(), *[_AHEAD] * bool(self._ahead)]
         if ignored := self.book.state.ignored:
             faults.append((str(ignored), _REMEDIES.get(ignored.why, _OTHER_REMEDY)))
-        return (Problem("erasure", *each, failing=False) for each in faults)
+        return faults
 
     async def start(self) -> None:
         """Apply the file's orders; call it before any port opens.
