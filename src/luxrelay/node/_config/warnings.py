@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._relay.limits.capacity import Capacity
 from luxrelay._settings.load import Document
 from luxrelay._settings.units import duration_text
@@ -152,7 +153,7 @@ def _contradicted(config: NodeConfig, values: Mapping[str, Any]) -> Iterator[tup
 
 
 def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
-    most = config.max_storage_bytes
+    most, by_topic = config.max_storage_bytes, {x.content_topic: x for x in config.namespaces}
     for entry in config.namespaces:
         index = entry.table
         if warning := topic_warning(entry.content_topic):
@@ -170,6 +171,13 @@ def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
                 'and that of its dead letters a ttl_ms, such as "7d"'
             )
             yield index, "queue_groups", reason
+        letters = by_topic.get(entry.content_topic + DEAD_LETTERS) if entry.queue_groups else None
+        if letters and _has_default_ttl(config, letters) and not _has_default_ttl(config, entry):
+            reason = (
+                f"these dead letters expire after the default of {duration_text(config.ttl_ms)}; "
+                "give this table a ttl_ms, as their queue has"
+            )
+            yield letters.table, "content_topic", reason
         if entry.thin_ratio and config.store_limits.thin_after_ms >= (
             entry.ttl_ms or config.ttl_ms
         ):
