@@ -1,8 +1,9 @@
 """Clients that reach three relays through one address."""
 
 import logging
+import socket
 from contextlib import closing
-from itertools import cycle
+from itertools import chain, cycle
 
 import pytest
 from tests.history.links import RoundRobin
@@ -23,8 +24,8 @@ class Balancer(RoundRobin):
 
     connections = 0
 
-    def send_to(self, *relays):
-        self._targets = cycle([each.ports[3] for each in relays])
+    def send_to(self, *relays, first=()):
+        self._targets = chain(first, cycle([each.ports[3] for each in relays]))
 
     def _connect(self):
         self.connections += 1
@@ -80,6 +81,13 @@ def test_a_client_keeps_a_cut_off_relay_until_it_reaches_a_healthy_one(cluster, 
             page = client.history(TOPIC)
             assert ([x.text for x in page], page.incomplete) == (["before", "elsewhere"], "")
     assert caplog.text.count("it hears none of its peers; continuing at") == 1
+
+
+def test_a_new_client_gets_past_a_frozen_relay(cluster):
+    with start(cluster) as balancer, socket.create_server(("127.0.0.1", 0)) as frozen:
+        balancer.send_to(*cluster.relays, first=[frozen.getsockname()[1]] * 2)
+        with Client(connect(f"127.0.0.1:{balancer.port}", cluster.token), replicas=2) as client:
+            assert client.publish(TOPIC, "job").seq == 1
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

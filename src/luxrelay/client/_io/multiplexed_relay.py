@@ -23,7 +23,7 @@ from luxrelay.client._core.relay_choice import is_busy
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
 from luxrelay.client._io.publish_frames import LaneBatch, PublishFrames
-from luxrelay.client._io.relocation import Relocation
+from luxrelay.client._io.relocation import Relocation, first_greeted
 from luxrelay.client._io.socket_token import SocketToken
 from luxrelay.client._io.waiting import LateError
 from luxrelay.client._io.websocket import upgrade
@@ -110,6 +110,11 @@ class _Dialler:
         """Whether nobody has a stream on the socket, or waits for it."""
         return not self._dialling and (self._socket is None or self._socket.is_idle)
 
+    @property
+    def _is_only(self) -> bool:
+        """Whether the client has no other address, so that this one may be a balancer's."""
+        return self._client._stall is None and self._offered == OFFERED  # noqa: SLF001
+
     async def socket(self) -> MultiplexedSocket | None:
         """Return the socket, with the newest token; None if HTTP is to be used."""
         while self._dialling:
@@ -153,8 +158,10 @@ class _Dialler:
         timeout_s = self._client._timeout_s  # noqa: SLF001
         timeout_s = min(timeout_s, max(timeout_s / 2, _REDIAL_S)) if self._has_worked else timeout_s
         self.refusal = None
+        greeted = partial(self._greeted, timeout_s)
         try:
-            if (socket := await self._greeted(timeout_s)) is None:
+            socket = await (first_greeted(self._runtime, greeted) if self._is_only else greeted())
+            if socket is None:
                 self._by_http_until = self._runtime.now() + _OLDER_RELAY_S
                 return
             self._use(socket)
@@ -194,8 +201,7 @@ class _Dialler:
         self._token = SocketToken(socket, self._client._credentials, self._runtime)  # noqa: SLF001
         self._frames = PublishFrames(socket, self._runtime, self._client.endpoint.place)
         self._relocation = None
-        is_only = self._client._stall is None and self._offered == OFFERED  # noqa: SLF001
-        if is_only and Limits(socket.limits or {}).cluster_size > 1:
+        if self._is_only and Limits(socket.limits or {}).cluster_size > 1:
             further = partial(self._greeted, _FURTHER_DIAL_S)
             self._relocation = Relocation(socket, self._runtime, further, self._replace)
 

@@ -7,6 +7,7 @@ is kept meanwhile: the last relay of a cluster calls itself cut off too, and is 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from luxrelay._model.fitness import Service
@@ -14,12 +15,43 @@ from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import Retry
 from luxrelay.client._core.ports import Limits, Runtime, Task
 from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
+from luxrelay.errors import LuxRelayError
 
 _SERVICES: Final = (Service.PUBLISH, Service.SUBSCRIBE, Service.GROUPS)
 _AT_ONCE: Final = 3
 """Attempts without a pause, so that a new client need not begin at an impaired relay."""
 _FIRST_WAIT_S: Final = 2.0
 _PAUSES: Final = Retry(first_s=0.25, most_s=8.0)
+_HEDGE_AFTER_S: Final = 5.0, 10.0
+"""When further handshakes begin beside one that has no answer."""
+
+
+async def first_greeted(
+    runtime: Runtime, greeted: Callable[[], Awaitable[MultiplexedSocket | None]]
+) -> MultiplexedSocket | None:
+    """Return the result of a handshake, or of a further one that succeeds before it ends.
+
+    A balancer without health checks passes connections to a frozen relay, whose kernel takes them.
+    """
+    found: list[MultiplexedSocket | None] = []
+
+    async def first() -> None:
+        found.append(await greeted())
+
+    async def further(after_s: float) -> None:
+        await runtime.sleep(after_s)
+        try:
+            await first()
+        except LuxRelayError:  # only the first one's error is the result
+            await runtime.flag().wait()
+
+    try:
+        await runtime.race([first, *(partial(further, each) for each in _HEDGE_AFTER_S)])
+        return found.pop(0)
+    finally:
+        for spare in filter(None, found):
+            with runtime.timeout(_FIRST_WAIT_S, shield=True):
+                await spare.aclose()
 
 
 class Relocation:
