@@ -22,8 +22,8 @@ _AT_ONCE: Final = 3
 """Attempts without a pause, so that a new client need not begin at an impaired relay."""
 _FIRST_WAIT_S: Final = 2.0
 _PAUSES: Final = Retry(first_s=0.25, most_s=8.0)
-_HEDGE_AFTER_S: Final = 5.0, 10.0
-"""When further handshakes begin beside one that has no answer."""
+_HEDGE_AFTER_S: Final = 0.0, 5.0, 10.0
+"""When each handshake begins, if the first has no answer yet."""
 
 
 async def first_greeted(
@@ -35,18 +35,17 @@ async def first_greeted(
     """
     found: list[MultiplexedSocket | None] = []
 
-    async def first() -> None:
-        found.append(await greeted())
-
-    async def further(after_s: float) -> None:
+    async def attempt(after_s: float) -> None:
         await runtime.sleep(after_s)
         try:
-            await first()
-        except LuxRelayError:  # only the first one's error is the result
-            await runtime.flag().wait()
+            found.append(await greeted())
+        except LuxRelayError:
+            if not after_s:
+                raise
+            await runtime.flag().wait()  # the first one may still succeed
 
     try:
-        await runtime.race([first, *(partial(further, each) for each in _HEDGE_AFTER_S)])
+        await runtime.race([partial(attempt, each) for each in _HEDGE_AFTER_S])
         return found.pop(0)
     finally:
         for spare in filter(None, found):
