@@ -11,7 +11,14 @@ from lying_sync_port import LIES, STALLS, LyingSyncPort
 from planned_stream import PlannedStream, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive.source import LuxRelaySource, _arrivals, _reading, _verifier, data_source
+from luxrelay.archive.source import (
+    LuxRelaySource,
+    _arrivals,
+    _reading,
+    _survey,
+    _verifier,
+    data_source,
+)
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.errors import ArchiveError
@@ -36,6 +43,7 @@ class World:
         self.liar = stack.enter_context(LyingSyncPort(self.behind.address))
         now = SimpleNamespace(time_ns=lambda: self.honest.now_ms * 10**6, monotonic=lambda: 0.0)
         monkeypatch.setattr(data_source, "time", now)
+        monkeypatch.setattr(_survey, "time", now)
 
     def publish(self, topic, *seqs, at=None):
         for relay in at or self.relays:
