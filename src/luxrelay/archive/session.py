@@ -110,7 +110,7 @@ class ArchiveSession:
     """A running Spark that knows Delta and the source ``luxrelay``; a context manager.
 
     Args:
-        config: How Spark runs.
+        config: How Spark runs; import ``SessionConfig`` from ``luxrelay.archive.session``.
 
     Raises:
         ArchiveError: ``archive.setup``: PySpark, Java or the jars are missing, or Spark does not
