@@ -205,6 +205,10 @@ class RelayInput:
         resumed = (undated, planned_ms) if planned_ms else None
         return relay_standings(self._surveyor, offsets, resumed=resumed)
 
+    def unread(self) -> list[str]:
+        """Return the relays that could not be read when `retry` asked them."""
+        return [*self._surveyor.faults]
+
     def missed(self) -> tuple[int, int] | None:
         """Return the time in which the last run found that messages may have been missed."""
         missed = self._recorded[0].missed
@@ -262,6 +266,10 @@ class SegmentInput:
     def standings(self) -> dict[str, RelayStanding]:
         """Return no relay."""
         return {}
+
+    def unread(self) -> list[str]:
+        """Return no relay."""
+        return []
 
     def missed(self) -> None:
         """Return nothing: files stay."""

@@ -67,7 +67,7 @@ class IngestReport:
     rejected_by_code: dict[int, int]
     """Rejected rows by the code of their verdict (`luxrelay.bus.Code`)."""
     unread: dict[str, int]
-    """Relays that could not be read, with the number of tasks that missed them."""
+    """Relays that could not be read, with the number of tasks that missed them; at least 1."""
     seconds: float
     """Time of the whole run, without the start of Spark."""
     ephemeral: int = 0
@@ -282,6 +282,8 @@ def _finish(
     """Note what was read in the receipt and bring the other tables up to date; has no times."""
     drain(run)
     retried = source.retry(run, writer.rules, writer.stop)
+    # Only tasks count a relay, and a run has none if all that is new is at that relay.
+    unread = dict(sorted((dict.fromkeys(source.unread(), 1) | writer.unread).items()))
     told = source.record(run, retried)
     run.details |= {
         "batches": [batch.batch for batch in writer.batches],
@@ -289,7 +291,7 @@ def _finish(
         "refetched": retried.messages,
         "rows": writer.rows_by_relay,
         "rejected": writer.rejected_by_code,
-        "unread": writer.unread,
+        "unread": unread,
         "rules": {
             "bound_network": writer.rules.network,
             "policies_of": [name.hex() for name in writer.rules.parents],
@@ -302,7 +304,7 @@ def _finish(
         batches=tuple(writer.batches),
         rows_by_relay=dict(sorted(writer.rows_by_relay.items())),
         rejected_by_code=dict(sorted(writer.rejected_by_code.items())),
-        unread=dict(sorted(writer.unread.items())),
+        unread=unread,
         seconds=0,
         ephemeral=writer.ephemeral,
         erased=writer.erased,

@@ -206,3 +206,27 @@ def test_a_task_whose_token_does_not_allow_the_topic_fails(relay):
 
     with pytest.raises(LuxRelayError, match="PERMISSION_DENIED"):
         [*reader.read(parts[0])]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_refused_token_beside_another_relay_is_a_warning_with_the_cause(relay, caplog, stream):
+    own, partner = relay(), relay()
+    expected = store([own], SHARED, SMALL)
+    files = {own.grpc: token_file(own), partner.grpc: token_file(partner, "wrong")}
+
+    found = read(stream=stream, relays=",".join(files), tokenFile=json.dumps(files))
+
+    assert found == sorted(expected)
+    (said,) = (x.message for x in caplog.records if x.name == "luxrelay.archive")
+    assert f"relay {partner.grpc} cannot be read" in said
+    assert "UNAUTHENTICATED" in said
+
+
+def test_a_refused_token_at_the_only_relay_does_not_blame_the_address(relay):
+    partner = relay()
+
+    with pytest.raises(LuxRelayError) as raised:
+        read(relays=partner.grpc, tokenFile=token_file(partner, "wrong"))
+
+    assert raised.value.what.startswith("the relay refused the call with UNAUTHENTICATED")
+    assert "Check the address" not in str(raised.value)

@@ -3,15 +3,20 @@
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
+from bare_relay import bare_relay
 from mixed_traffic import busy_senders, signed
+from planned_stream import PlannedStream
 
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy
+from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import PublishItem, RelaySyncClient
+from luxrelay.sync.messages import PageFlow
 from luxrelay.sync.rpc.client import PageCheck
 
 pytestmark = pytest.mark.slow
@@ -129,3 +134,38 @@ def test_a_busy_lane_is_split_by_its_bytes(new_node):
     large = [sum(x.size for x in part.spans if x.last <= 8) for part in parts]
     assert len(parts) == 4
     assert max(large) <= 3
+
+
+@contextmanager
+def beside_empty_relay(new_node, tmp_path, rate, **more):
+    """Yield the options for a limited relay with two large messages, and a relay without any."""
+    settings = {"out_bytes_per_s": rate, "exempt_loopback": False}
+    runtime, _, _ = filled(new_node("relay"), [[2 * MIB] * 2], **settings)
+    with bare_relay(tmp_path / "own") as own:
+        yield {"relays": f"{own.address},{runtime.sync}", "rows": "messages"} | more
+
+
+def available_now(options):
+    stream = PlannedStream(options)
+    reader = stream.reader()
+    reader.prepareForTriggerAvailableNow()
+    return stream.run(reader=reader)
+
+
+@pytest.mark.long
+def test_a_read_that_a_rate_leaves_empty_fails_and_names_the_rate(new_node, tmp_path):
+    """The first run uses up the rate for minutes, so the others cannot even check the heads."""
+    more = {"timeoutMs": "3000", "outageTimeoutMs": "0"}
+    with beside_empty_relay(new_node, tmp_path, 5_000, **more) as options:
+        for _ in range(2):
+            with pytest.raises(SyncUnreachableError, match=r"sync\.out_bytes_per_s"):
+                available_now(options)
+        with pytest.raises(SyncUnreachableError, match=r"sync\.out_bytes_per_s"):
+            planned("", **options)
+
+
+@pytest.mark.long
+def test_the_planner_waits_for_a_rate_as_long_as_the_timeout(new_node, tmp_path, monkeypatch):
+    monkeypatch.setattr("luxrelay.archive.source._arrivals._WHOLE", PageFlow(silence_s=0.1))
+    with beside_empty_relay(new_node, tmp_path, MIB // 2, timeoutMs="60000") as options:
+        assert [seq for seq, _ in available_now(options)] == [1, 2]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from luxrelay.archive import pipeline
 from luxrelay.archive.pipeline import IngestReport, ingest, run_when_started
 from luxrelay.archive.session import ArchiveSession, SessionConfig
 from luxrelay.archive.tables.batches import BatchReport
@@ -27,6 +30,17 @@ def test_a_run_is_the_sum_of_its_batches() -> None:
     )
 
     assert (run.rows, run.messages, run.rejected) == (20, 8, 2)
+
+
+def test_a_relay_is_unread_also_in_a_run_without_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The count of tasks stays where there is one."""
+    monkeypatch.setattr(pipeline, "drain", Mock())
+    run, source = MagicMock(details={}), Mock(unread=lambda: ["a:1", "b:1"])
+    writer = MagicMock(unread=Counter({"b:1": 3}))
+
+    report = pipeline._finish(run, source, writer, None, derived=False)
+
+    assert report.unread == run.details["unread"] == {"a:1": 1, "b:1": 3}
 
 
 def test_wrong_options_touch_nothing(tmp_path: Path) -> None:

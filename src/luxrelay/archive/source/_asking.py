@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from typing import Final, TypeVar
 
+from luxrelay.archive.source._client import SourceClient, probe_s, warn_of_fault
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
@@ -38,22 +39,33 @@ def ask_each(
         return answers, faults
     timeout_s = options.timeout_ms / 1000 if options.timeout_ms else SyncClientConfig().page_s
     deadline_s = min(timeout_s + headers / _HEADERS_PER_S, timeout_s * _TIMEOUTS_MAX)
+    deadline_s += probe_s(timeout_s)
     # The clients are closed first, which ends the calls of the threads that are late.
-    with ThreadPoolExecutor(len(relays)) as pool, ExitStack() as clients:
-        asked = {x: pool.submit(ask, x, clients.enter_context(connect(x, options))) for x in relays}
+    with ThreadPoolExecutor(len(relays)) as pool, ExitStack() as stack:
+        clients = {relay: stack.enter_context(connect(relay, options)) for relay in relays}
+        asked = {relay: pool.submit(ask, relay, client) for relay, client in clients.items()}
         done, _ = wait(asked.values(), deadline_s if len(options.relays) > 1 else None)
     for relay, future in asked.items():
         if future not in done:
-            faults[relay] = SyncUnreachableError(f"no answer in {deadline_s:.0f} s", where=relay)
+            busy = client.busy if isinstance(client := clients[relay], SourceClient) else None
+            what = f"no answer in {deadline_s:.0f} s" + (f": {busy.what}" if busy else "")
+            faults[relay] = SyncUnreachableError(what, where=relay)
             continue
         try:
             answers[relay] = future.result()
         except (SyncUnreachableError, SyncRemoteError) as error:
             faults[relay] = error
+    for relay, fault in faults.items():
+        warn_of_fault(options, relay, fault)
     return answers, faults
 
 
 def no_relay_answers(faults: Faults) -> SyncUnreachableError:
     """Return the error for a question at which every relay has failed."""
-    first, *_ = faults.values()
-    return SyncUnreachableError(f"no relay answers: {first.what}", where=", ".join(faults))
+    where, (first, *others) = ", ".join(faults), faults.values()
+    causes = "; ".join(f"{x}: {y.what}" for x, y in faults.items()) if others else first.what
+    for fault in faults.values():
+        # The address of a relay that refuses or is busy is right, and its remedy is another.
+        if not isinstance(fault, SyncUnreachableError) or fault.retry_after_ms:
+            return SyncUnreachableError(causes, where=where, hint=fault.hint)
+    return SyncUnreachableError(f"no relay answers: {causes}", where=where)

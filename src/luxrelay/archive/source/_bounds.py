@@ -39,10 +39,11 @@ def require_known(options: SourceOptions, heads: Heads) -> None:
 
     """
     used = [head for held in heads.values() for head in held if head_seq(head)]
+    silent = ", ".join(relay for relay in options.relays if relay not in heads)
+    absent = f"; {silent} did not answer" if silent else ""
     if options.patterns and not used:
-        what = (
-            f"no topic with messages matches {', '.join(map(repr, sorted(options.pattern_texts)))}"
-        )
+        patterns = ", ".join(map(repr, sorted(options.pattern_texts)))
+        what = f"no topic with messages matches {patterns}{absent}"
         if options.fail_on_unknown:
             raise ArchiveArgumentError(what, where=_WHERE, hint="`luxrelay topics` lists them")
         logging.getLogger("luxrelay.archive").warning("%s: %s", _WHERE, what)
@@ -52,8 +53,7 @@ def require_known(options: SourceOptions, heads: Heads) -> None:
         return
     topics = {bytes(topic_namespace(name)): f"topic {name!r}" for name in options.topics}
     first = topics.get(unknown[0], f"namespace {unknown[0].hex()}")
-    silent = ", ".join(relay for relay in options.relays if relay not in heads)
-    what = f"no relay has a message of {first}" + (f"; {silent} did not answer" if silent else "")
+    what = f"no relay has a message of {first}{absent}"
     if any(map(looks_like_pattern, options.topics)):
         what += "; a pattern belongs in the option topicPattern"
     if options.fail_on_unknown is not False:

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import logging
 import re
+import time
 from collections import Counter
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote
 
 from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import SyncRemoteError
+from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.displaced import DisplacedPage
 from luxrelay.sync.heads import PeerHead
-from luxrelay.sync.messages import LanePage, LaneRange, SyncPage, SyncStatus
+from luxrelay.sync.messages import LanePage, LaneRange, PageFlow, SyncPage, SyncStatus
 from luxrelay.sync.rpc.client import RelaySyncClient
-from luxrelay.sync.rpc.faults import is_denied
+from luxrelay.sync.rpc.faults import is_denied, is_timeout
+from luxrelay.sync.rpc.frames import PageCheck
+from luxrelay.sync.rpc.scope import CallScope
 
 SLOWED_MS: Final = 1_000
 """A limit is reported once it has delayed a read for this long."""
@@ -27,6 +32,9 @@ _NAMES_BYTES_MAX: Final = 3_000
 """Of the names in a call; a gateway takes 12 KiB of metadata, and a JWT may have 8."""
 _SETTING: Final = re.compile(r"[a-z_]{1,20}\.[a-z_]{1,40}")
 _READS_MAX: Final = 64
+_PROBE_MAX_S: Final = 2.0
+_REPEAT_S: Final = 60.0
+"""A relay that keeps failing in the same way is reported again after this time."""
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _NOTHING: Final = SyncStatus()
 
@@ -39,6 +47,8 @@ class SourceClient(RelaySyncClient):
         self._source = options
         self._denied: set[bytes] = set()
         self._is_checked = False
+        self.busy: LuxRelayError | None = None
+        """The last refusal that it has waited out; it names the relay's limit."""
 
     def list_heads(self, parent: bytes | None = None, **more: Any) -> Generator[PeerHead]:
         """Yield the heads; none of a topic that the token denies, if it allows another."""
@@ -101,6 +111,48 @@ class SourceClient(RelaySyncClient):
     def _request(self, *limits: int, held: bool) -> pb.SyncRequest:
         return super()._request(*limits, held=held and self.config.held)
 
+    def _run(
+        self,
+        request: pb.SyncRequest,
+        check: PageCheck,
+        deadline_s: float | None,
+        flow: PageFlow | None,
+        scope: CallScope | None,
+    ) -> None:
+        # At a limited rate even a page of headers waits until the payloads before it are paid for.
+        flow = flow and replace(flow, silence_s=self.config.page_s)
+        try:
+            super()._run(request, check, deadline_s, flow, scope)
+        except SyncUnreachableError as error:
+            lane = request.namespace_id or request.lanes[0].namespace_id
+            raise self.cause_of(error, lane) from None
+
+    def cause_of(self, error: LuxRelayError, namespace_id: bytes) -> LuxRelayError:
+        """Return the refusal that names a limit if that is behind a timeout, else the error.
+
+        A relay names a limit only before a page has begun, so this asks for one header.
+        """
+        if not is_timeout(error):
+            return error
+        request = pb.SyncRequest(namespace_id=namespace_id, max_messages=1, max_blob_bytes=1)
+        timeout_s = probe_s(self.config.page_s)
+        try:
+            frames = self._stream(
+                lambda channel: RelaySyncStub(channel).SyncNamespace(request, timeout=timeout_s),
+                None,
+                again=False,
+            )
+            with closing(frames):
+                next(frames, None)
+        except LuxRelayError as refusal:
+            return refusal if is_busy(refusal) else error
+        return error
+
+    def _waited(self, fault: LuxRelayError, until: float | None, scope: CallScope | None) -> float:
+        if is_busy(fault):
+            self.busy = fault
+        return super()._waited(fault, until, scope)
+
     def _list_displaced(self, *wanted: Any, held: bool = False, **more: Any) -> DisplacedPage:
         return super()._list_displaced(*wanted, held=held and self.config.held, **more)
 
@@ -122,6 +174,31 @@ class SourceClient(RelaySyncClient):
                 self.address,
                 setting,
             )
+
+
+def warn_of_fault(options: SourceOptions, relay: str, error: LuxRelayError) -> None:
+    """Name a relay that is left out, and the cause; the fault of an only relay is raised."""
+    if len(options.relays) > 1 and _reported(options.read_id).is_due(relay, error):
+        _LOG.warning(
+            "source luxrelay: relay %s cannot be read, so what only it has is missing: %s",
+            relay,
+            "".join(filter(str.isprintable, error.what)),  # it quotes the relay
+        )
+
+
+def last_fault(options: SourceOptions, relay: str) -> LuxRelayError | None:
+    """Return why this process has left a relay out of a read: for a limit, or the last fault."""
+    return _reported(options.read_id).faults.get(relay)
+
+
+def probe_s(timeout_s: float) -> float:
+    """Return how long a client asks for the cause after a page has timed out."""
+    return min(_PROBE_MAX_S, timeout_s / 2)
+
+
+def is_busy(fault: LuxRelayError | None) -> bool:
+    """Return whether a relay has refused a call for one of its limits."""
+    return isinstance(fault, SyncUnreachableError) and fault.retry_after_ms > 0
 
 
 def _with_empty(
@@ -146,6 +223,18 @@ class _Reported:
     def __init__(self) -> None:
         self._delays_ms: Counter[str] = Counter()
         self._denials: set[tuple[str, str]] = set()
+        self._faults_at: dict[tuple[str, str], float] = {}
+        self.faults: dict[str, LuxRelayError] = {}
+
+    def is_due(self, relay: str, error: LuxRelayError) -> bool:
+        """Record a fault; return whether it is worth a warning now."""
+        now, kind = time.monotonic(), (relay, error.code)
+        # Only a page is refused with the name of a limit; other calls just time out behind it.
+        if is_busy(error) or not is_busy(self.faults.get(relay)):
+            self.faults[relay] = error
+        if due := now >= self._faults_at.get(kind, now):
+            self._faults_at[kind] = now + _REPEAT_S
+        return due
 
     def is_slowed(self, setting: str, delay_ms: int) -> bool:
         """Add a delay; return whether it makes the setting worth a warning."""

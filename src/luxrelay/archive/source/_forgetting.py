@@ -17,10 +17,18 @@ from typing import Final
 
 from luxrelay.archive._times import period_text
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import deleted_upto
 from luxrelay.archive.source._losses import data_loss
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._survey import Survey
-from luxrelay.archive.source.offsets import NAMESPACES_MAX, Span, end_offsets
+from luxrelay.archive.source.offsets import (
+    NAMESPACES_MAX,
+    Span,
+    described,
+    end_offsets,
+    head_seq,
+    spans_between,
+)
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 
@@ -44,6 +52,23 @@ def dated(start: Position, end: Position, survey: Survey) -> Position:
             if last == reach.last or (moved and last < reach.last):
                 dates[name] = newest_ms
     return replace(end, dates={**end.dates, **dates}) if dates else end
+
+
+def with_gone(end: Position, survey: Survey) -> Position:
+    """Return the end of a batch with the deletions that relays cannot confirm (`Position.gone`).
+
+    They are kept in the offset because a relay may forget the lane before the position drops it.
+    """
+    gone = {name: last for name, last in end.gone.items() if last > end.lasts.get(name, MAX_I64)}
+    names = set() if survey.down else (survey.doubted.keys() | gone.keys()) & end.lasts.keys()
+    for name, heads in survey.as_stated().by_lane(names).items() if names else ():
+        knowing = [*filter(head_seq, heads)]
+        if (last := min([*map(deleted_upto, knowing), MAX_I64])) <= end.lasts[name]:
+            if max(map(head_seq, knowing)) <= end.lasts[name]:
+                gone.pop(name, None)  # the claim is withdrawn
+        elif knowing:
+            gone[name] = last
+    return end if gone == end.gone else replace(end, gone=gone)
 
 
 def complete_ms(position: Position, survey: Survey, horizon: HorizonFields) -> int:
@@ -200,6 +225,11 @@ def pruned(
         newest_ms = max(survey.dates.values(), default=0)
         horizon_ms = max([horizon_ms, *(end.dates.get(name, newest_ms) for name in oldest)])
         gone.update(oldest)
+    if lost := spans_between(end.lasts, {x: end.gone[x] for x in gone & end.gone.keys()}):
+        logging.getLogger("luxrelay.archive").warning(
+            "source luxrelay: no longer waiting for %s; they count as lost", described(lost)
+        )
+        end = replace(end, lost=min(end.lost + sum(span.size for span in lost), MAX_I64))
     return replace(end.without(gone) if gone else end, horizon_ms=horizon_ms)
 
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from luxrelay._model.topics import TopicInfo
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._client import SourceClient, warn_of_fault
 from luxrelay.archive.source.offsets import (
     LEAP_MAX,
     NAMESPACES_MAX,
@@ -15,6 +16,7 @@ from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import (
     connect,
 )
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import (
     LuxRelayError,
     SyncRemoteError,
@@ -50,14 +52,17 @@ class Listing:
 
     def refresh(self) -> LuxRelayError | None:
         """Ask the relay; return why it cannot be used now, if so."""
-        try:
-            with connect(self._relay, self._options) as client:
+        with connect(self._relay, self._options) as client:
+            try:
                 self._list_heads(client)
                 if self._options.needs_names:  # second: a name is stored before its messages
                     self._list_names(client)
-        except (SyncUnreachableError, SyncRemoteError) as error:
-            self._may_have_horizon = True  # it may be back as a later release
-            return error
+            except (SyncUnreachableError, SyncRemoteError) as error:
+                self._may_have_horizon = True  # it may be back as a later release
+                name = next(iter(self._options.parents), bytes(NAMESPACE_BYTES))
+                fault = client.cause_of(error, name) if isinstance(client, SourceClient) else error
+                warn_of_fault(self._options, self._relay, fault)
+                return fault
         return None
 
     def list_names_again(self) -> None:

@@ -14,6 +14,7 @@ other keys are there only when needed:
     missed:<since>                      end of a time in which lanes may have come and gone unseen
     owed:<namespace>:<first>            last sequence of a range that was passed unread
     open:<namespace>:<first>            the same, if all relays that answered had deleted the range
+    gone:<namespace>                    unread sequences up to this one, which some relays deleted
     scope:<namespace>                   0; a topic or namespace that the options named
     pattern:<text>                      0; a pattern of the options
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
@@ -98,6 +99,9 @@ class Position:
     missed: tuple[int, int] | None = None
     unconfirmed: tuple[Span, ...] = ()
     """The owed ranges that are a loss as soon as a relay that did not answer confirms it."""
+    gone: Mapping[str, int] = field(default_factory=dict)
+    """Up to where all relays that know a lane have deleted it, if others do not know it. The lane
+    stays at its entry; what it has not passed when it is dropped counts as lost."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -108,6 +112,7 @@ class Position:
 
         """
         lasts, dates, restarts, missed = lasts_of(offset), {}, {}, None
+        gone: dict[str, int] = {}
         ranges: dict[str, list[Span]] = {"owed": [], "open": []}
         named: dict[str, set[str]] = {"scope": set(), "pattern": set(), "left": set()}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
@@ -116,6 +121,8 @@ class Position:
             match key.split(":"):
                 case ["at", name]:
                     dates[name] = value
+                case ["gone", name]:
+                    gone[name] = value
                 case ["again", name, after, upto]:
                     restarts[name] = Restart(int(after), int(upto), value)
                 case ["missed", since]:
@@ -141,6 +148,7 @@ class Position:
             complete_ms=offset.get("complete", 0),
             missed=missed,
             unconfirmed=tuple(sorted(ranges["open"])),
+            gone=gone,
         )
 
     def offset(self) -> Offsets:
@@ -157,6 +165,7 @@ class Position:
             for (name, seq, content), expires_at in contents.items():
                 keys[f"{kind}:{name.hex()}:{seq}:{content.hex()}"] = expires_at
         keys |= {f"at:{name}": date for name, date in self.dates.items()}
+        keys |= {f"gone:{name}": last for name, last in self.gone.items()}
         keys |= {
             f"again:{name}:{x.after}:{x.upto}": x.since_ms for name, x in self.restarts.items()
         }
@@ -177,6 +186,7 @@ class Position:
             lasts={**self.lasts, **{name: x.after for name, x in new.items()}},
             owed=tuple(beside(self.owed, ahead)),
             restarts={**self.restarts, **new},
+            gone={name: last for name, last in self.gone.items() if name not in new},
         )
 
     def may_repeat(self, start: Position) -> bool:
@@ -192,6 +202,7 @@ class Position:
             dates={name: date for name, date in self.dates.items() if name not in lanes},
             restarts={name: x for name, x in self.restarts.items() if name not in lanes},
             left=self.left - lanes,
+            gone={name: last for name, last in self.gone.items() if name not in lanes},
         )
 
     def new_since(self, start: Position) -> list[Span]:

@@ -31,6 +31,7 @@ import pyarrow as pa
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import erased_by_any, gone_upto
+from luxrelay.archive.source._client import warn_of_fault
 from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._other_copies import Ranges, lanes_of, list_headers
 from luxrelay.archive.source._outage import Outage
@@ -518,6 +519,7 @@ class _Readers:
         self._clients.pop(relay).close()
         self._down[relay] = error
         self.missed[relay] = None
+        warn_of_fault(self._options, relay, error)
         if (
             self._options.outage_ms
             and not self._clients

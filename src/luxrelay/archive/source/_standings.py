@@ -60,7 +60,7 @@ def standings_by_heads(
     named = {namespace.hex() for namespace in options.namespaces}
     read = {name: seq for name, seq in offsets.items() if seq and (not named or name in named)}
 
-    def ask(relay: str, client: RelaySyncClient) -> RelayStanding:
+    def ask(relay: str, client: RelaySyncClient) -> tuple[RelayStanding, set[str]]:
         listed = heads[relay]
         unlisted = sorted(read.keys() - {head.namespace_id.hex() for head in listed})
         asked = [client.get_head(bytes.fromhex(name)) for name in unlisted[:UNLISTED_MAX]]
@@ -68,6 +68,10 @@ def standings_by_heads(
         # is taken to know the rest.
         spared = set(unlisted[UNLISTED_MAX:]) if any(map(head_seq, asked)) else set()
         judged = {name: seq for name, seq in read.items() if name not in spared}
-        return standing([*listed, *asked], judged)
+        known = {head.namespace_id.hex() for head in (*listed, *asked) if head_seq(head)}
+        return standing([*listed, *asked], judged), judged.keys() - known
 
-    return ask_each(options, heads, ask)[0]
+    answers, _ = ask_each(options, heads, ask)
+    unknown = [names for _, names in answers.values()]
+    elsewhere = len(answers) < len(options.relays) or not set.intersection(*unknown)
+    return {x: replace(stands, _known_elsewhere=elsewhere) for x, (stands, _) in answers.items()}

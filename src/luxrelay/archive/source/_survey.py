@@ -22,6 +22,7 @@ from luxrelay.archive.source._agreement import (
     erased_by_any,
 )
 from luxrelay.archive.source._asking import Faults, no_relay_answers
+from luxrelay.archive.source._client import is_busy, last_fault
 from luxrelay.archive.source._listing import Listing
 from luxrelay.archive.source._proofs import Prover
 from luxrelay.archive.source._verifier import Verifier
@@ -29,9 +30,10 @@ from luxrelay.archive.source.offsets import Reach, Span, head_seq, union_reach
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import SURVEY_THREADS
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import ArchiveArgumentError
+from luxrelay.errors import ArchiveArgumentError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
+from luxrelay.sync.rpc.faults import is_timeout
 
 NAMES_SLACK: Final = 1_024
 """Names that a surveyor keeps beyond twice as many as the relays had."""
@@ -146,6 +148,7 @@ class Surveyor:
         """The error of each relay that failed in the last survey."""
         self.verifier, self._prover = Verifier(options), Prover(options)
         self._disputed: Disputes = {}
+        self._stated: dict[str, list[PeerHead]] = {}  # also of relays that failed to back them
         self.horizons: dict[str, HorizonFields] = {}
         """What each relay has reported in the last survey."""
         self._listings = {relay: Listing(relay, options) for relay in options.relays}
@@ -196,6 +199,7 @@ class Surveyor:
         with ThreadPoolExecutor(max(1, min(SURVEY_THREADS, len(asked)))) as pool:
             faults = list(pool.map(Listing.refresh, asked.values()))
         self.faults = {x: fault for x, fault in zip(asked, faults, strict=True) if fault}
+        self._stated = {x: held for x, held in self._stated.items() if x not in self.faults}
         answering = {relay: each for relay, each in asked.items() if relay not in self.faults}
         if not answering:
             raise no_relay_answers(self.faults)
@@ -228,6 +232,31 @@ class Surveyor:
         self.horizons = {relay: each for relay, each in horizons.items() if each}
         return self._last[1]
 
+    def refuse_stalled(self, left_out: Iterable[str], lasts: Mapping[str, int]) -> None:
+        """Keep a read that has found nothing from ending as if there were nothing.
+
+        This fails no read for which another relay has a row.
+
+        Raises:
+            SyncUnreachableError: a relay that may have messages above ``lasts`` was too slow.
+
+        """
+        none_has_any = not any(map(head_seq, chain.from_iterable(self._stated.values())))
+        for relay in left_out:
+            if not isinstance(fault := last_fault(self.options, relay), SyncUnreachableError):
+                continue
+            if relay in self._stated:
+                stored = (x for x in self._stated[relay] if x.earliest_seq)
+                stalled = any(x.latest_seq > lasts.get(x.namespace_id.hex(), 0) for x in stored)
+            else:  # a rate delays the list of heads too
+                stalled = is_busy(fault) or (none_has_any and is_timeout(fault))
+            if stalled:
+                raise SyncUnreachableError(
+                    f"no other relay has anything to read, and this one is too slow: {fault.what}",
+                    where=relay,
+                    hint="raise timeoutMs, or have its operator raise the limit",
+                )
+
     def _learn(self, listing: Listing) -> None:
         for topic in listing.new_names:
             self._names[topic_id := bytes(topic.namespace_id)] = topic.name
@@ -248,6 +277,7 @@ class Surveyor:
                 for relay, held in heads.items()
             }
         listed = len(self.options.relays)
+        self._stated |= heads
         self._disputed = disputed = disputes(heads, listed)
         stored = {
             relay: [x for x in held if x.earliest_seq and x.namespace_id in disputed]

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from luxrelay.archive.source._arrivals import ArrivalFinder
+from luxrelay.archive.source._client import warn_of_fault
 from luxrelay.archive.source._headers import headers_at, message_near
 from luxrelay.archive.source.offsets import Offsets, advance, head_seq
 from luxrelay.archive.source.relays import connect, timestamp_of
@@ -144,6 +145,7 @@ class RelayTimes:
                         found[head.namespace_id.hex()] = self._time_of(messages[0])
             except (SyncUnreachableError, SyncRemoteError) as error:
                 self._finder.faults[relay] = error
+                warn_of_fault(self._options, relay, error)
                 del self._heads[relay]
                 if not self._heads and isinstance(error, SyncUnreachableError):
                     raise

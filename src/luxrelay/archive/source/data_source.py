@@ -60,6 +60,7 @@ from luxrelay.archive.source._forgetting import (
     is_stale,
     missed_since,
     pruned,
+    with_gone,
     with_missed,
 )
 from luxrelay.archive.source._late_contents import (
@@ -90,7 +91,7 @@ from luxrelay.archive.source._ranges import refuse_unconfirmed
 from luxrelay.archive.source._reading import Window
 from luxrelay.archive.source._restarts import as_planned, current, view_of
 from luxrelay.archive.source._standings import standings_by_heads
-from luxrelay.archive.source._survey import Survey, Surveyor, survey_of
+from luxrelay.archive.source._survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
     Span,
     Wanted,
@@ -234,13 +235,18 @@ class RelayBatchReader(DataSourceReader):
         """Return the tasks; none when there is nothing to read."""
         options = self._options
         with carried():
-            survey = survey_of(options)
+            surveyor = Surveyor(options)
+            survey = surveyor.survey()
+            if not survey.reach:
+                surveyor.refuse_stalled(survey.down, {})
             require_known(options, survey.stated)
             begin, survey = view_of(options, _first_position(options, survey), survey)
             start = dict(begin.lasts)
             end = last_offsets(options, survey.reach, start, survey.doubted)
             refuse_unconfirmed(options, survey, begin)
             spans = self._wanted.cut(spans_between(start, end))
+            if not spans and options.ending is None:
+                surveyor.refuse_stalled(survey.down, start)
             if warning := _doubts(survey, start):
                 _LOG.warning("source luxrelay: %s", warning)
             if options.heads == "contiguous":
@@ -320,6 +326,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._planned = False
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
+        self._left_out: list[str] = []  # the relays that the last planning has gone without
+        self._has_read = False
 
     def initialOffset(self) -> dict[str, int]:  # noqa: N802  # PySpark's name
         """Return where the first run begins; Spark asks several times and keeps no answer.
@@ -334,6 +342,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _first_offsets(self) -> dict[str, int]:
         survey = self._take_survey()
+        if not survey.reach and (self._end or self._options.fail_on_unknown):
+            self._surveyor.refuse_stalled(survey.down, {})
         require_known(self._options, survey.stated)
         self._first = set(survey.down)
         first, horizon = _first_position(self._options, survey), self._surveyor.horizon
@@ -366,7 +376,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             self._parsed = dict(start), self._position(start)
         begin = self._parsed[1]
         if self._end:  # "nothing is new" would end such a run as a success
-            end = self._outlast(lambda: self._next(begin, limit))
+            end = self._outlast(lambda: self._next_of_run(begin, limit))
         else:
             try:
                 end = self._next(begin, limit)
@@ -385,6 +395,17 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return an offset's position; Spark hands the last two back several times."""
         known = (position for each, position in (self._parsed, self._proposed) if each == offset)
         return next(known, None) or Position.parse(offset)
+
+    def _next_of_run(self, start: Position, limit: ReadLimit | None) -> Position:
+        """Return `_next` in a run that is to end, which a slow relay must not leave empty."""
+        if self._left_out and not self._has_read:  # an earlier attempt has failed
+            self._resting.clear()
+            self._end = self._take_survey()
+        end = self._next(start, limit)
+        if not (self._has_read or _has_rows(start, end)):
+            self._surveyor.refuse_stalled(self._left_out, end.lasts)
+        self._left_out = []
+        return end
 
     def _next(self, start: Position, limit: ReadLimit | None) -> Position:
         options, idle = (
@@ -428,8 +449,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             newness, deleted = self._newness(start, survey), self._deleted(begin, survey)
             end = batch.position(begin, target, newness, retry=retry, deleted=deleted)
         self._copies, self._parents = finder.copies, survey.parents
+        self._left_out = [*finder.faults, *survey.down]
         self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
         end = dated(begin, end, survey)
+        if options.deliver == "rows":  # `ingest` has its audit
+            end = with_gone(end, survey)
         settled = end == start and not start.owed and not spans_between(start.lasts, target)
         self._idle = (
             _Idle(start, listed, survey) if settled and survey.down == listed.down else None
@@ -522,13 +546,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start == LATEST:
             return []
         before, after = self._position(start), self._position(end)
-        begin = before.restarted(after.restarts)
-        if not (
-            after.new_since(begin)
-            or after.late_since(begin)
-            or after.late.keys() - before.late.keys()
-        ):
+        if not _has_rows(before, after):
             return []
+        self._has_read = True
         return self._outlast(lambda: self._tasks(before, after))
 
     def with_restarts(self, start: dict[str, int], end: dict[str, int]) -> dict[str, int]:
@@ -654,6 +674,14 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if warning and warning != self._warned.get(subject):
             _LOG.warning("source luxrelay: %s", warning)
         self._warned[subject] = warning
+
+
+def _has_rows(start: Position, end: Position) -> bool:
+    """Return whether a micro-batch has anything to read."""
+    begin = start.restarted(end.restarts)
+    return bool(
+        end.new_since(begin) or end.late_since(begin) or end.late.keys() - start.late.keys()
+    )
 
 
 def _doubts(survey: Survey, lasts: Mapping[str, int]) -> str:

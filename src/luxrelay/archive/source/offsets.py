@@ -43,7 +43,7 @@ LEAP_MAX: Final = 1_000_000
 
 _NAMESPACE: Final = re.compile(r"[0-9a-f]{40}")
 _OF_POSITION: Final = re.compile(
-    r"lost|horizon|complete|missed:[0-9]{1,20}|(at|scope|left):[0-9a-f]{40}|pattern:(?s:.+)"
+    r"lost|horizon|complete|missed:[0-9]{1,20}|(at|gone|scope|left):[0-9a-f]{40}|pattern:(?s:.+)"
     r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
     r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}"
 )
@@ -369,6 +369,8 @@ class RelayStanding:
     """Namespaces that were read, and of which it knows nothing."""
     signed_again: tuple[str, ...] = ()
     """Lanes in which it holds other messages than were read, at or below the checkpoint."""
+    _known_elsewhere: bool = field(default=False, compare=False, repr=False)
+    """Other relays have, or may have, all its unknown namespaces, as when relays do not sync."""
 
     def warning(self, relay: str) -> str:
         """Return the warning for an operator; empty if the relay is not behind."""
@@ -379,8 +381,13 @@ class RelayStanding:
                 " store, and senders numbered them again. They are not read; ingest them into"
                 " another archive before they expire"
             )
-        if not self.behind and not self.unknown_namespaces:
+        if not self.behind and (self._known_elsewhere or not self.unknown_namespaces):
             return ""
+        if not self.behind:
+            return (
+                f"relay {relay} does not know {self.unknown_namespaces} namespaces of the"
+                " checkpoint. If it had them, it has lost its store"
+            )
         return (
             f"relay {relay} is behind the checkpoint: by {self.behind} sequences in"
             f" {self.behind_namespaces} namespaces, and {self.unknown_namespaces} namespaces are"

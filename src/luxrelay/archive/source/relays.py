@@ -58,6 +58,9 @@ def connect(relay: str, options: SourceOptions) -> RelaySyncClient:
         held=not token,
         # The tasks of a read compete for one budget, and a relay that is busy is not down.
         busy_wait_s=config.call_s * (_BUSY_CALLS if len(options.relays) == 1 else 1),
+        # A relay delays a page for half of its deadline at most, and then names the limit. With a
+        # later deadline this client would give up first, without the cause.
+        transfer_s=config.page_s,
     )
     return SourceClient(
         relay,
