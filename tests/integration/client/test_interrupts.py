@@ -128,6 +128,7 @@ def test_the_next_receive_gets_it_too(relay, topic, kind):
 @pytest.mark.parametrize("kind", [AsyncSubscriber, AsyncChannel])
 def test_an_asynchronous_receive_gives_it_back(relay, topic, kind, backend):
     got, raised = [], []
+    lines = 6 * LINES  # the first receive also applies the relay's horizon in this task
 
     def in_this_task():
         frame = sys._getframe()
@@ -137,13 +138,13 @@ def test_an_asynchronous_receive_gives_it_back(relay, topic, kind, backend):
 
     async def main(receiver):
         async with receiver:
-            for line in range(2 * LINES):
+            for line in range(lines):
                 with interrupted_at(line, raised, in_this_task):
                     got.append(payload_of(await receiver.receive(PATIENCE_S)))
             got.append(payload_of(await anext(receiver)))
 
-    anyio.run(main, opened(kind, relay, topic, 2 * LINES + 1), backend=backend)
-    assert 10 < len(raised) < 2 * LINES
+    anyio.run(main, opened(kind, relay, topic, lines + 1), backend=backend)
+    assert 10 < len(raised) < lines
     assert got == numbered(len(got))
 
 

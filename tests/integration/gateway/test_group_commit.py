@@ -35,13 +35,13 @@ class Driver:
         self.pressed = False
         self.sent = []
 
-    def publish_now(self, items):
+    def publish_now(self, items, waits_for):
         if self.pressed:
             return None
         self.sent += items
         return [3] * len(items)
 
-    async def publish(self, items):
+    async def publish(self, items, waits_for):
         await trio.lowlevel.checkpoint()
         self.sent += items
         return [3] * len(items)
@@ -50,7 +50,7 @@ class Driver:
 @pytest.fixture
 def driver(stand, monkeypatch):
     driver = Driver()
-    spread = stand.on_loop(lambda: LoopSpread(driver))
+    spread = stand.on_loop(lambda: LoopSpread(driver, ()))
     monkeypatch.setattr(stand.client_ingest._announcer, "_spread", spread)
     return driver
 
