@@ -35,13 +35,13 @@ class Driver:
         self.pressed = False
         self.sent = []
 
-    def publish_now(self, items, waits_for):
+    def publish_now(self, items, **_):
         if self.pressed:
             return None
         self.sent += items
         return [3] * len(items)
 
-    async def publish(self, items, waits_for):
+    async def publish(self, items, **_):
         await trio.lowlevel.checkpoint()
         self.sent += items
         return [3] * len(items)
