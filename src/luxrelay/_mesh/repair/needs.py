@@ -38,7 +38,7 @@ DELAY_S: Final = 0.3
 between would come neither way; and needs that arise together share a comparison."""
 STALL_S: Final = 2.0
 RUNNING_MAX: Final = 3
-"""Comparisons with chosen peers at once, and as many with strangers."""
+"""Comparisons with chosen peers at once, and as many with all others."""
 FAILURES_MAX: Final = 20
 """About a minute of tries: after a burst all peers ask one relay, which serves a few at once."""
 _PAUSE_S: Final = 0.25
