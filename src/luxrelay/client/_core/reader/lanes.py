@@ -133,7 +133,9 @@ class LaneTable:
         start_of: Callable[[NamespaceId | None, str | None], TopicStart],
         emit: Callable[[Item], None],
     ) -> None:
-        self.lanes = OrderedDict((name, Lane(*rest)) for name, *rest in saved)  # type: ignore[arg-type]
+        self.lanes: OrderedDict[NamespaceId, Lane] = OrderedDict(
+            (each.name, Lane(*each[1:])) for each in saved
+        )
         self.unsettled = {name: None for name, lane in self.lanes.items() if lane.gaps}
         """Includes all that have a gap or a doubt."""
         self.topics, self.start_of, self.emit = topics, start_of, emit

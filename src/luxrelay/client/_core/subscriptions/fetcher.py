@@ -88,7 +88,8 @@ class RangeFetcher:
             head = await self._heads.head(relay, end.lane)
             if head.messages and end.seq <= RangeAnswer.of_head(head).deleted_to:
                 below = FetchRanges(0, end.lane, [(1, end.seq - 1)], limit=1, stored_only=True)
-                return next(iter((await self.fetch(relay, below, descending=True)).messages), None)
+                found = (await self.fetch(relay, below, descending=True)).messages
+                return found[0] if found else None
             return None
         await self._topics.look_up(relay, proof.parent)
         return proof if self._topics.is_parent(proof) else None

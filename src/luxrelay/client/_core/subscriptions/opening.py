@@ -112,7 +112,7 @@ class FeedOpening:
     def reader(self, memory: ReaderMemory, emit: Callable[[Item], None]) -> Reader:
         """Return the feed's reader, once all feeds are prepared."""
         position, topics, relays = self._position, self.topics.names, self.relays
-        only = next(iter(position.topics)) if len(position.topics) == 1 and relays.topics else None
+        only = min(position.topics) if len(position.topics) == 1 and relays.topics else None
         saved = (position.of(x) for x, seq in position.sequences.items() if seq or x in topics)
         own = [
             x._replace(parent=x.parent or only)
