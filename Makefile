@@ -186,7 +186,7 @@ bench-short:  ## six parts at a small size, to show that they still run; their f
 
 .PHONY: bench
 bench: setup $(if $(filter archive-spark,$(PART)),s3) $(if $(filter crowd-clients,$(or $(PART),crowd-clients)),npm) $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
-	$(BIN)/python bench/measure.py $(PART)
+	$(BIN)/python -m bench.measure $(PART)
 
 # The other makes of gossipsub: what cannot be built here is named in its rows and stops nothing.
 .PHONY: bench-peers
@@ -220,11 +220,11 @@ model-reader: $(STAMPS)/packages  ## 10,000 histories of a subscriber beside a l
 
 .PHONY: soak-whole
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"
-	$(BIN)/python bench/soak_whole.py $(ARGS)
+	$(BIN)/python -m bench.soak.soak_whole $(ARGS)
 
 .PHONY: soak-stream
 soak-stream: setup  ## 30 minutes of archive ingest --every 1 with erasure and compaction beside it: one JVM, nothing grows, every message once; ARGS="--minutes 10"
-	$(BIN)/python bench/soak_stream.py $(ARGS)
+	$(BIN)/python -m bench.soak.soak_stream $(ARGS)
 
 .PHONY: cluster
 cluster: setup s3  ## the archive's how-to page, and its pipeline on a standalone Spark cluster and through Spark Connect
@@ -291,15 +291,15 @@ fuzz: setup  ## fuzz every decoder for a minute each (FUZZ_S=600 for longer), th
 
 .PHONY: strangers
 strangers: $(STAMPS)/packages  ## what an address without a token costs a node, judged; SAMPLE=4 for some kinds of attack
-	$(BIN)/python bench/cost_of_strangers.py --judge --seconds $(STRANGERS_S) $(if $(SAMPLE),--sample $(SAMPLE) --seed $(DAY))
+	$(BIN)/python -m bench.strangers.cost_of_strangers --judge --seconds $(STRANGERS_S) $(if $(SAMPLE),--sample $(SAMPLE) --seed $(DAY))
 
 .PHONY: netlab
 netlab: $(STAMPS)/packages  ## real nodes in network namespaces over links that are slow, lossy and cut; needs root; SCENARIO="calm flap" for some, ARGS="--jobs 2" for two at a time; build/netlab/report.md
-	$(BIN)/python bench/lab.py --shard $(SHARD) $(ARGS) $(SCENARIO)
+	$(BIN)/python -m bench.lab --shard $(SHARD) $(ARGS) $(SCENARIO)
 
 .PHONY: netlab-short
 netlab-short: $(STAMPS)/packages  ## the same below five minutes: calm, a loss, a cut, catching up over a slow link
-	$(BIN)/python bench/lab.py --short
+	$(BIN)/python -m bench.lab --short
 
 .PHONY: image
 image: deployment-tools $(STAMPS)/buildah  ## build both targets of the Containerfile on a stand-in base, and run relays and the archive from them; needs root
@@ -459,8 +459,8 @@ $(STAMPS)/s3/versitygw:
 	GOBIN=$(CURDIR)/$(STAMPS)/s3 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
 
 # What the benchmarks measure us against: Redis by the distribution, NATS by the Go toolchain.
-$(STAMPS)/peers: bench/install_peers.py
-	$(PYTHON) bench/install_peers.py
+$(STAMPS)/peers: bench/support/install_peers.py
+	$(PYTHON) bench/support/install_peers.py
 	@mkdir -p $(STAMPS) && touch $@
 
 $(STAMPS)/deployment/bin/kubectl:

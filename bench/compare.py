@@ -10,7 +10,7 @@ are named; exit code 1 when a part is, by the geometric mean of its speeds.
 With ``--cpu`` the programs measure the CPU time of their own process in place of the clock: other
 work on the machine hardly changes it, but waits for a disk and other processes are not seen.
 
-Usage: ``python bench/compare.py OTHER_TREE [PART ...] [--times 5] [--seconds 0] [--floor 0.95]
+Usage: ``python -m bench.compare OTHER_TREE [PART ...] [--times 5] [--seconds 0] [--floor 0.95]
 [--cpu]``; parts as in `measure`.
 """
 
@@ -26,13 +26,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import geometric_mean, median
 
-from measure import PARTS, TIMEOUT_S
+from bench.measure import PARTS, TIMEOUT_S
 
 HERE = Path(__file__).resolve().parents[1]
 BY_CPU = (
     "import runpy, sys, time; time.perf_counter = time.monotonic = time.process_time; "
-    "sys.path.insert(0, sys.argv[1].rpartition('/')[0]); "
-    "runpy.run_path(sys.argv[1], run_name='__main__')"
+    "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
 )
 """Runs a program to which the CPU time of its process is the clock."""
 SIZES = frozenset({"B", "bytes", "MiB", "share"})
@@ -45,11 +44,17 @@ Results = dict[str, tuple[float, str]]
 
 def run(tree: Path, program: str, *, cpu: bool = False) -> Results:
     """Return the results of one program in one tree; none of a program that is not there."""
-    path = tree / "bench" / f"{program}.py"
-    if not path.exists():
-        return {}
+    name, *arguments = program.split()
+    tree = tree.resolve()
+    folder, module = tree, f"bench.{name}"
+    if not (tree / f"{module.replace('.', '/')}.py").exists():
+        # Up to 0.4.0 all programs were in one folder.
+        folder, module = tree / "bench", name.rpartition(".")[2]
+        if not (folder / f"{module}.py").exists():
+            return {}
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", *(("-c", BY_CPU) if cpu else ()), str(path)],
+        [sys.executable, "-W", "ignore", *(("-c", BY_CPU) if cpu else ("-m",)), module, *arguments],
+        cwd=folder,
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,

@@ -3,7 +3,7 @@
 Each part is a program of its own that prints one JSON line a result. A ratio is ours over theirs,
 higher is better, both measured in the same run. Usage:
 
-    python bench/measure.py [part ...]
+    python -m bench.measure [part ...]
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ from typing import Any
 
 FOLDER = Path(__file__).resolve().parent
 PARTS = {
-    "defaults": ("defaults",),
-    "shapes": ("shapes",),
-    "release": ("release",),
-    "packs": ("packs",),
-    "mesh": ("mesh",),
-    "large-store": ("large_store",),
-    "group": ("group",),
-    "crowd": ("crowd",),
-    "crowd-clients": ("crowd clients",),
-    "fleet": ("fleet",),
-    "growth": ("growth",),
-    "many-senders": ("many_senders",),
-    "bus": ("bus",),
-    "gossip": ("gossip",),
-    "store": ("store", "store_retention", "store_brokers"),
-    "store-growth": ("store_growth",),
-    "sync": ("sync", "sync_sets"),
-    "net": ("net",),
-    "sim": ("sim",),
-    "node": ("node", "start_together"),
-    "whole": ("whole",),
-    "archive": ("archive",),
-    "channel": ("channel", "channel_relays"),
-    "spark-reads": ("spark_reads",),
-    "archive-spark": ("archive_spark",),
-    "archive-growth": ("archive_growth",),
-    "archive-stream": ("archive_stream",),
+    "defaults": ("client.defaults",),
+    "shapes": ("client.shapes",),
+    "release": ("client.release",),
+    "packs": ("client.packs",),
+    "mesh": ("network.mesh",),
+    "large-store": ("relay.large_store",),
+    "group": ("client.group",),
+    "crowd": ("client.crowd",),
+    "crowd-clients": ("client.crowd clients",),
+    "fleet": ("relay.fleet",),
+    "growth": ("relay.growth",),
+    "many-senders": ("client.many_senders",),
+    "bus": ("protocols.bus",),
+    "gossip": ("network.gossip",),
+    "store": ("storage.store", "storage.store_retention", "storage.store_brokers"),
+    "store-growth": ("storage.store_growth",),
+    "sync": ("network.sync", "network.sync_sets"),
+    "net": ("network.net",),
+    "sim": ("network.sim",),
+    "node": ("relay.node", "relay.start_together"),
+    "whole": ("relay.whole",),
+    "archive": ("spark.archive",),
+    "channel": ("protocols.channel", "protocols.channel_relays"),
+    "spark-reads": ("spark.spark_reads",),
+    "archive-spark": ("spark.archive_spark",),
+    "archive-growth": ("spark.archive_growth",),
+    "archive-stream": ("spark.archive_stream",),
 }
-"""Each part's programs, with their arguments."""
+"""Each part's programs, as modules of this package, with their arguments."""
 ON_REQUEST = {
     "archive-spark", "archive-growth", "archive-stream", "large-store", "packs", "spark-reads",
     "whole",
@@ -61,7 +61,8 @@ def measure(program: str) -> tuple[list[dict[str, Any]], str]:
     name, *arguments = program.split()
     try:
         done = subprocess.run(
-            [sys.executable, "-W", "ignore", str(FOLDER / f"{name}.py"), *arguments],
+            [sys.executable, "-W", "ignore", "-m", f"{FOLDER.name}.{name}", *arguments],
+            cwd=FOLDER.parent,
             capture_output=True,
             text=True,
             timeout=TIMEOUT_S,

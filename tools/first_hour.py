@@ -30,8 +30,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from zipfile import ZipFile
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "bench"))
-
 from environments import ROOT, RUN_S, build_wheels, footprint, import_s, install, output
 
 ACCOUNTS = ("stored", "unaccounted")

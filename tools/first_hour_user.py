@@ -21,8 +21,6 @@ from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "bench"))
-
 from environments import ROOT, dev_port, output, running
 
 from luxrelay import Channel

@@ -15,11 +15,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
+from bench.netlab import report, scenario
+from bench.netlab.lab import LabNotPermittedError, remove_leftovers, require_permission
+from bench.netlab.prediction import CannotSimulateError, predict
+from bench.netlab.run import CaseResult, run_scenario
 from luxrelay.errors import ScenarioError
-from netlab import report, scenario
-from netlab.lab import LabNotPermittedError, remove_leftovers, require_permission
-from netlab.prediction import CannotSimulateError, predict
-from netlab.run import CaseResult, run_scenario
 
 NOT_PERMITTED: Final = 3
 """Exit code where the machine permits no lab."""

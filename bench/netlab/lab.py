@@ -25,18 +25,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
+from bench.netlab.measures import Key
+from bench.netlab.scenario import LabScenario, NetworkPlan, RelayPlan
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Query, RelayClient
 from luxrelay.errors import LuxRelayError
 from luxrelay.net import NetConfig, RelayHost
 from luxrelay.node.folder import DataFolder
-from netlab.measures import Key
-from netlab.scenario import LabScenario, NetworkPlan, RelayPlan
 
 TOPIC: Final = "/chat/1/netlab"
 PARENT: Final = topic_namespace(TOPIC)
-BENCH: Final = Path(__file__).resolve().parents[1]
-CLOCK_SOURCE: Final = BENCH.parent / "tests" / "support" / "wall_clock.c"
+ROOT: Final = Path(__file__).resolve().parents[2]
+CLOCK_SOURCE: Final = ROOT / "tests" / "support" / "wall_clock.c"
 """The clock of a node that a file moves."""
 NAMES: Final = "luxlab"
 READY_S: Final = 180.0
@@ -136,10 +136,10 @@ class WireProcess:
 
     def __init__(self, seed: int) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "netlab.wire", str(seed)],
+            [sys.executable, "-m", "bench.netlab.wire", str(seed)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            cwd=BENCH,
+            cwd=ROOT,
         )
         if os.nice(0) == 0:
             # A wire that waits for the processor is a slow network; nodes come after it.

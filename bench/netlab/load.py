@@ -12,6 +12,9 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from typing import Final
 
+from bench.netlab.lab import PARENT, LabRelay, inside
+from bench.netlab.measures import Key, RunRecord, SentMessage
+from bench.netlab.scenario import LoadPlan
 from luxrelay.bus import SigningKey
 from luxrelay.client import (
     Gap,
@@ -24,9 +27,6 @@ from luxrelay.client import (
     subscribe,
 )
 from luxrelay.errors import LuxRelayError
-from netlab.lab import PARENT, LabRelay, inside
-from netlab.measures import Key, RunRecord, SentMessage
-from netlab.scenario import LoadPlan
 
 PUBLISH_S: Final = 15.0
 """How long a publisher waits for a receipt, seconds; then it sends the same once more."""

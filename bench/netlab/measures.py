@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from netlab.scenario import MeasurePlan
+from bench.netlab.scenario import MeasurePlan
 
 HEADER_BYTES: Final = 210
 """What a message costs besides its payload when it is sent once: its signed header, as measured."""

@@ -8,14 +8,14 @@ delivered share is a lower bound, and its latency knows no retransmission.
 
 from __future__ import annotations
 
+from bench.netlab.measures import Measured
+from bench.netlab.scenario import CasePlan, LabScenario, StepPlan
 from luxrelay.errors import ScenarioError, SimulationError
 from luxrelay.sim import Scenario, simulate
 from luxrelay.sim._plans import LinkPlan, NetworkPlan, RecoveryPlan
 from luxrelay.sim.faults import Partition
 from luxrelay.sim.scenario import MeasurePlan
 from luxrelay.sim.traffic import TrafficPlan
-from netlab.measures import Measured
-from netlab.scenario import CasePlan, LabScenario, StepPlan
 
 PREDICTED = ("delivered_share", "stored_share", "p50_ms", "p99_ms")
 """What is taken of its report."""

@@ -13,11 +13,10 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay.errors import LuxRelayError
-from netlab.lab import LabError, LabRelay, NetworkLab
-from netlab.links import LINK_FIELDS
-from netlab.load import Publisher, RunningLoads, Subscriber
-from netlab.measures import (
+from bench.netlab.lab import LabError, LabRelay, NetworkLab
+from bench.netlab.links import LINK_FIELDS
+from bench.netlab.load import Publisher, RunningLoads, Subscriber
+from bench.netlab.measures import (
     MeasureContext,
     Measured,
     RelaySample,
@@ -25,7 +24,8 @@ from netlab.measures import (
     WireSample,
     measure,
 )
-from netlab.scenario import CasePlan, Expected, LabScenario, LoadPlan, StepPlan
+from bench.netlab.scenario import CasePlan, Expected, LabScenario, LoadPlan, StepPlan
+from luxrelay.errors import LuxRelayError
 
 LOOK_S: Final = 1.0
 """Time between two looks at a relay."""

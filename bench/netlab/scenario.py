@@ -17,8 +17,8 @@ from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from bench.netlab.links import LINK_FIELDS, RATE_FIELDS
 from luxrelay.errors import ScenarioError
-from netlab.links import LINK_FIELDS, RATE_FIELDS
 
 FOLDER: Final = Path(__file__).parent / "scenarios"
 """Where the scenarios are."""

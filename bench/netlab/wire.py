@@ -28,7 +28,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Final
 
-from netlab.links import PacketSchedule
+from bench.netlab.links import PacketSchedule
 
 TUN: Final = "/dev/net/tun"
 """Where devices are made."""

@@ -31,8 +31,9 @@ def measure() -> ModuleType:
 def test_every_part_has_its_programs(measure: ModuleType) -> None:
     """A part that is named is a file, and no program is left out."""
     named = {program.split()[0] for programs in measure.PARTS.values() for program in programs}
-    assert all((BENCH / f"{program}.py").exists() for program in named)
-    programs = {path.stem for path in BENCH.glob("*.py") if "json.dumps(row)" in path.read_text()}
+    modules = {f"{path.parent.name}.{path.stem}": path for path in BENCH.glob("*/*.py")}
+    assert named <= set(modules)
+    programs = {name for name, path in modules.items() if "json.dumps(row)" in path.read_text()}
     assert programs <= named, sorted(programs - named)
 
 
@@ -155,6 +156,6 @@ def test_a_users_row_has_two_digits_and_a_unit_on_both_sides():
 
 
 def test_a_row_shows_the_figures_and_the_ratio_of_one_round() -> None:
-    median_round = load(BENCH / "rounds.py").median_round
+    median_round = load(BENCH / "support" / "rounds.py").median_round
     assert median_round([(3477, 3000), (4100, 3950), (3000, 3910)]) == (4100, 3950)
     assert median_round([(2, 1), (1, 1)]) == (1, 1)

@@ -15,7 +15,6 @@ BENCH = Path(__file__).resolve().parents[2] / "bench"
 @pytest.fixture
 def compare(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     """The program."""
-    monkeypatch.syspath_prepend(str(BENCH))
     spec = importlib.util.spec_from_file_location("compare", BENCH / "compare.py")
     assert spec is not None
     assert spec.loader is not None
@@ -45,7 +44,9 @@ def test_a_result_below_the_floor_is_named(
     """More a second is better, fewer milliseconds are; what is only there is passed over."""
     other = tree(tmp_path / "other", 100.0, 10.0)
     monkeypatch.setattr(compare, "HERE", tree(tmp_path / "here", 90.0, 5.0))
-    monkeypatch.setattr(compare, "PARTS", {"store": ("store", "nothing")})
+    (tmp_path / "here/bench/storage").mkdir()  # the other tree has no folders, as a release
+    (tmp_path / "here/bench/store.py").rename(tmp_path / "here/bench/storage/store.py")
+    monkeypatch.setattr(compare, "PARTS", {"store": ("storage.store", "nothing")})
 
     monkeypatch.setattr(sys, "argv", ["compare", str(other), "store", "--times", "1"])
     assert compare.main() == 0  # the part as a whole is faster
@@ -54,7 +55,9 @@ def test_a_result_below_the_floor_is_named(
     assert "| store: p99 | ms | 10 | 5 | 2.00 |" in said.out
     assert said.err == "below the floor: store: puts 0.90\n"
 
-    monkeypatch.setattr(sys, "argv", ["compare", str(other), "--times", "1", "--floor", "1.35"])
+    monkeypatch.setattr(
+        sys, "argv", ["compare", str(other), "--times", "1", "--floor", "1.35", "--cpu"]
+    )
     assert compare.main() == 1
 
 

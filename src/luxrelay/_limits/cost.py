@@ -36,7 +36,7 @@ any cost, and a bucket is overdrawn by at most the requests that run concurrentl
 *Bounds*: `CostConfig`; the payer that has been idle longest is forgotten. The code that opens a
 share closes it, so the limits on connections and subscriptions also bound the shares.
 
-*Related code*: `metering` (lock, clock, machine speed) and ``bench/cost_of_strangers.py``, which
+*Related code*: `metering` (lock, clock, machine speed) and ``make strangers``, which
 measures the cost that the prices do not cover.
 
 Source: decisions P33, P34; architecture, rule 4.

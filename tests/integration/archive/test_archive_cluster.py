@@ -24,8 +24,8 @@ import pytest
 from archives import derived_differences
 from object_store import ObjectStore
 from pyarrow import fs
-from spark_daemons import Daemon, standalone, starter
 
+from bench.spark.spark_daemons import Daemon, standalone, starter
 from luxrelay.archive._spark_home import unzipped_home
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.query.names import add_names

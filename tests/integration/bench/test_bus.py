@@ -9,7 +9,7 @@ import pytest
 
 from luxrelay.bus import SignatureScheme
 
-BENCH = Path(__file__).resolve().parents[3] / "bench" / "bus.py"
+BENCH = Path(__file__).resolve().parents[3] / "bench" / "protocols" / "bus.py"
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""What the real command loads, as the interpreter tells it; bench/start.py has the times."""
+"""What the real command loads, as the interpreter tells it; bench/relay/start.py has the times."""
 
 import os
 import re

@@ -56,6 +56,8 @@ BURST_S = 0.2
 """CPU time that the node of these tests gives an address at once, seconds."""
 RATE = 0.02
 """And of one second afterwards."""
+ROOT = Path(__file__).parents[3]
+COSTS = (sys.executable, "-m", "bench.strangers.cost_of_strangers")
 
 
 @pytest.fixture
@@ -543,9 +545,9 @@ def test_the_program_that_measures_costs_runs() -> None:
     """A moment of three kinds: each has its line; nothing is judged by time here."""
     kinds = ["pongs", "bad signatures", "sockets, gRPC"]
     only = [word for kind in kinds for word in ("--only", kind)]
-    program = Path(__file__).parents[3] / "bench" / "cost_of_strangers.py"
     done = subprocess.run(
-        [sys.executable, str(program), "--seconds", "1", *only],
+        [*COSTS, "--seconds", "1", *only],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=280,
@@ -558,14 +560,17 @@ def test_the_program_that_measures_costs_runs() -> None:
 
 def test_the_program_that_measures_costs_knows_its_kinds() -> None:
     """A kind that it does not have is an error before a node is started."""
-    program = Path(__file__).parents[3] / "bench" / "cost_of_strangers.py"
-    command = [sys.executable, str(program)]
     listed = subprocess.run(
-        [*command, "--list"], capture_output=True, text=True, timeout=120, check=True
+        [*COSTS, "--list"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=True
     )
     assert {"reconcile skip", "gap waits", "gossip frames"} <= set(listed.stdout.splitlines())
     wrong = subprocess.run(
-        [*command, "--only", "nothing"], capture_output=True, text=True, timeout=120, check=False
+        [*COSTS, "--only", "nothing"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
     )
     assert wrong.returncode == 2
     assert "no kind 'nothing'" in wrong.stderr

@@ -1,6 +1,6 @@
 // Measures js-libp2p's gossipsub: one process, one network on loopback, everybody connected with
 // everybody. The first node publishes, in bursts of `window` that all must have before the next.
-// The argument and the answer are JSON; bench/net.py reads it.
+// The argument and the answer are JSON; bench/network/net.py reads it.
 import { performance } from 'node:perf_hooks'
 import { multiaddr } from '@multiformats/multiaddr'
 import { startHost } from './host.mjs'

@@ -1,4 +1,4 @@
-// Participants of @waku/sds for `tests/interop/test_sds.py` and `bench/channel.py`: one JSON object
+// Participants of @waku/sds for `tests/interop/test_sds.py` and `bench/protocols/channel.py`: one JSON object
 // a line in, one a line out. Time is what the last line with `now` said, so runs can be repeated.
 import { createInterface } from "node:readline";
 import { Message, MessageChannel, MessageChannelEvent } from "@waku/sds";

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from netlab import lab
-from netlab.lab import LabError, LabNotPermittedError, NetworkLab, remove_leftovers
-from netlab.scenario import LabScenario, NetworkPlan, RelayPlan
+from bench.netlab import lab
+from bench.netlab.lab import LabError, LabNotPermittedError, NetworkLab, remove_leftovers
+from bench.netlab.scenario import LabScenario, NetworkPlan, RelayPlan
 
 PLAN = LabScenario(name="two", network=NetworkPlan(relays=2, chords=(1,), sync=(1,)))
 

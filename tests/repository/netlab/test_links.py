@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from netlab.links import PacketSchedule, ones_complement, repair_checksum
+from bench.netlab.links import PacketSchedule, ones_complement, repair_checksum
 
 ONE, TWO = "10.77.0.1", "10.77.0.2"
 Arrivals = list[tuple[float, bytes]]

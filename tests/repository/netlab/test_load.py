@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from bench.netlab.load import RunningLoads, Subscriber
+from bench.netlab.measures import RunRecord
+from bench.netlab.scenario import LoadPlan
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.client import Gap, Message
-from netlab.load import RunningLoads, Subscriber
-from netlab.measures import RunRecord
-from netlab.scenario import LoadPlan
 
 LANE = NamespaceId(bytes(20))
 

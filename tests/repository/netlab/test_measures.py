@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from netlab.measures import (
+from bench.netlab.measures import (
     HEADER_BYTES,
     MeasureContext,
     RelaySample,
@@ -14,7 +14,7 @@ from netlab.measures import (
     measure,
     quantile,
 )
-from netlab.scenario import Expected, MeasurePlan
+from bench.netlab.scenario import Expected, MeasurePlan
 
 
 def record(messages: int = 10, *, relays: int = 2) -> RunRecord:

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from netlab import command, report
-from netlab.lab import LabNotPermittedError
-from netlab.report import Circumstances, to_json, to_markdown, write
-from netlab.run import CaseResult
-from netlab.scenario import CasePlan, Expected, LabScenario
+from bench.netlab import command, report
+from bench.netlab.lab import LabNotPermittedError
+from bench.netlab.report import Circumstances, to_json, to_markdown, write
+from bench.netlab.run import CaseResult
+from bench.netlab.scenario import CasePlan, Expected, LabScenario
 
 WHERE = Circumstances(machine="2 cores", commit="abc", load=0.1)
 PLAN = LabScenario(

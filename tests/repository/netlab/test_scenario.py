@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from bench.netlab import scenario
+from bench.netlab.measures import MEANINGS
+from bench.netlab.prediction import CannotSimulateError, translated
+from bench.netlab.run import occurrences
+from bench.netlab.scenario import CasePlan, LabScenario, StepPlan, load_scenario, parse_scenario
 from luxrelay.errors import ScenarioError
-from netlab import scenario
-from netlab.measures import MEANINGS
-from netlab.prediction import CannotSimulateError, translated
-from netlab.run import occurrences
-from netlab.scenario import CasePlan, LabScenario, StepPlan, load_scenario, parse_scenario
 
 
 @pytest.mark.parametrize("name", scenario.names())

@@ -1,0 +1,1 @@
+"""Applications on `Client` and `AsyncClient`, most of them beside JetStream."""

@@ -1,0 +1,1 @@
+"""Between relays: gossip, catch-up and the simulator."""

@@ -1,0 +1,1 @@
+"""A relay as a whole: its interfaces, its start, and its cost as it grows."""

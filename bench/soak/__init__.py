@@ -1,0 +1,1 @@
+"""Runs of half an hour and more."""

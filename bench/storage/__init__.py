@@ -1,0 +1,1 @@
+"""The store, without a relay around it."""

@@ -1,0 +1,1 @@
+"""What the benchmarks share: relays, the systems to compare with, and rounds."""
