@@ -16,11 +16,12 @@ from luxrelay._relay.clock import RelayClock
 from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.limits.meters import Meters
 from luxrelay._relay.log import field_log
+from luxrelay._relay.membership import Membership
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable
 from luxrelay.bus import NamespaceId, SigningKey
-from luxrelay.gossip import GossipRouter, PeerId, topic_for_namespace
+from luxrelay.gossip import GossipRouter, PeerId, peer_id_of, topic_for_namespace
 from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.net import NetConfig, RelayHost
 from luxrelay.net._gossip_state import GossipState
@@ -61,6 +62,7 @@ class BaseParts:
     peer_clocks: PeerClocks
     certificates: Certificates
     meters: Meters
+    membership: Membership
     host: RelayHost
     router: GossipRouter
     """Only its driver may call it, apart from the methods that allow any thread."""
@@ -90,7 +92,8 @@ def base_of(
     clock_ms: Callable[[], int],
 ) -> BaseParts:
     """Return the parts on an open store; raises `LuxRelayError` if a file cannot be read."""
-    peer_clocks = PeerClocks(listed_peers(config), peers_min=config.peering.clock_peers_min)
+    membership = Membership(peer_id_of(identity.public_field[1:]), listed_peers(config))
+    peer_clocks = PeerClocks(membership.cluster, peers_min=config.peering.clock_peers_min)
     clock = RelayClock(peer_clocks, clock_ms, steady_ms)
     certificates, meters = Certificates(config, clock.now_ms), meters_of(config)
     host = _host(config, identity, meters.peers, clock.machine_ms)
@@ -112,6 +115,7 @@ def base_of(
         peer_clocks=peer_clocks,
         certificates=certificates,
         meters=meters,
+        membership=membership,
         host=host,
         router=router,
         gossip=GossipState(host.config),

@@ -1,0 +1,116 @@
+"""`Membership`: who a peer is to this relay, and which topics may cross to a partner; no I/O.
+
+A relay knows three kinds of peer. Those in ``gossip.peers`` are its *cluster*: one operator runs
+them, so they get everything and are believed. The other relays of a consortium's roster are
+*partners*: they get the shared topics, and are believed in nothing. Any *other* relay belongs to
+the open network, and is not let in once there is a roster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import product, zip_longest
+
+from luxrelay._model.groups import DEAD_LETTERS
+from luxrelay._observers import Observers
+from luxrelay.bus._patterns import Part, PatternIndex, TopicPattern, Wildcard
+
+
+class Role(Enum):
+    """What a peer is to this relay."""
+
+    CLUSTER = auto()
+    PARTNER = auto()
+    OTHER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One firm of a roster."""
+
+    name: str
+    addresses: tuple[str, ...]
+    """Multiaddresses of its relays, each with a peer id."""
+    peers: frozenset[bytes]
+
+
+class Membership:
+    """Any thread may read it; `update` replaces each attribute whole.
+
+    Args:
+        own: This relay's id.
+        cluster: The ids in ``gossip.peers``.
+        offered: The names and patterns that this relay's operator shares; None without a roster.
+
+    """
+
+    def __init__(
+        self, own: bytes, cluster: Collection[bytes], offered: Sequence[str] | None = None
+    ) -> None:
+        self._own = own
+        self.cluster = frozenset(cluster)
+        self.closed = offered is not None
+        """Whether only the cluster and the partners are let in."""
+        self.offered = tuple(offered or ())
+        self.shared: tuple[str, ...] = ()
+        """The names and patterns that the roster shares."""
+        self.crossing: tuple[str, ...] = ()
+        """The patterns of what both share. Partners see only these, never `offered`."""
+        self.steward = b""
+        """The public key that signs the roster, with its scheme's byte."""
+        self.members: tuple[Member, ...] = ()
+        self.partners: Mapping[bytes, Member] = {}
+        """Empty if the roster does not list this relay."""
+        self.changed: Observers[()] = Observers()
+        self._members: Mapping[bytes, Member] = {}
+        self._index = PatternIndex[bool]()
+
+    def update(
+        self, members: Sequence[Member], shared: Sequence[str], steward: bytes = b""
+    ) -> None:
+        """Take a version of the roster; on the loop."""
+        self.members, self.shared, self.steward = tuple(members), tuple(shared), steward
+        pairs = product(map(TopicPattern.parse, self.offered), map(TopicPattern.parse, shared))
+        common, index = {_common(a, b) for a, b in pairs if a.overlaps(b)}, PatternIndex[bool]()
+        for each in common:
+            index.add(each, True)
+        self.crossing, self._index = tuple(sorted(each.text for each in common)), index
+        self._members = listed = {peer: each for each in members for peer in each.peers}
+        others = listed.keys() - self.cluster - {self._own} if self._own in listed else ()
+        self.partners = {peer: listed[peer] for peer in sorted(others)}
+        self.changed.notify()
+
+    def role(self, peer: bytes) -> Role:
+        """Return what a peer is now."""
+        if peer in self.cluster:
+            return Role.CLUSTER
+        return Role.PARTNER if peer in self.partners else Role.OTHER
+
+    def member_of(self, peer: bytes) -> Member | None:
+        """Return the firm that the roster lists a relay for, which may be this relay's own."""
+        return self._members.get(peer)
+
+    def shares(self, name: str) -> bool:
+        """Return whether a topic crosses. One without a known name cannot be shown to be shared."""
+        # A pattern that matches a topic mostly matches its dead letters, which are the firm's own.
+        return bool(name and not name.endswith(DEAD_LETTERS) and self._index.match(name))
+
+    def admits(self, peer: bytes) -> bool:
+        """Return whether a peer may connect."""
+        return not self.closed or peer in self.cluster or peer in self.partners
+
+    def is_partner(self, peer: bytes) -> bool:
+        """Return whether a peer gets the shared topics and nothing else."""
+        return peer in self.partners
+
+
+def _common(one: TopicPattern, other: TopicPattern) -> TopicPattern:
+    """Return the pattern of the names that two overlapping patterns both match."""
+    pairs = zip_longest(one.parts, other.parts, fillvalue=Wildcard.REST)
+    return TopicPattern(tuple(min(pair, key=_breadth) for pair in pairs))
+
+
+def _breadth(part: Part) -> int:
+    return 0 if isinstance(part, str) else len(part.value)
