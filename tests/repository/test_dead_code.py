@@ -39,6 +39,7 @@ REASONS = {
     "bus/structure_batch.py:decode_buffer": "headers of one buffer, measured by the benchmarks",
     "channel/encryption.py:SealedBoxEncryption": "public: an application hands it to a channel",
     "client/_blocks.py:subscribe_blocks_async": "public: `subscribe_blocks` on asyncio or trio",
+    "client/log_handler.py:LogHandler": "public: docs/how-to/audit-log.md",
     "client/requester.py:Requester": "public: docs/how-to/request-and-reply.md",
     "client/stream.py:NO_RETRY": "public: a publish that gives up at once",
     "client/stream.py:PublishStream": "public: publishing without an answer a message",
