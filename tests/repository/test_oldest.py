@@ -38,6 +38,7 @@ EXCUSED = {
     "store/_released.py: self._within(lane, seq, seq)": "no dict",
     "_relay/topics/hosted.py: kept": "a fresh copy",
     "_mesh/catch_up/sink.py: reached": "nothing is deleted from it",
+    "_mesh/repair/state.py: declined": "a fresh copy",
     "_api/http/event_ids.py: self._entries": "small: event_id_lanes_max, and copied faster so",
     "_api/http/event_ids.py: self._timestamps": "small: event_id_lanes_max, and copied faster so",
     "_api/http/heartbeat.py: holders": "an OrderedDict in another",

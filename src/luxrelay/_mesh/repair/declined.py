@@ -12,6 +12,7 @@ topic is not marked again for ten times as long, unless its policies change.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
@@ -39,7 +40,7 @@ class DeclinedHistory:
 
     def __init__(self, mark_s: float) -> None:
         self._mark_s = mark_s
-        self._topics: dict[NamespaceId, _DeclinedTopic] = {}
+        self._topics: OrderedDict[NamespaceId, _DeclinedTopic] = OrderedDict()
 
     def note(
         self, topic: NamespaceId, header: MsgHeader, reason: str, terms: object, now: float
@@ -49,7 +50,7 @@ class DeclinedHistory:
         if known is None or known.terms != terms or now - known.since >= _PERIODS * self._mark_s:
             known = self._topics[topic] = _DeclinedTopic(terms, now)
             if len(self._topics) > TOPICS_MAX:
-                del self._topics[next(iter(self._topics))]
+                self._topics.popitem(last=False)
         if header.namespace_id in known.samples or len(known.samples) < LANES_MAX:
             known.samples[header.namespace_id], known.reason = header, reason
 
