@@ -103,6 +103,14 @@ class TopicPattern:
         pairs = zip(short, long, strict=False)
         return all(a == b for a, b in pairs if isinstance(a, str) and isinstance(b, str))
 
+    def covers(self, other: TopicPattern) -> bool:
+        """Return whether it matches every name that the other matches."""
+        own, parts = self.parts, other.parts
+        if own[-1] is not Wildcard.REST and (len(parts) > len(own) or parts[-1] is Wildcard.REST):
+            return False
+        pairs = zip(own, parts, strict=False)
+        return len(parts) >= len(own) and all(a == b or not isinstance(a, str) for a, b in pairs)
+
     def under(self, prefix: str) -> TopicPattern | None:
         """Return it narrowed by the whole parts of a prefix; None if no name matches both."""
         *whole, begun = prefix.split("/")

@@ -31,6 +31,7 @@ _SECTIONS: Final = {
     ),
     "For operators of relays": (
         Command("cluster", "cluster", "set up and change relays that replicate each other"),
+        Command("consortium", "consortium", "run one network with other firms, by a signed roster"),
         Command("node", "node", "configure and run one relay; manage its tokens"),
         Command("peers", "peers", "list a relay's peers with their gossip scores"),
         Command("store", "store", "inspect, verify, clean, export and repair a relay's store"),

@@ -20,7 +20,7 @@ from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay._model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
 from luxrelay._os.files import make_folder, sync_folder, write_whole
 from luxrelay._relay.access.tokens import TOKENS_FILE, TokenFile
-from luxrelay.cli import _cluster_certificates, _cluster_changes
+from luxrelay.cli import _cluster_certificates, _cluster_changes, _cluster_roster
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client.connection import RELAYS_MAX
@@ -107,7 +107,7 @@ def _register_init(actions: SubParsers) -> None:
     where = init.add_mutually_exclusive_group()
     where.add_argument(
         "--relays",
-        type=whole_number(2, RELAYS_MAX),
+        type=whole_number(1, RELAYS_MAX),
         metavar="N",
         help=f"number of relays, on this machine's loopback or in containers (default {_RELAYS})",
     )
@@ -118,6 +118,7 @@ def _register_init(actions: SubParsers) -> None:
         help="host name or IP address of one relay; give it once for each relay",
     )
     _add_platforms(init)
+    _cluster_roster.add_options(init)
     init.add_argument(
         "--port",
         type=whole_number(1, 65_535),
@@ -195,7 +196,7 @@ def _init(arguments: argparse.Namespace) -> int:
         queues.setdefault(topic, []).append(group)
     topics = [*arguments.topic, *(x + end for x in queues for end in ("", DEAD_LETTERS))]
     lone = _lone_relay(arguments, topics)
-    if not (topics or arguments.pattern or lone):
+    if not (topics or arguments.pattern or arguments.share or arguments.roster or lone):
         hint = "give --topic or --queue, or --pattern '**' for every topic"
         raise UsageError("a topic is required", where="--topic", hint=hint)
     in_containers = bool(arguments.compose or arguments.kubernetes)
@@ -211,6 +212,7 @@ def _init(arguments: argparse.Namespace) -> int:
         tls=arguments.tls or not relays[0].is_local,
         in_containers=in_containers,
     )
+    plan = _cluster_roster.joined(plan, arguments)
     if lone is not None:
         config = lone.config
         named = [each.content_topic for each in config.namespaces if each.content_topic]
@@ -218,6 +220,7 @@ def _init(arguments: argparse.Namespace) -> int:
         plan = replace(plan, network=config.network, network_id=config.network_id)
     deployment = _deployment(plan, arguments)
     peer_ids = _write_whole(plan, deployment.files if deployment else {}, arguments.out, lone)
+    _cluster_roster.copy_roster(plan, arguments)
     _report(plan, deployment, peer_ids, arguments)
     return 0
 
@@ -248,10 +251,10 @@ def _on_hosts(arguments: argparse.Namespace) -> list[PlannedRelay]:
         hint = "add --compose or --kubernetes"
         raise UsageError("only containers have an image", where="--image", hint=hint)
     hosts = arguments.host or [LOOPBACK] * (arguments.relays or _RELAYS)
-    if not 2 <= len(hosts) <= RELAYS_MAX:
+    if not (1 if arguments.roster else 2) <= len(hosts) <= RELAYS_MAX:
         raise UsageError(
             f"2 to {RELAYS_MAX} hosts are expected, not {len(hosts)}",
-            where="--host",
+            where="--host" if arguments.host else "--relays",
             hint="give --host once for each relay; `luxrelay node init` sets up a single one",
         )
     return plan_relays(hosts, arguments.port)
@@ -264,7 +267,8 @@ def _in_containers(arguments: argparse.Namespace) -> list[PlannedRelay]:
             where="--host" if arguments.host else "--data-dir",
             hint="leave the option out",
         )
-    count = arguments.relays or _RELAYS
+    if (count := arguments.relays or _RELAYS) < 2:
+        raise UsageError("a cluster in containers has two relays or more", where="--relays")
     if arguments.compose:
         return compose_relays(count, arguments.port)
     return kubernetes_relays(count, arguments.port, arguments.kubernetes)
@@ -341,7 +345,8 @@ def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, s
         try:
             load_config(path)
         except ConfigError as error:
-            hint = f"{error.hint.rstrip('.')}; see --network, --topic, --pattern and --data-dir"
+            options = "--network, --topic, --pattern, --share and --data-dir"
+            hint = f"{error.hint.rstrip('.')}; see {options}"
             raise UsageError(error.what, hint=hint) from error  # without the draft's path
     return peer_ids
 
@@ -367,6 +372,7 @@ def _report(
                 "tokenFile": str(out / APP_TOKEN_FILE),
                 "caFile": str(out / AUTHORITY_FILE) if plan.tls else None,
                 "spark": spark,
+                **({"addresses": _cluster_roster.addresses(plan, peer_ids)} if plan.roster else {}),
                 **(_described(deployment, out) if deployment else {}),
             }
         )
@@ -374,6 +380,7 @@ def _report(
     print(table(("relay", "gateway", "peer id"), [row[:3] for row in rows]))
     lines = ["", *f"Messages are kept {bounds_text(load_config(Path(rows[0][3])))}.".splitlines()]
     gateways = [row[1] for row in rows]
+    lines += _cluster_roster.next_steps(plan, peer_ids, out)
     if deployment is None:
         local = plan.relays[0].is_local
         start = (
@@ -393,7 +400,8 @@ def _report(
     urls, token = ",".join(gateways), str(out / APP_TOKEN_FILE)
     lines += [f"  luxrelay context add cluster {shlex.join((urls, '--token-file', token))}"]
     lines += ["  luxrelay context use cluster"]
-    topic = [*plan.topics, *(re.sub(r"\*+", "first", x) for x in plan.patterns), "TOPIC"][0]
+    matched = (re.sub(r"\*+", "first", x) for x in (*plan.share, *plan.patterns))
+    topic = [*plan.topics, *matched, "TOPIC"][0]
     lines += [f"  luxrelay pub {shlex.quote(topic)} hello --replicas 2"]
     lines += [f"{out / ERASE_KEY_FILE} is for `luxrelay node erase`; keep it off the relays."]
     if plan.tls:

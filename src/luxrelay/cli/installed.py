@@ -20,6 +20,7 @@ _OF_THE_NODE: Final = frozenset(
     {
         "archive",
         "cluster",
+        "consortium",
         "demo",
         "dev",
         "head",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
 from luxrelay.keyfile import read_key_file
+from luxrelay.net.names import ANY_HOST
 from luxrelay.node._config.retention import deletion_warnings
 from luxrelay.node._config.template import commented_file
 from luxrelay.node._health.open_paths import open_paths
@@ -83,6 +85,11 @@ def register(commands: SubParsers) -> None:
     show.add_argument(
         "--config", type=local_path, required=True, metavar="FILE", help="the TOML file"
     )
+    show.add_argument(
+        "--address",
+        action="store_true",
+        help="print the addresses at which other relays dial it, each with the peer id",
+    )
     show.add_argument("--json", action="store_true", help="print JSON")
     _node_repair.register(actions)
     _node_erase.register(actions)
@@ -106,11 +113,25 @@ def _id(arguments: argparse.Namespace) -> int:
         identity = DataFolder(config.data_dir).identity()
     else:  # the data folder may be on another machine
         identity = read_key_file(config.keys_dir / IDENTITY_FILE)
+    peer_id = peer_id_of(identity)
+    addresses = [f"{x}/p2p/{peer_id}" for x in _dialled_at(config)] if arguments.address else []
     if arguments.json:
-        print_json({"peerId": peer_id_of(identity)})
+        print_json({"peerId": peer_id} | ({"addresses": addresses} if addresses else {}))
     else:
-        print(peer_id_of(identity))
+        print("\n".join(addresses) or peer_id)
     return 0
+
+
+def _dialled_at(config: NodeConfig) -> Sequence[str]:
+    fixed = [
+        each
+        for each in config.gossip_listen
+        if each.split("/")[2] not in ANY_HOST and int(each.split("/")[4])
+    ]
+    if not (addresses := config.peering.announce or fixed):
+        hint = 'name it, as in [gossip] announce = ["/dns4/relay.example/tcp/9640"]'
+        raise ConfigError("gossip.listen does not say where others reach the relay", hint=hint)
+    return addresses
 
 
 def _check(arguments: argparse.Namespace) -> int:

@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import re
 from ipaddress import IPv4Address, IPv6Address
-from typing import Final
+from typing import Any, Final
+
+from luxrelay._settings.checks import Check
 
 NAME_MAX: Final = 253
 """Characters of a domain name, as it goes over the wire."""
+ANY_HOST: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104
+"""What a listener binds to, and nobody can dial."""
 _LABEL: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _ALPHABET: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _DIGITS: Final = {character: value for value, character in enumerate(_ALPHABET)}
@@ -91,3 +95,28 @@ def peer_id_objection(text: str) -> str:
     if data[0] == _IDENTITY:
         return "" if 0 < data[1] <= _IDENTITY_MAX else "a peer id with a key above 42 bytes"
     return "a peer id of another hash than SHA-256"
+
+
+def multiaddress(pattern: str, ports: range, words: str) -> Check:
+    """Return a check for a multiaddress, as far as that is possible without loading libp2p."""
+    compiled = re.compile(pattern)
+
+    def check(value: Any) -> str | None:
+        found = compiled.fullmatch(value) if isinstance(value, str) else None
+        if found is None or int(found["port"]) not in ports:
+            return words
+        objection = host_objection(found["kind"], found["host"])
+        peer = found.groupdict().get("peer")
+        if not objection and peer is not None:
+            objection = peer_id_objection(peer)
+        return f"{words}; this one has {objection}" if objection else None
+
+    return check
+
+
+PEER_ADDRESS: Final = multiaddress(
+    r"/(?P<kind>ip4|ip6|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})"
+    r"/p2p/(?P<peer>[1-9A-HJ-NP-Za-km-z]{16,128})",
+    range(1, 65_536),
+    "a multiaddress with the peer's id, such as /ip4/127.0.0.1/tcp/9640/p2p/12D3KooW…",
+)

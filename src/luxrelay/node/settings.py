@@ -12,6 +12,7 @@ from luxrelay._settings.units import DAY_MS, MIB, MINUTE_MS
 from luxrelay.channel.params import RateLimitConfig, SdsConfig, SegmentationConfig
 from luxrelay.net.config import NetConfig
 from luxrelay.node._config.channel import ChannelSection
+from luxrelay.node._config.consortium import ConsortiumSection
 from luxrelay.node._config.gossip import Following, Peering, Tuning
 from luxrelay.node._config.limits import RateLimits
 from luxrelay.node._config.namespaces import NamespaceTable, RetentionTable
@@ -21,13 +22,13 @@ from luxrelay.node._config.sync import SyncLimits
 
 SECTIONS: Final = (
     "node", "gossip", "store", "sync", "http", "limits", "fees", "provider", "finality",
-    "validators", "gateway", "channel",
+    "validators", "gateway", "channel", "consortium",
 )  # fmt: skip
 """The tables that occur once."""
 _OWNERS: Final = (
     NodeConfig, Peering, NetConfig, Following, Tuning, StoreLimits, SyncLimits, RateLimits,
     GatewayConfig, SdsConfig, RateLimitConfig, SegmentationConfig, ChannelSection, NamespaceTable,
-    ProviderConfig, RetentionTable,
+    ProviderConfig, RetentionTable, ConsortiumSection,
 )  # fmt: skip
 """The dataclasses that the loader fills."""
 

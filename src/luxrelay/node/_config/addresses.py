@@ -6,29 +6,12 @@ import re
 from typing import Any, Final
 
 from luxrelay._settings.checks import Check, match
-from luxrelay.net.names import host_objection, host_port_objection, peer_id_objection
+from luxrelay.net.names import host_port_objection, multiaddress
 
 ANY_PORT: Final = range(65_536)
 _HOST_PORT_TEXT: Final = re.compile(
     r"(?P<host>\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})"
 )
-
-
-def multiaddress(pattern: str, ports: range, words: str) -> Check:
-    """Return a check for a multiaddress, as far as that is possible without loading libp2p."""
-    compiled = re.compile(pattern)
-
-    def check(value: Any) -> str | None:
-        found = compiled.fullmatch(value) if isinstance(value, str) else None
-        if found is None or int(found["port"]) not in ports:
-            return words
-        objection = host_objection(found["kind"], found["host"])
-        peer = found.groupdict().get("peer")
-        if not objection and peer is not None:
-            objection = peer_id_objection(peer)
-        return f"{words}; this one has {objection}" if objection else None
-
-    return check
 
 
 def host_port(ports: range) -> Check:
@@ -48,12 +31,6 @@ LISTEN_ADDRESS: Final = multiaddress(
     r"/(?P<kind>ip4|ip6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})",
     ANY_PORT,
     "a multiaddress such as /ip4/127.0.0.1/tcp/9640",
-)
-PEER_ADDRESS: Final = multiaddress(
-    r"/(?P<kind>ip4|ip6|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})"
-    r"/p2p/(?P<peer>[1-9A-HJ-NP-Za-km-z]{16,128})",
-    ANY_PORT[1:],
-    "a multiaddress with the peer's id, such as /ip4/127.0.0.1/tcp/9640/p2p/12D3KooW…",
 )
 ANNOUNCED_ADDRESS: Final = multiaddress(
     r"/(?P<kind>ip4|ip6|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})",

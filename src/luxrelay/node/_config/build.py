@@ -19,6 +19,7 @@ from luxrelay.errors import ConfigError, GossipArgumentError, KeyFormatError
 from luxrelay.gossip import TopicKind, global_topic
 from luxrelay.net.config import NetConfig
 from luxrelay.node._config.channel import ChannelSection
+from luxrelay.node._config.consortium import ConsortiumSection, check_consortium
 from luxrelay.node._config.gossip import Following, Peering, Tuning
 from luxrelay.node._config.limits import RateLimits
 from luxrelay.node._config.namespaces import namespaces_of
@@ -50,13 +51,17 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     signers = _signers(values, document, validators)
     _check_peers(values, document)
     _check_tls(values, document)
+    check_consortium(values, document)
     peering = build(
         Peering,
         validators=_gossip_validators(values, document) or frozenset(validators),
         bounds=_net_bounds(values),
         tuning=build(Tuning),
     )
-    namespaces, topic_rules = namespaces_of(document, base, values["store.ttl_ms"])
+    consortium = build(ConsortiumSection)
+    namespaces, topic_rules = namespaces_of(
+        document, base, values["store.ttl_ms"], consortium.share
+    )
     config = build(
         NodeConfig,
         log_levels=dict(entry.split("=") for entry in values["node.log_levels"]),
@@ -82,6 +87,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         ),
         namespaces=namespaces,
         topic_rules=topic_rules,
+        consortium=consortium,
     )
     _check_gossip(config, document)
     _check_headers_only(config, document)

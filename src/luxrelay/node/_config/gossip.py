@@ -12,7 +12,8 @@ from luxrelay._settings.field import setting, setting_of
 from luxrelay._settings.paths import path_text
 from luxrelay.gossip import DiversityParams
 from luxrelay.net.config import BlobConfig, NetConfig
-from luxrelay.node._config.addresses import ANNOUNCED_ADDRESS, KEY_FIELD, PEER_ADDRESS, PEER_ID
+from luxrelay.net.names import PEER_ADDRESS
+from luxrelay.node._config.addresses import ANNOUNCED_ADDRESS, KEY_FIELD, PEER_ID
 
 OPERATORS_MAX: Final = 32
 """Most operators; the key of each may be tried on a hint."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -14,7 +15,7 @@ from luxrelay._settings.load import Document
 from luxrelay._settings.paths import path_text
 from luxrelay._settings.units import YEAR_MS
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.bus._patterns import NAME_BYTES_MAX, TopicPattern
+from luxrelay.bus._patterns import NAME_BYTES_MAX, TopicPattern, looks_like_pattern
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import BusArgumentError, ConfigError
 from luxrelay.store._topic_rules import TopicRule, TopicRules
@@ -118,15 +119,15 @@ class NamespaceEntry:
     queue_groups: tuple[str, ...] = field(default=(), compare=False)
     """The groups for which it is a queue."""
     table: int = field(default=0, compare=False, repr=False)
-    """Which of the file's tables it is, counted from 0."""
+    """Which of the file's tables it is, counted from 0; `NAMESPACES_MAX` for none."""
 
 
 def namespaces_of(
-    document: Document, base: Path, ttl_ms: int
+    document: Document, base: Path, ttl_ms: int, shared: Sequence[str] = ()
 ) -> tuple[tuple[NamespaceEntry, ...], TopicRules]:
     """Return the valid entries and patterns, and report the others to the document.
 
-    ``ttl_ms`` is the store's.
+    ``ttl_ms`` is the store's. What is ``shared`` with partners is carried without a table too.
     """
     entries: dict[NamespaceId, NamespaceEntry] = {}
     patterns: list[TopicRule] = []
@@ -145,6 +146,14 @@ def namespaces_of(
             problem = f"namespace {entry.namespace_id.hex()} is listed twice"
             document.report(ConfigError(problem, where=where, hint="remove one of the tables"))
         entries[entry.namespace_id] = entry
+    for each in shared:
+        if not looks_like_pattern(each):
+            # A pattern's quota would no longer apply to a topic that has an entry.
+            if not any(TopicPattern.parse(rule.text).matches(each) for rule in patterns):
+                entry = _entry(NamespaceTable(content_topic=each), document.where("consortium"))
+                entries.setdefault(entry.namespace_id, replace(entry, table=NAMESPACES_MAX))
+        elif all(rule.text != each for rule in patterns):
+            patterns.append(TopicRule(each))
     prefixes = _prefixes(list(entries.values()), patterns, document, base)
     by_prefix = tuple(TopicRule(x.prefix, x.ttl_ms, x.quota_bytes) for x in prefixes.values())
     rules = TopicRules(tuple(patterns), by_prefix, frozenset(entries)) if patterns else TopicRules()

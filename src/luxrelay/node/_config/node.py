@@ -17,14 +17,15 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus.limits import LimitConfig
 from luxrelay.gossip import GossipParams
 from luxrelay.net.config import NetConfig
+from luxrelay.net.names import PEER_ADDRESS
 from luxrelay.node._config.addresses import (
     ANY_PORT,
     KEY_FIELD,
     LISTEN_ADDRESS,
-    PEER_ADDRESS,
     host_port,
 )
 from luxrelay.node._config.channel import ChannelSection
+from luxrelay.node._config.consortium import ConsortiumSection
 from luxrelay.node._config.gossip import Following, Peering
 from luxrelay.node._config.namespaces import NamespaceEntry
 from luxrelay.node._config.store import StoreLimits
@@ -228,6 +229,7 @@ class NodeConfig:
     """The tables with a pattern, and the prefixes that apply to their topics."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Settings that are valid but limited by another, without effect, or probably mistyped."""
+    consortium: ConsortiumSection = field(default_factory=ConsortiumSection)
 
     @property
     def tokens_dir(self) -> Path:

@@ -136,6 +136,9 @@ class ClusterPlan:
     patterns: Sequence[str] = ()
     in_containers: bool = False
     erase_keys: Sequence[str] = ()
+    roster: str = ""
+    """The roster's path as each relay's file gives it."""
+    share: Sequence[str] = ()
 
     def url(self, relay: PlannedRelay) -> str:
         """Return the address of a relay's gateway."""
@@ -170,6 +173,8 @@ class ClusterPlan:
         yield "[sync]", sync | (mutual if self.tls else {})
         yield "[http]", own["http"]
         yield "[gateway]", own["gateway"] | (files if self.tls else {})
+        if self.roster:
+            yield "[consortium]", {"roster": self.roster, "share": list(self.share)}
         for topic in self.topics:
             table: dict[str, Any] = {"content_topic": topic}
             if topic in self.queues:

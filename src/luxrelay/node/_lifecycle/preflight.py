@@ -11,6 +11,7 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
+from luxrelay._cluster.consortium.files import RosterFiles
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.groups.file import (
@@ -79,6 +80,8 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
         yield partial(read_places, places)
     yield partial(_check_folder, data, config.keys_dir)
     yield Revocations(data).check
+    if config.consortium.roster is not None:
+        yield partial(RosterFiles, config.consortium.roster, data)
     yield partial(read_chains, data / CHAINS_FOLDER)
     yield partial(_on_copy, data / BANS_FILE, lambda path: BanList(1, path).load(0))
     yield partial(

@@ -1,0 +1,239 @@
+"""`Roster`: the members of a consortium, their relays and the shared topics, signed by a steward.
+
+The signature covers a canonical form of the content, so the file may be indented or saved anew.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+from luxrelay._os.formats import check_version
+from luxrelay._parsing.text import clean, parse_json
+from luxrelay._parsing.textfile import read_text
+from luxrelay._parsing.wire import from_hex
+from luxrelay.bus import SigningKey, sender_address
+from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus.vouching import vouch, vouches, who_vouches
+from luxrelay.errors import BusArgumentError, ConfigError
+from luxrelay.net.names import ANY_HOST, PEER_ADDRESS
+
+FORMAT: Final = 1
+SUFFIX: Final = ".roster"
+BYTES_MAX: Final = 256 * 1024
+"""Above what the limits below allow, also as UTF-16."""
+ADDRESSES_MAX: Final = 128
+SHARED_MAX: Final = 64
+_VERSION_MAX: Final = 2**32
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+_TAG: Final = b"lux.relay.roster.v1\x00"
+_FIELDS: Final = {"format", "consortium", "version", "share", "members", "signature"}
+_FRESH_COPY: Final = "get a new copy from the steward; only `luxrelay consortium` can change it"
+
+
+@dataclass(frozen=True)
+class Roster:
+    """One version. `signed` and `decode` return only valid ones."""
+
+    name: str
+    version: int
+    share: tuple[str, ...]
+    members: Mapping[str, tuple[str, ...]]
+    """The addresses of each member's relays, with their peer ids."""
+    proof: bytes
+    """The steward's key and its signature."""
+
+    @classmethod
+    def signed(
+        cls,
+        key: SigningKey,
+        name: str,
+        version: int,
+        share: Sequence[str],
+        members: Mapping[str, Sequence[str]],
+    ) -> Roster:
+        """Return a new version.
+
+        Raises:
+            ConfigError: a name, an address or a pattern is not valid, or there are too many.
+
+        """
+        content = _content(name, version, share, members)
+        _check(content)
+        return cls._of(content, vouch(key, _TAG, _canonical(content)))
+
+    @classmethod
+    def decode(cls, data: bytes | str, where: str) -> Roster:
+        """Return the roster in a file's text or a frame, whoever its steward is.
+
+        Raises:
+            ConfigError: it is no roster, is of a newer format, or was changed after signing.
+
+        """
+        try:
+            content = parse_json(data)
+            check_version(
+                content["format"],
+                supported=FORMAT,
+                name="the roster",
+                where=where,
+                error=ConfigError,
+            )
+            proof = from_hex(content.pop("signature"))
+        except (ValueError, LookupError, TypeError, AttributeError):
+            what = "this is no roster, or only a part of one"
+            raise ConfigError(what, where=where, hint=_FRESH_COPY) from None
+        if not vouches(proof, _TAG, _canonical(content), {who_vouches(proof)}):
+            what = "the roster was changed after it was signed"
+            raise ConfigError(what, where=where, hint=_FRESH_COPY)
+        try:
+            _check(content)
+        except ConfigError as error:
+            raise ConfigError(error.what, where=where, hint=_FRESH_COPY) from None
+        return cls._of(content, proof)
+
+    @classmethod
+    def _of(cls, content: dict[str, Any], proof: bytes) -> Roster:
+        members = {name: tuple(each) for name, each in sorted(content["members"].items())}
+        return cls(
+            content["consortium"], content["version"], tuple(content["share"]), members, proof
+        )
+
+    @cached_property
+    def encoded(self) -> bytes:
+        """The file, which is also the frame."""
+        content = _content(self.name, self.version, self.share, self.members)
+        document = content | {"signature": self.proof.hex()}
+        return json.dumps(document, indent=1, ensure_ascii=False).encode() + b"\n"
+
+    @property
+    def steward(self) -> bytes:
+        """The public key field that has signed it."""
+        return who_vouches(self.proof)
+
+    @property
+    def steward_address(self) -> str:
+        """That key as `luxrelay keys show` prints its address."""
+        return "0x" + sender_address(self.steward).hex()
+
+    @cached_property
+    def relays(self) -> Mapping[str, str]:
+        """The member's name by peer id."""
+        return {peer_of(x): name for name, addresses in self.members.items() for x in addresses}
+
+    @cached_property
+    def rank(self) -> tuple[int, int, bytes]:
+        """The order in which versions replace each other.
+
+        A steward with two copies of the file may sign a number twice. All relays must then choose
+        alike, and the one with fewer relays wins so that an addition does not undo a removal.
+        """
+        content = _canonical(_content(self.name, self.version, self.share, self.members))
+        return self.version, -len(self.relays), hashlib.sha3_256(content).digest()
+
+    def is_version_of(self, other: Roster) -> bool:
+        """Return whether both are of one consortium and one steward."""
+        return (self.name, self.steward) == (other.name, other.steward)
+
+    def uncovered(self, share: Sequence[str]) -> list[str]:
+        """Return those of a firm's names and patterns that no entry of the roster covers whole."""
+        shared = [TopicPattern.parse(each) for each in self.share]
+        return [x for x in share if not any(y.covers(TopicPattern.parse(x)) for y in shared)]
+
+
+def peer_of(address: str) -> str:
+    """Return the peer id at the end of an address."""
+    return address.rpartition("/")[2]
+
+
+def read_roster(path: Path, hint: str) -> Roster:
+    """Return the roster of a file; ``hint`` says what to do if it cannot be read.
+
+    Raises:
+        ConfigError: see `Roster.decode`; or the file cannot be read.
+
+    """
+    try:
+        text = read_text(path, BYTES_MAX)
+    except OSError as error:
+        what = f"cannot read the roster: {error.strerror}"
+        raise ConfigError(what, where=str(path), hint=hint) from error
+    return Roster.decode(text, str(path))
+
+
+def _content(
+    name: str, version: int, share: Sequence[str], members: Mapping[str, Sequence[str]]
+) -> dict[str, Any]:
+    return {
+        "format": FORMAT,
+        "consortium": name,
+        "version": version,
+        "share": list(share),
+        "members": {member: list(members[member]) for member in sorted(members)},
+    }
+
+
+def _canonical(content: dict[str, Any]) -> bytes:
+    return json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
+
+
+def _check(content: dict[str, Any]) -> None:
+    """Refuse what no command writes: a signature shows who wrote it, not that it is valid."""
+    if content.keys() != _FIELDS - {"signature"}:
+        raise ConfigError("the roster has other fields than its format")
+    version, share, members = content["version"], content["share"], content["members"]
+    if type(version) is not int or not 0 < version < _VERSION_MAX:
+        raise ConfigError("the roster's version is out of range")
+    if not isinstance(share, list) or not 0 < len(share) <= SHARED_MAX:
+        what = f"a roster shares 1 to {SHARED_MAX} topics and patterns"
+        raise ConfigError(what, hint="one pattern, such as '/freight/**', stands for many topics")
+    try:
+        for each in share:
+            TopicPattern.parse(each)
+    except BusArgumentError as error:
+        raise ConfigError(error.what, hint=error.hint) from None
+    if not isinstance(members, dict) or not all(
+        each and isinstance(each, list) for each in members.values()
+    ):
+        raise ConfigError("a member has no relays")
+    _check_names(content["consortium"], list(members))
+    _check_addresses(members)
+
+
+def _check_names(consortium: object, members: list[str]) -> None:
+    for name in (consortium, *members):
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            hint = "give up to 64 of A-Z a-z 0-9 . _ -, and begin with a letter or a digit"
+            raise ConfigError(f"{clean(name, 80)!r} is not a valid name", hint=hint)
+    if len({name.lower() for name in members}) < len(members):
+        what = "two members' names differ only in case"
+        raise ConfigError(what, hint="write the name as the roster has it")
+
+
+def _check_addresses(members: dict[str, list[Any]]) -> None:
+    if sum(map(len, members.values())) > ADDRESSES_MAX:
+        what = f"a roster has at most {ADDRESSES_MAX} addresses"
+        raise ConfigError(what, hint="list fewer relays of each member")
+    owners: dict[str, str] = {}
+    for name, addresses in members.items():
+        for address in addresses:
+            expected = PEER_ADDRESS(address)
+            if expected or not address.isascii():
+                raise ConfigError(
+                    f"{clean(address, 160)!r} is not {expected or 'ASCII'}",
+                    hint="the member prints it with `luxrelay node id --config FILE --address`",
+                )
+            if address.split("/")[2] in ANY_HOST:
+                hint = "give the address at which the other members reach the relay"
+                raise ConfigError(f"nobody can dial {address}", hint=hint)
+            if (owner := owners.setdefault(peer_of(address), name)) != name:
+                what = f"the relay {peer_of(address)} would belong to both {owner} and {name}"
+                raise ConfigError(what, hint="remove it from one of them first")

@@ -1,0 +1,72 @@
+"""The settings of ``[consortium]``, and those of other tables that do not go with a roster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from luxrelay._cluster.consortium.roster import SHARED_MAX
+from luxrelay._settings.checks import list_of
+from luxrelay._settings.field import setting
+from luxrelay._settings.load import Document
+from luxrelay._settings.paths import path_text
+from luxrelay.bus._patterns import TopicPattern
+from luxrelay.errors import BusArgumentError, ConfigError
+from luxrelay.gate import is_loopback
+
+
+def _name_or_pattern(value: Any) -> str | None:
+    try:
+        TopicPattern.parse(value)
+    except BusArgumentError as error:
+        return f"topics or patterns such as '/freight/**'; {error.what}"
+    return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsortiumSection:
+    """This firm's part in a network of several firms."""
+
+    roster: Path | None = setting(None, key="consortium.roster", unit="path", check=path_text())
+    """File of `luxrelay consortium`. With it, only its members and gossip.peers can connect. Its
+    steward at the start is the one whose later versions count, from this file or from a peer. A
+    relative path starts at the configuration file's folder."""
+    share: tuple[str, ...] = setting(
+        (), key="consortium.share", check=list_of(_name_or_pattern, SHARED_MAX)
+    )
+    """Topics and patterns that this firm exchanges with the other members, as far as the roster
+    shares them too. The relay carries them without a [[namespace]] table."""
+
+
+def check_consortium(values: Mapping[str, Any], document: Document) -> None:
+    """Report the settings by which others than the members would reach the relay."""
+
+    def refuse(key: str, what: str, hint: str) -> None:
+        section, _, name = key.partition(".")
+        document.report(ConfigError(what, where=document.where(section, name), hint=hint))
+
+    if not values["consortium.roster"]:
+        if values["consortium.share"]:
+            what = "without a roster, any relay that connects can read every topic"
+            refuse("consortium.share", what, "set consortium.roster")
+        return
+    if values["gossip.bootstrap"]:
+        what = "a relay with a roster has no bootstrap relays"
+        refuse("gossip.bootstrap", what, "remove them; the roster has the members' addresses")
+    if values["gossip.dht"]:
+        what = "a relay with a roster does not take part in the DHT"
+        refuse("gossip.dht", what, "remove the key; the roster has the members' addresses")
+    if is_public(values["sync.listen"]) and not values["sync.tls_client_ca"]:
+        refuse(
+            "sync.listen",
+            "anybody who reaches this port could read every topic, whatever the roster says",
+            "listen on 127.0.0.1, because partners do not use it; or set sync.tls_client_ca to "
+            "your own firm's authority",
+        )
+
+
+def is_public(listen: str) -> bool:
+    """Return whether other machines may reach a ``host:port``; an empty one is off."""
+    return bool(listen) and not is_loopback(listen.rpartition(":")[0])
