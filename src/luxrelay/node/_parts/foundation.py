@@ -8,6 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from luxrelay._cluster.consortium.files import RosterFiles
+from luxrelay._cluster.consortium.versions import put_in_force
 from luxrelay._cluster.link.table import LinkTable
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
@@ -63,6 +65,7 @@ class BaseParts:
     certificates: Certificates
     meters: Meters
     membership: Membership
+    roster: RosterFiles | None
     host: RelayHost
     router: GossipRouter
     """Only its driver may call it, apart from the methods that allow any thread."""
@@ -92,7 +95,12 @@ def base_of(
     clock_ms: Callable[[], int],
 ) -> BaseParts:
     """Return the parts on an open store; raises `LuxRelayError` if a file cannot be read."""
-    membership = Membership(peer_id_of(identity.public_field[1:]), listed_peers(config))
+    path = config.consortium.roster
+    roster = None if path is None else RosterFiles(path, config.data_dir)
+    offered = None if roster is None else config.consortium.share
+    membership = Membership(peer_id_of(identity.public_field[1:]), listed_peers(config), offered)
+    if roster is not None:
+        put_in_force(roster.at_start, membership)
     peer_clocks = PeerClocks(membership.cluster, peers_min=config.peering.clock_peers_min)
     clock = RelayClock(peer_clocks, clock_ms, steady_ms)
     certificates, meters = Certificates(config, clock.now_ms), meters_of(config)
@@ -116,6 +124,7 @@ def base_of(
         certificates=certificates,
         meters=meters,
         membership=membership,
+        roster=roster,
         host=host,
         router=router,
         gossip=GossipState(host.config),
