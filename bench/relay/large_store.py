@@ -1,24 +1,27 @@
 """A relay with 200,000 and with 2,000,000 messages: writes, queries, catch-up and deletion.
 
-One client fills a new relay with messages of 100 bytes, and the rate is that of the last tenth. A
-query reads 100 messages from a random sequence. The catch-up is a newcomer's, which knows only the
-relay's address, so the relay serves it within the CPU budget of a stranger. Then the relay starts
-again with a time to live that all messages have passed, and single messages are published until it
-has deleted them. Settings are the defaults, but the store is large enough to evict nothing.
+One client fills a new relay with messages of 100 bytes. The relay then starts again, with the
+default settings but a store that evicts nothing. bench/figures.md describes each row.
 
-Prints one JSON line a result, each against the figure at the smallest size; above 1 is better.
-Usage: ``python -m bench.relay.large_store [SIZE ...]``
+Filling takes most of the time and needs no idle machine. ``--fill`` does only that, into the folder
+in ``LUXRELAY_BENCH_STORES``; later runs of the same day measure copies of those stores.
+
+Prints one JSON line a result. Usage: ``python -m bench.relay.large_store [SIZE ...] [--fill]``
 """
 
 from __future__ import annotations
 
+import argparse
 import json
+import os
 import random
-import sys
+import shutil
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -30,17 +33,17 @@ from luxrelay.client import Query, RelayClient
 from luxrelay.node.folder import RuntimeInfo
 
 SIZES = (200_000, 2_000_000)
+SMALL = 1_000
+"""Messages in the store that is the baseline of writes and queries."""
 TOPIC, PAYLOAD = "/bench/1/large", bytes(100)
-QUERIES, PAGE = 200, 100
-CATCH_UP_S = 3_600.0
+QUERIES, PAGE = 300, 100
+SENT, AWAITED = 30_000, 1_000
+WINDOW_S = 40.0
+"""The longest time for which catch-up and deletion are watched."""
 ROOMY = f"store.max_storage_bytes = {2**36}\nstore.namespace_quota_bytes = {2**36}\n"
 KEEPING = f"{ROOMY}store.ttl_ms = 86400000\n"
-SHORT_TTL_S = 5
-DELETING = f"{ROOMY}store.ttl_ms = {1000 * SHORT_TTL_S}\nstore.gc_short_interval_ms = 100\n"
+DELETING = f"{ROOMY}store.ttl_ms = 5000\nstore.gc_short_interval_ms = 100\n"
 DELETING += "store.expire_interval_ms = 5000\n"
-
-Figures = dict[tuple[str, str], float]
-"""By name and unit."""
 
 
 def stored(at: RuntimeInfo) -> int:
@@ -57,75 +60,122 @@ def seconds(work: Callable[[], object]) -> float:
     return time.perf_counter() - began
 
 
-def fill(at: RuntimeInfo, token: str, size: int) -> Figures:
-    """Write the messages, and query them."""
+@contextmanager
+def relay(folder: Path, settings: str = KEEPING) -> Iterator[tuple[RuntimeInfo, str]]:
+    """Run the relay of a folder alone, with a new token."""
+    for each in ("peers.json", "tokens.json"):
+        (folder / "data" / each).unlink(missing_ok=True)
+    with default_relay(folder, [TOPIC], more=settings) as running:
+        yield running
+
+
+def send(at: RuntimeInfo, token: str, count: int) -> float:
+    """Write messages in batches; return how many a second."""
+    with Client(at.gateway, token) as client:
+        began = time.perf_counter()
+        for _ in range(count):
+            client.send(TOPIC, PAYLOAD)
+        client.flush()
+        return count / (time.perf_counter() - began)
+
+
+def filled(stores: Path, size: int) -> Path:
+    """Return the folder of a stopped relay with so many messages."""
+    if not (folder := stores / str(size)).exists():
+        shutil.rmtree(unfinished := folder.with_suffix(".new"), ignore_errors=True)
+        with relay(unfinished) as (at, token):
+            send(at, token, size)
+        unfinished.rename(folder)
+    return folder
+
+
+def query_ms(at: RuntimeInfo, token: str, size: int) -> float:
+    """Return the median time of a page from a random sequence."""
     rng = random.Random(1)
     with Client(at.gateway, token) as client, RelayClient(at.gateway, token=token) as reader:
-
-        def send_a_tenth() -> None:
-            for _ in range(size // 10):
-                client.send(TOPIC, PAYLOAD)
-            client.flush()
+        lane = client.history(TOPIC, limit=1).messages[0].header.namespace_id
 
         def query() -> None:
             after = rng.randrange(size - PAGE)
             found = reader.messages(Query(namespace_id=lane, after_seq=after, to_seq=after + PAGE))
             assert len(list(found)) == PAGE
 
-        last_s = [seconds(send_a_tenth) for _ in range(10)][-1]
-        lane = client.history(TOPIC, limit=1).messages[0].header.namespace_id
-        queries = [seconds(query) for _ in range(QUERIES)]
-    return {
-        ("write rate", "messages/s"): size // 10 / last_s,
-        (f"median query of {PAGE} messages", "ms"): 1000 * median(queries),
-    }
+        return 1000 * median(seconds(query) for _ in range(QUERIES))
 
 
-def catch_up(folder: Path, source: RuntimeInfo) -> Figures:
-    """Time a newcomer from its start."""
-    size, more = stored(source), f"{KEEPING}gossip.bootstrap = {json.dumps(source.gossip[:1])}"
-    with default_relay(folder, [TOPIC], more=more) as (at, _):
-        took_s = seconds(lambda: holds_within(lambda: stored(at) >= size, CATCH_UP_S, 0.5))
-        return {("catch-up of a newcomer", "messages/s"): stored(at) / took_s}
+def catch_up_rate(folder: Path, source: RuntimeInfo, size: int) -> float:
+    """Return the messages a second that a newcomer stores from its start."""
+    with relay(folder, f"{KEEPING}gossip.bootstrap = {json.dumps(source.gossip[:1])}") as (at, _):
+        took_s = seconds(lambda: holds_within(lambda: stored(at) >= size, WINDOW_S, 0.5))
+        return stored(at) / took_s
 
 
-def delete(at: RuntimeInfo, token: str, size: int) -> Figures:
-    """Publish until the old messages are gone."""
-    waits = list[float]()
+def waits_ms(at: RuntimeInfo, token: str, count: int) -> list[float]:
+    """Return the time of each of some awaited writes."""
     with Client(at.gateway, token) as client:
-        client.publish(TOPIC, PAYLOAD)
-        while stored(at) > len(waits) + size // 10 or not waits:
-            waits += [seconds(lambda: client.publish(TOPIC, PAYLOAD)) for _ in range(50)]
-    return {
-        ("99th percentile of a write during deletion", "ms"): 1000 * percentile(waits, 0.99),
-        ("longest write during deletion", "ms"): 1000 * max(waits),
-    }
+        (publish := partial(client.publish, TOPIC, PAYLOAD))()
+        return [1000 * seconds(publish) for _ in range(count)]
 
 
-def measure(size: int) -> Figures:
-    """Return all figures of one size."""
-    with tempfile.TemporaryDirectory(prefix="luxrelay-bench-") as name:
-        folder = Path(name, "relay")
-        with default_relay(folder, [TOPIC], more=KEEPING) as (at, token):
-            figures = fill(at, token, size) | catch_up(Path(name, "newcomer"), at)
-        # Or the relay would wait for the newcomer, and have two tokens of one name.
-        for each in ("peers.json", "tokens.json"):
-            (folder / "data" / each).unlink()
-        with default_relay(folder, [TOPIC], more=DELETING) as (at, token):
-            return figures | delete(at, token, size)
+def deleting(at: RuntimeInfo, token: str, size: int) -> tuple[list[float], int]:
+    """Return the times of the writes beside which messages were deleted, and how many were."""
+    waits, deleted, until = list[float](), 0, time.monotonic() + WINDOW_S
+    with Client(at.gateway, token) as client:
+        (publish := partial(client.publish, TOPIC, PAYLOAD))()
+        held = stored(at)
+        while held > size // 10 and time.monotonic() < until:
+            some = [1000 * seconds(publish) for _ in range(50)]
+            gone = held + len(some) - (held := stored(at))
+            if gone > 0 or deleted:
+                waits, deleted = waits + some, deleted + gone
+    if not waits:
+        raise RuntimeError("no message was deleted beside the writes")
+    return waits, deleted
+
+
+def report(name: str, value: float, unit: str, against: str, baseline: float) -> None:
+    """Print one result."""
+    row = {"part": "large-store", "name": name, "value": value, "unit": unit}
+    is_rate = unit.endswith("/s")
+    row["against"] = f"{against}: {baseline:,.0f}/s" if is_rate else f"{against}: {baseline:.1f} ms"
+    row["ratio"] = value / baseline if is_rate else baseline / value
+    print(json.dumps(row), flush=True)
+
+
+def measure(folder: Path, size: int, small_ms: float, small_rate: float) -> None:
+    """Report all figures of one store, which loses its messages."""
+    small, label = f"{SMALL:,} stored", f"{size:,} stored"
+    with relay(folder) as (at, token):
+        report(f"query, {label}", query_ms(at, token, size), "ms", small, small_ms)
+        caught_up = catch_up_rate(folder.with_suffix(".newcomer"), at, size)
+    with relay(folder) as (at, token):  # again, or it would wait for the newcomer
+        calm, rate = waits_ms(at, token, AWAITED), send(at, token, SENT)
+    report(f"writes, {label}", rate, "messages/s", small, small_rate)
+    report(f"catch-up, {label}", caught_up, "messages/s", "the writes", rate)
+    with relay(folder, DELETING) as (at, token):
+        waits, deleted = deleting(at, token, size)
+    for name, pick in (("99th percentile", partial(percentile, share=0.99)), ("longest", max)):
+        unit = f"ms while {float(f'{deleted:.2g}'):,.0f} are deleted"
+        report(f"{name} write, {label}", pick(waits), unit, "no deletion", pick(calm))
 
 
 def main() -> None:
     """Measure the sizes that are given, or both."""
-    sizes = {size: measure(size) for size in sorted(map(int, sys.argv[1:])) or SIZES}
-    first = min(sizes)
-    for size, figures in sizes.items():
-        for (name, unit), value in figures.items():
-            ratio = value / sizes[first][name, unit]
-            row = {"part": "large-store", "name": f"{name} at {size:,} stored", "value": value}
-            row |= {"unit": unit, "against": f"at {first:,}"}
-            row["ratio"] = ratio if unit.endswith("/s") else 1 / ratio
-            print(json.dumps(row), flush=True)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sizes", nargs="*", type=int, default=SIZES, metavar="SIZE")
+    parser.add_argument("--fill", action="store_true", help="fill the stores and measure nothing")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="luxrelay-bench-") as name:
+        stores = Path(os.environ.get("LUXRELAY_BENCH_STORES") or Path(name, "stores"))
+        folders = {size: filled(stores, size) for size in (SMALL, *options.sizes)}
+        if options.fill:
+            return
+        copies = {n: Path(shutil.copytree(x, Path(name, x.name))) for n, x in folders.items()}
+        os.sync()  # or the first writes would wait for the copies
+        with relay(copies[SMALL]) as (at, token):
+            baselines = query_ms(at, token, SMALL), send(at, token, SENT)
+        for size in options.sizes:
+            measure(copies[size], size, *baselines)
 
 
 if __name__ == "__main__":
