@@ -15,18 +15,19 @@ from __future__ import annotations
 import argparse
 import json
 import multiprocessing
-import os
 import re
 import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean, quantiles
+from statistics import mean, median, quantiles
 from typing import Any
 
+from bench.support.peers_gossipsub import GoNode, go_network
 from bench.support.relays import default_relay
 from luxrelay import Client
 from luxrelay.node.folder import RuntimeInfo
@@ -50,11 +51,6 @@ class Site:
     delays_ms: Any
     """Of the first records."""
 
-    def cpu_s(self) -> float:
-        """Return the CPU time of all threads of the relay."""
-        fields = Path(f"/proc/{self.at.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
     def page(self, name: str) -> str:
         """Return one of its monitoring pages."""
         web = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -69,6 +65,11 @@ class Site:
     def metric(self, name: str) -> float:
         """Return the sum of a metric's series."""
         return sum(map(float, re.findall(rf"(?m)^{name}(?:{{.*}})? (\S+)$", self.page("metrics"))))
+
+
+def cpu_s(pid: int) -> float:
+    """Return the CPU time of all threads of a process; ``/proc`` has it only in steps of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid returns on Linux
 
 
 def subscribe(gateway: str, token: str, records: Any, delays_ms: Any) -> None:
@@ -89,20 +90,31 @@ def holds_within(condition: Callable[[], bool], seconds: float, every_s: float =
     return holds
 
 
+def wait_for_mesh(nodes: Sequence[Site | GoNode]) -> None:
+    """Wait until each node has the fewest mesh peers that gossipsub aims at."""
+    wanted = min(len(nodes) - 1, 4)
+    if not holds_within(lambda: all(x.mesh_size() >= wanted for x in nodes), WAIT_S, 1.0):
+        raise TimeoutError("the nodes have formed no mesh")
+
+
 @contextmanager
-def network(size: int) -> Iterator[list[Site]]:
+def network(size: int, settings: str = "") -> Iterator[list[Site]]:
     """Yield the sites once each relay has a mesh and a subscriber."""
     context, sites = multiprocessing.get_context("fork"), list[Site]()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        for number in range(size):
-            more = f"gossip.bootstrap = {json.dumps([each.at.gossip[0] for each in sites[:1]])}"
-            at, token = stack.enter_context(default_relay(folder / str(number), [TOPIC], more=more))
-            counts = context.RawValue("q"), context.RawArray("d", DELAYS_MAX)
-            sites.append(Site(at, token, *counts))
-        wanted = min(size - 1, 4)
-        if not holds_within(lambda: all(x.mesh_size() >= wanted for x in sites), WAIT_S, 1.0):
-            raise TimeoutError("the relays have formed no mesh")
+
+        def start(number: int) -> tuple[RuntimeInfo, str]:
+            known = json.dumps([each.at.gossip[0] for each in sites[:1]])
+            more = f"gossip.bootstrap = {known}\n{settings}"
+            return stack.enter_context(default_relay(folder / str(number), [TOPIC], more=more))
+
+        with ThreadPoolExecutor(size) as threads:
+            for numbers in ([0], range(1, size)):
+                for at, token in list(threads.map(start, numbers)):
+                    counts = context.RawValue("q"), context.RawArray("d", DELAYS_MAX)
+                    sites.append(Site(at, token, *counts))
+        wait_for_mesh(sites)
         for each in sites:
             arguments = each.at.gateway, each.token, each.records, each.delays_ms
             (reader := context.Process(target=subscribe, args=arguments, daemon=True)).start()
@@ -143,30 +155,64 @@ def report(name: str, value: float, unit: str, against: str, ratio: float | None
     print(json.dumps(row), flush=True)
 
 
-def steady(sites: Sequence[Site], options: argparse.Namespace) -> None:
-    """Report the latency and the cost of single messages."""
-    before, first = [each.cpu_s() for each in sites], sites[1].records.value
-    time.sleep(options.seconds / 2)
-    idle = [2 * (x.cpu_s() - s) / options.seconds for x, s in zip(sites, before, strict=True)]
-    with Client(sites[1].at.gateway, sites[1].token) as client:
-        before, began = [each.cpu_s() for each in sites], time.monotonic()
-        count = offer(client.publish, STEADY_PER_S, options.seconds)
-        wait_for(sites, first + count)
+def costs(pids: Sequence[int], publish: Callable[[], int], seconds: float) -> list[float]:
+    """Return the milliseconds of CPU time that a message costs each process above its idle cost."""
+    before = [*map(cpu_s, pids)]
+    time.sleep(seconds / 2)
+    idle = [2 * (cpu_s(pid) - spent) / seconds for pid, spent in zip(pids, before, strict=True)]
+    before, began = [*map(cpu_s, pids)], time.monotonic()
+    count = publish()
     took_s = time.monotonic() - began
-    cpu_ms = [
-        1000 * (each.cpu_s() - spent - share * took_s) / count
-        for each, spent, share in zip(sites, before, idle, strict=True)
+    return [
+        1000 * (cpu_s(pid) - spent - share * took_s) / count
+        for pid, spent, share in zip(pids, before, idle, strict=True)
     ]
-    delays = [each.delays_ms[first : first + count] for each in sites]
-    own, own_ms = quantiles(delays.pop(1), n=100), cpu_ms.pop(1)
-    others = quantiles([delay for each in delays for delay in each], n=100)
-    for name, value, baseline in (
-        ("median latency", others[49], own[49]),
-        ("99th percentile of latency", others[98], own[98]),
-        ("CPU of a relay for a message", mean(cpu_ms), own_ms),
+
+
+def steady_relays(sites: Sequence[Site], seconds: float) -> tuple[list[float], list[float]]:
+    """Return the delays and the costs of single messages away from the publisher's relay."""
+    first, others = sites[1].records.value, [sites[0], *sites[2:]]
+    with Client(sites[1].at.gateway, sites[1].token) as client:
+
+        def publish() -> int:
+            count = offer(client.publish, STEADY_PER_S, seconds)
+            wait_for(sites, first + count)
+            return count
+
+        cpu_ms = costs([each.at.pid for each in others], publish, seconds)
+    return [delay for x in others for delay in x.delays_ms[first : x.records.value]], cpu_ms
+
+
+def steady_go(size: int, seconds: float) -> tuple[list[float], list[float]]:
+    """Return the same of go-libp2p-pubsub."""
+    sent: dict[str, float] = {}
+    with go_network(size) as (source, *others):
+        wait_for_mesh([source, *others])
+
+        def write(_topic: str, payload: bytes) -> None:
+            began = time.monotonic()
+            sent[source.publish(payload)] = began
+
+        def publish() -> int:
+            count = offer(write, STEADY_PER_S, seconds)
+            if not holds_within(lambda: all(len(x.arrived) == count for x in others), WAIT_S):
+                raise TimeoutError("go-libp2p-pubsub has lost messages")
+            return count
+
+        cpu_ms = costs([each.process.pid for each in others], publish, seconds)
+    return [1000 * (x.arrived[name] - at) for x in others for name, at in sent.items()], cpu_ms
+
+
+def steady(sites: Sequence[Site], options: argparse.Namespace) -> None:
+    """Report the latency and the cost of single messages, beside go-libp2p-pubsub."""
+    runs = steady_relays(sites, options.seconds), steady_go(len(sites), options.seconds)
+    for name, pick in (
+        ("median latency", lambda delays, _: median(delays)),
+        ("99th percentile of latency", lambda delays, _: quantiles(delays, n=100)[98]),
+        ("CPU for a message", lambda _, cpu_ms: mean(cpu_ms)),
     ):
-        against = f"the publisher's relay, {baseline:.1f} ms"
-        report(f"{len(sites)} relays: {name}", value, "ms", against, baseline / value)
+        ours, theirs = (pick(*each) for each in runs)
+        report(name, ours, "ms", f"go-libp2p-pubsub: {theirs:.2f} ms", theirs / ours)
 
 
 def packed(sites: Sequence[Site], options: argparse.Namespace) -> None:
@@ -175,18 +221,18 @@ def packed(sites: Sequence[Site], options: argparse.Namespace) -> None:
     with Client(source.at.gateway, source.token, pack=True) as client:
         for rate in options.rates:
             first, stored = source.records.value, source.metric("relay_store_messages")
-            before, began = [each.cpu_s() for each in sites], time.monotonic()
+            before, began = [cpu_s(each.at.pid) for each in sites], time.monotonic()
             count = offer(client.send, rate, options.seconds)
             client.flush()
             kept_pace = 0.9 * (time.monotonic() - began) <= options.seconds
             ended = time.monotonic()
             wait_for(sites, first + count)
             lag_s = time.monotonic() - ended
-            cpu_s = mean(x.cpu_s() - spent for x, spent in zip(sites, before, strict=True))
+            used_s = mean(cpu_s(x.at.pid) - spent for x, spent in zip(sites, before, strict=True))
             packs = source.metric("relay_store_messages") - stored
             name = f"{len(sites)} relays: CPU for 1,000 packed records at {rate:,}/s"
             against = f"{count / packs:,.0f} records a pack, all delivered after {lag_s:.1f} s"
-            report(name, 1e6 * cpu_s / count, "ms", against, None)
+            report(name, 1e6 * used_s / count, "ms", against, None)
             best = rate if kept_pace and lag_s <= GRACE_S else best
     name = f"{len(sites)} relays: highest complete rate of packed records"
     report(name, best, "records/s", f"the aim, {PACKED_AIM:,}", best / PACKED_AIM)

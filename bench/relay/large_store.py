@@ -1,7 +1,7 @@
 """A relay with 200,000 and with 2,000,000 messages: writes, queries, catch-up and deletion.
 
-One client fills a new relay with messages of 100 bytes. The relay then starts again, with the
-default settings but a store that evicts nothing. bench/figures.md describes each row.
+The store of a stopped relay is filled with signed messages of 100 bytes. The relay then starts with
+the default settings but a store that evicts nothing. bench/figures.md describes each row.
 
 Filling takes most of the time and needs no idle machine. ``--fill`` does only that, into the folder
 in ``LUXRELAY_BENCH_STORES``; later runs of the same day measure copies of those stores.
@@ -29,8 +29,10 @@ from bench.network.mesh import holds_within
 from bench.storage.messages import percentile
 from bench.support.relays import default_relay
 from luxrelay import Client
-from luxrelay.client import Query, RelayClient
-from luxrelay.node.folder import RuntimeInfo
+from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.client import LaneSigner, Query, RelayClient
+from luxrelay.node.folder import DataFolder, RuntimeInfo
+from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 
 SIZES = (200_000, 2_000_000)
 SMALL = 1_000
@@ -40,6 +42,11 @@ QUERIES, PAGE = 300, 100
 SENT, AWAITED = 30_000, 1_000
 WINDOW_S = 40.0
 """The longest time for which catch-up and deletion are watched."""
+STORE = {
+    "max_storage_bytes": 2**36,
+    "namespace_quota_bytes": 2**36,
+    "cold_store_ttl_ms": 86_400_000,
+}
 ROOMY = f"store.max_storage_bytes = {2**36}\nstore.namespace_quota_bytes = {2**36}\n"
 KEEPING = f"{ROOMY}store.ttl_ms = 86400000\n"
 DELETING = f"{ROOMY}store.ttl_ms = 5000\nstore.gc_short_interval_ms = 100\n"
@@ -83,8 +90,16 @@ def filled(stores: Path, size: int) -> Path:
     """Return the folder of a stopped relay with so many messages."""
     if not (folder := stores / str(size)).exists():
         shutil.rmtree(unfinished := folder.with_suffix(".new"), ignore_errors=True)
-        with relay(unfinished) as (at, token):
-            send(at, token, size)
+        with relay(unfinished):
+            pass
+        signer = LaneSigner(SigningKey.generate(), parent := topic_namespace(TOPIC))
+        path, config = DataFolder(unfinished / "data").store, RelayStoreConfig(**STORE)
+        with RelayStore.open(path, config, now_ms=time.time_ns() // 1_000_000) as store:
+            for start in range(0, size, SMALL):
+                now_ms = time.time_ns() // 1_000_000
+                signed = (signer.sign(PAYLOAD, now_ms) for _ in range(min(SMALL, size - start)))
+                arrived = partial(IncomingMessage, blob=PAYLOAD, parent=parent, received_at=now_ms)
+                store.put_many([arrived(header=each.header) for each in signed], now_ms)
         unfinished.rename(folder)
     return folder
 
