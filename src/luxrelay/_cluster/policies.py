@@ -24,8 +24,10 @@ from luxrelay._limits.peer_meter import PeerMeter, peer_payer
 from luxrelay._relay.fitness.assessment import Problem
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.log import field_log
+from luxrelay._relay.membership import Membership
 from luxrelay._relay.topics.policy_store import PolicyStore
 from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import FrameError, LuxRelayError, NetError, PolicyError
 from luxrelay.gossip import PeerId
@@ -94,7 +96,11 @@ class PolicyStreams:
         *,
         named_only: bool,
         has_link: Callable[[PeerId], object] = lambda _: False,
+        membership: Membership | None = None,
+        name_of: Callable[[NamespaceId], str] = lambda _: "",
     ) -> None:
+        self._membership = membership or Membership(host.peer_id, ())
+        self._name_of = name_of
         self._store = store
         self._host = host
         self._meter = meter
@@ -106,7 +112,7 @@ class PolicyStreams:
         self._due: dict[PeerId, tuple[LoopWakeup, trio.CancelScope]] = {}
         self._announced = store.chains
         store.changed.subscribe(self._changed)
-        host.handle(POLICIES, self._serve)
+        host.handle(POLICIES, self._serve, partners=True)
 
     def _changed(self) -> None:
         if self._store.chains is not self._announced:
@@ -115,14 +121,19 @@ class PolicyStreams:
                 due.tell()
 
     def _admits(self, peer: PeerId) -> bool:
-        return not self._named_only or self._meter.is_named(peer)
+        named = self._meter.is_named(peer) or self._membership.is_partner(peer)
+        return named or not self._named_only
+
+    def _is_shown(self, peer: PeerId, topic: NamespaceId) -> bool:
+        return self._membership.may_have(peer, self._name_of(topic))
 
     async def keep(self) -> None:
         """Run a task for each connected peer until cancelled."""
         self._due.clear()
         async with trio.open_nursery() as nursery:
             while True:
-                connected = set(self._host.connected())
+                partners = map(PeerId, self._membership.partners)
+                connected = {*self._host.connected(), *filter(self._host.is_connected, partners)}
                 for peer in self._due.keys() - connected:
                     self._due.pop(peer)[1].cancel()
                 for peer in connected - self._due.keys():
@@ -170,8 +181,9 @@ class PolicyStreams:
                 nursery.start_soon(self.before_messages, peer)
 
     async def _talk(self, stream: RelayStream) -> None:
+        chains = {k: v for k, v in self._store.chains.items() if self._is_shown(stream.peer, k)}
         with trio.fail_after(STREAM_S):
-            for request in map(encode, openings(self._store.chains)):
+            for request in map(encode, openings(chains)):
                 await self._ask(stream, request)
 
     async def _ask(self, stream: RelayStream, request: bytes) -> None:
@@ -202,6 +214,6 @@ class PolicyStreams:
             await trio.sleep(wait_s)
         PAYER.set(None if self._meter.is_named(peer) else payer)
         work = partial(self._store.answer, frame, peer_text(peer), configured=peer in self._listed)
-        answer = await self._work.wait_and_run(work)
+        answer = await self._work.wait_and_run(partial(work, shown=partial(self._is_shown, peer)))
         self._meter.settle(payer, price_of_bytes(len(answer)))
         return answer

@@ -4,13 +4,14 @@ Clients at a relay's address (a sidecar, a NAT, a proxy) must not stop replicati
 catch-up have a meter of their own. On it a connected peer, proven by its handshake, is one of:
 
 - *named* in this relay's configuration: it has the budget of a token;
-*pooled*: it is on a private network and claims to have this relay in its configuration. Any peer
+- *pooled*: it is on a private network and claims to have this relay in its configuration. Any peer
   can claim that, so all such peers share one budget, as large as that of all unauthenticated
   callers;
+- a *partner* in a consortium: all relays of its firm share `MEMBER_US_PER_S`;
 - any other: it borrows from the budget of its address.
 
-The last two also have a share that no neighbour can use up. Identities are free, so a share lasts
-as long as a connection does, and connections have limits by address.
+A pooled peer and any other also have a share that no neighbour can use up. Identities are free, so
+a share lasts as long as a connection does, and connections have limits by address.
 """
 
 from __future__ import annotations
@@ -22,11 +23,14 @@ from typing import Final
 
 from luxrelay._limits.cost import BudgetShare, CostConfig, Payer
 from luxrelay._limits.metering import SharedMeter
+from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.gossip import locate
 
 _PEER: Final = BudgetShare(rate=0.25, copies=1.0)
 """A quarter, because a public network has four peers at most by default."""
 _NAMED: Final = "peer:"
+MEMBER_US_PER_S: Final = 500_000.0
+"""Half a core: more than storing what one relay can publish costs, and the rest stays for us."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -58,11 +62,18 @@ class PeerMeter(SharedMeter):
         known_hosts: Iterable[str] = (),
         known_peers: Iterable[bytes] = (),
         pace: Callable[[], float] = lambda: 1.0,
+        member_of: Callable[[bytes], str] = lambda _: "",
     ) -> None:
-        """Take the addresses and the peer ids that the configuration names."""
+        """Take the addresses and the peer ids that the configuration names.
+
+        ``member_of`` returns the firm of a partner, and an empty string for any other peer.
+        """
         super().__init__(config, clock, known_hosts=known_hosts, pace=pace)
         self._known_peers = frozenset(known_peers)
         self._peers: dict[Payer, MeteredPeer] = {}
+        self._member_of = member_of
+        self._members: dict[str, TokenBucket] = {}
+        """One for each name that a roster has had since the start."""
 
     def connected(self, peer: bytes, host: str) -> None:
         """Count a connection with a peer, whichever side dialled."""
@@ -112,11 +123,32 @@ class PeerMeter(SharedMeter):
 
     def take(self, payer: Payer, cost_us: float) -> float:
         """Like `SharedMeter.take`, and count the peer's delays."""
+        if member := self._member_of(payer.share):
+            return self._charge_member(member, cost_us, in_debt=False)
         wait_s = super().take(payer, cost_us)
         if wait_s:
             with self._lock:
                 if payer in self._peers:
                     self._peers[payer].delays += 1
+        return wait_s
+
+    def settle(self, payer: Payer, more_us: float) -> None:
+        """See `SharedMeter.settle`."""
+        if member := self._member_of(payer.share):
+            self._charge_member(member, more_us, in_debt=True)
+        else:
+            super().settle(payer, more_us)
+
+    def _charge_member(self, member: str, cost_us: float, *, in_debt: bool) -> float:
+        """Return the seconds for which a firm was in debt; charge it then only if ``in_debt``."""
+        cost_us *= self.pace()
+        with self._lock:
+            now = self._clock()
+            if (bucket := self._members.get(member)) is None:
+                bucket = TokenBucket.full(MEMBER_US_PER_S, MEMBER_US_PER_S, now)
+                self._members[member] = bucket
+            if not (wait_s := bucket.wait_s(now)) or in_debt:
+                bucket.take(cost_us, now)
         return wait_s
 
     def _who(self, payer: Payer) -> Payer:

@@ -92,10 +92,20 @@ class Membership:
         """Return the firm that the roster lists a relay for, which may be this relay's own."""
         return self._members.get(peer)
 
+    def firm_of(self, peer: bytes) -> str:
+        """Return the member's name of a partner; empty for any other peer."""
+        return "" if (member := self.partners.get(peer)) is None else member.name
+
     def shares(self, name: str) -> bool:
         """Return whether a topic crosses. One without a known name cannot be shown to be shared."""
         # A pattern that matches a topic mostly matches its dead letters, which are the firm's own.
         return bool(name and not name.endswith(DEAD_LETTERS) and self._index.match(name))
+
+    def may_have(self, peer: bytes, name: str) -> bool:
+        """Return whether a peer may learn anything of a topic."""
+        if not self.closed or peer in self.cluster:
+            return True
+        return peer in self.partners and self.shares(name)
 
     def admits(self, peer: bytes) -> bool:
         """Return whether a peer may connect."""

@@ -76,12 +76,17 @@ class Charges(trio.abc.Instrument):
     Args:
         meter: The meter that they are settled with; None charges nothing.
         clock: CPU time of the running thread, seconds.
+        exempt: Returns whether a peer pays in another way once its handshake is done.
 
     """
 
     def __init__(
-        self, meter: Meter | None = None, clock: Callable[[], float] = time.thread_time
+        self,
+        meter: Meter | None = None,
+        clock: Callable[[], float] = time.thread_time,
+        exempt: Callable[[bytes], bool] = lambda _: False,
     ) -> None:
+        self._exempt = exempt
         self.meter = meter
         self.accepted = 0
         """Messages that the node has accepted as new, or published."""
@@ -114,13 +119,17 @@ class Charges(trio.abc.Instrument):
             yield opened
         finally:
             _ACCOUNT.reset(token)
+            self._stop_timing(opened)
+            if self._of_peer.get(opened.peer) is opened:
+                del self._of_peer[opened.peer]
+            self.meter.settle(opened.payer, opened.due())
+
+    def _stop_timing(self, opened: Account) -> None:
+        if opened in self._open:
             self._open.remove(opened)
             if not self._open:
                 trio.lowlevel.remove_instrument(self)
                 self._running = None
-            if self._of_peer.get(opened.peer) is opened:
-                del self._of_peer[opened.peer]
-            self.meter.settle(opened.payer, opened.due())
 
     def prove(self, peer: bytes) -> None:
         """Move the running task's account to the peer that has completed its handshake."""
@@ -131,6 +140,8 @@ class Charges(trio.abc.Instrument):
             self.meter.settle(opened.payer, opened.due())
             opened.peer, opened.payer = peer, replace(opened.payer, share=peer)
             self._of_peer[peer] = opened
+            if self._exempt(peer):
+                self._stop_timing(opened)
 
     def charge(self, peer: bytes) -> None:
         """Charge the running task to the peer's inbound connection from now on."""

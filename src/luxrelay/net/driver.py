@@ -316,6 +316,10 @@ class GossipDriver:
         """
         return await self._host.dial(address)
 
+    async def keep_connected(self, addresses: Sequence[str], peer: PeerId) -> None:
+        """Dial a peer that takes no part in gossip whenever it is lost, until cancelled."""
+        await self._redialler.keep(addresses, peer)
+
     def subscribe(self, topic: str) -> None:
         """Subscribe to a topic.
 

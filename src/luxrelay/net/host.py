@@ -18,6 +18,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import median_low
 from typing import Final
 
@@ -69,6 +70,7 @@ from luxrelay.net.charging import Charges, Meter
 from luxrelay.net.config import NetConfig
 from luxrelay.net.dialler import Dialler
 from luxrelay.net.guarded import Faults
+from luxrelay.net.partners import Gate, OpenGate
 from luxrelay.net.records import ADDRESSES_MAX, is_everywhere, nearness, seal
 from luxrelay.net.scopes import ReadyReport, shielded
 from luxrelay.net.streams import RelayStream, StreamHandler
@@ -130,6 +132,7 @@ class RelayHost:
         clock_ms: The wall clock, for the sequence numbers of our records and to show when bans end.
         steady_ms: A monotonic clock in milliseconds, for bans.
         meter: The CPU meter for inbound connections of unconfigured peers; None charges nothing.
+        gate: Who may connect, and who is a partner; None lets everybody in.
 
     Raises:
         ConfigError: The seed has another length.
@@ -146,6 +149,7 @@ class RelayHost:
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         steady_ms: Callable[[], int] = steady_ms,
         meter: Meter | None = None,
+        gate: Gate | None = None,
     ) -> None:
         if len(seed) != _SEED_BYTES:
             raise ConfigError(
@@ -155,6 +159,8 @@ class RelayHost:
             )
         quiet_libp2p()
         self.config = config
+        self._gate = gate = gate or OpenGate()
+        self._for_partners: set[str] = set()
         self.bans = bans if bans is not None else BanList(config.bans_max)
         self.wall_ms, self.steady_ms = clock_ms, steady_ms
         self.heard_ms = steady_ms()
@@ -172,13 +178,13 @@ class RelayHost:
         self.unread = UnreadBudget(config.unread_max)
         """Limits the received and unread bytes of all peers together."""
         self._registry = SocketRegistry(faults=self.faults)
-        self.charges = Charges(meter)
+        self.charges = Charges(meter, exempt=gate.is_partner)
         """The CPU accounts of inbound connections."""
         admission = ConnectionAdmission(
             HandshakeLimiter(config),
             self.charges,
             meter if isinstance(meter, PeerMeter) else None,
-            refuses=lambda peer: self.bans.banned(peer, steady_ms()) is not None,
+            refuses=lambda peer: not gate.admits(peer) or bool(self.bans.banned(peer, steady_ms())),
         )
         self._transport = RelayTcp(self._registry, make_room=admission.handshakes.evict_one)
         peerstore = PeerStore()
@@ -192,7 +198,7 @@ class RelayHost:
                 self.mux_counters,
                 budget=self.unread,
                 faults=self.faults,
-                heard=self._note_heard,
+                heard=partial(self._note_heard, peer.to_bytes()),
             ),
             config.handshake_timeout_s,
             config.negotiation_lines_max,
@@ -310,17 +316,28 @@ class RelayHost:
         with shielded(_CLOSE_S), contextlib.suppress(BaseLibp2pError):  # it may be closing already
             await conn.close()
 
-    def handle(self, protocol: str, handler: StreamHandler) -> None:
-        """Pass streams of ``protocol`` to the handler, and reset each when the handler returns."""
+    def handle(self, protocol: str, handler: StreamHandler, *, partners: bool = False) -> None:
+        """Pass streams of ``protocol`` to the handler, and reset each when the handler returns.
+
+        Only with ``partners`` does a partner get such a stream, whichever side opens it. The
+        protocol must then keep to the shared topics itself.
+        """
+        if partners:
+            self._for_partners.add(protocol)
 
         async def serve(stream: INetStream) -> None:
             relay_stream = RelayStream(stream, protocol)
             try:
-                await handler(relay_stream)
+                if self._allows(relay_stream.peer, protocol):
+                    await handler(relay_stream)
             finally:
                 await relay_stream.reset()
 
         self._host.set_stream_handler(TProtocol(protocol), serve)
+
+    def _allows(self, peer: PeerId, protocol: str) -> bool:
+        gate = self._gate
+        return protocol in self._for_partners if gate.is_partner(peer) else gate.admits(peer)
 
     async def _identify(self, stream: INetStream) -> None:
         message = identify_message(
@@ -389,6 +406,8 @@ class RelayHost:
     def _refusal(self, address: TcpAddress, peer: PeerId, chosen: bool) -> str:
         ban = self.bans.banned(peer, self.steady_ms())
         reason = f"it is banned ({ban.reason})" if ban is not None else ""
+        if not self._gate.admits(peer):
+            reason = "it is not in the roster"
         if not chosen and not reason:
             reason = self._swarm.limits.refusal(address.host)
         return f"The peer is not dialled: {reason}" if reason else ""
@@ -473,6 +492,8 @@ class RelayHost:
         """
         if not self.is_connected(peer):
             raise NetError("The peer is not connected", where=peer_text(peer))
+        if not all(self._allows(peer, each) for each in protocols):
+            raise NetError(f"The peer may not use {protocols[0]}", where=peer_text(peer))
         try:
             with trio.fail_after(2 * self.config.handshake_timeout_s):
                 names = [TProtocol(protocol) for protocol in protocols]
@@ -548,12 +569,10 @@ class RelayHost:
         return [conn for conn in self._swarm.get_connections(ID(peer)) if is_live(conn)]
 
     def connected(self) -> tuple[PeerId, ...]:
-        """The peers with at least one live connection."""
-        return tuple(
-            PeerId(peer.to_bytes())
-            for peer, conns in self._swarm.connections.items()
-            if any(is_live(conn) for conn in conns)
-        )
+        """The peers with at least one live connection, without partners and former ones."""
+        live = (x for x, conns in self._swarm.connections.items() if any(map(is_live, conns)))
+        peers, gate = (PeerId(each.to_bytes()) for each in live), self._gate
+        return tuple(x for x in peers if gate.admits(x) and not gate.is_partner(x))
 
     def outbound_count(self) -> int:
         """Open connections that we dialled, without the `temporary` ones."""
@@ -577,8 +596,9 @@ class RelayHost:
         """Wait until a connection opens or closes."""
         await self._changed.wait()
 
-    def _note_heard(self) -> None:
-        self.heard_ms = self.steady_ms()
+    def _note_heard(self, peer: bytes) -> None:
+        if not self._gate.is_partner(peer):  # its bytes must not hide that the cluster is silent
+            self.heard_ms = self.steady_ms()
 
     def silent_s(self, peer: PeerId) -> float:
         """Return the seconds since a peer last sent a byte; infinite if it is not connected."""

@@ -139,8 +139,7 @@ class InboundStreams:
     def serving(self, stream: RelayStream) -> Iterator[trio.CancelScope]:
         """End the peer's earlier stream; the block ends with the next, or with one of `BROKEN`."""
         peer = stream.peer
-        if peer in self._scopes:
-            self._scopes[peer].cancel()
+        self.end(peer)
         scope = self._scopes[peer] = trio.CancelScope()
         try:
             with scope:
@@ -150,6 +149,11 @@ class InboundStreams:
         finally:
             if self._scopes.get(peer) is scope:
                 del self._scopes[peer]
+
+    def end(self, peer: PeerId) -> None:
+        """End a peer's stream, if it has one."""
+        if peer in self._scopes:
+            self._scopes[peer].cancel()
 
     def close(self) -> None:
         """End all streams."""

@@ -15,11 +15,12 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
+from itertools import chain
 from typing import Final
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.push_queue import QUEUED_MAX, PushQueue
-from luxrelay._cluster.link.pushes import Push, TopicFraming, pushes_of, with_claims
+from luxrelay._cluster.link.pushes import Push, TopicFraming, is_whole, pushes_of, with_claims
 from luxrelay._cluster.link.refusals import RefusedMessages
 from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry
@@ -100,6 +101,21 @@ class PeerBacklog:
     def __len__(self) -> int:
         return len(self._pushes) + len(self._offers) + len(self._refused) + len(self._whole)
 
+    @property
+    def is_partner(self) -> bool:
+        """Whether the peer is another firm's."""
+        return self.selection.within is not None
+
+    def lag(self) -> tuple[int, int | None]:
+        """Return how many messages the peer is owed, and the timestamp of the oldest.
+
+        Offers of what it gets from another relay do not count.
+        """
+        with self._lock:
+            count = len(self._pushes) + len(self._refused) + len(self._whole)
+            waiting = chain(self._pushes.entries(), self._refused.entries(), self._whole)
+            return count, min((each.timestamp for each in waiting), default=None)
+
     # The stream.
 
     def attach(self) -> None:
@@ -171,7 +187,11 @@ class PeerBacklog:
     # Commits.
 
     def add(self, batch: Batch, claims: CommitClaims | None, now: float, *, fresh: bool) -> None:
-        """Queue the stored messages that the peer wants and has not sent itself."""
+        """Queue the stored messages that the peer wants and has not sent itself.
+
+        Those that a partner has brought are only offered, so that a peer can charge what is pushed
+        to the firm that has pushed it.
+        """
         topics = set(batch.parents)
         terms = self.terms(topics, now)
         if not self.cursor:
@@ -180,7 +200,11 @@ class PeerBacklog:
         for row, (parent, source) in enumerate(zip(batch.parents, batch.sources, strict=True)):
             if parent in terms and source != self._peer:
                 (pushed if fresh and source not in self.sources else offered).append(row)
-        has_room = pushed and self.attached and self._pushes.has_room
+        if self.is_partner:  # `completed` has the others once their payloads are here
+            pushed, offered = (
+                [x for x in rows if is_whole(batch, x)] for rows in (pushed, offered)
+            )
+        has_room = pushed and not batch.member and self.attached and self._pushes.has_room
         frames = pushes_of(batch, pushed, terms, now) if has_room else []
         with self._lock:
             if not self.attached:
@@ -192,6 +216,12 @@ class PeerBacklog:
                 self._offer_late(_entries(batch, pushed), now)
             if offered:
                 self._offer(_entries(batch, offered), now)
+
+    def completed(self, batch: Batch, now: float) -> None:
+        """Offer a partner the messages whose payloads have arrived after their headers."""
+        if self.is_partner and (terms := self.terms(set(batch.parents), now)):
+            rows = [row for row, parent in enumerate(batch.parents) if parent in terms]
+            self.offer_again(_entries(batch, rows))
 
     def _push(self, frames: Sequence[Push], claims: CommitClaims | None) -> None:
         if not self._pushes.has_ready:

@@ -11,11 +11,11 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
@@ -26,6 +26,7 @@ from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.pushes import parts_of
 from luxrelay._cluster.link.window import LEAST_BYTES, AnswerWindow
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
+from luxrelay._limits.cost import price_of_bytes
 from luxrelay._relay.log import field_log
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.errors import StoreError
@@ -40,6 +41,7 @@ TURN_S: Final = 2.0
 them from no other peer meanwhile, and another may be much faster."""
 _UNDER_WAY_MAX: Final = 2
 """The peer queues one frame behind the one that it handles; a third would block its commits."""
+_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
@@ -116,6 +118,8 @@ class PeerCalls:
 
     async def name(self, topics: Iterable[NamespaceId]) -> None:
         """Repeat names before an offer: the peer may have dropped them, and judges by them."""
+        if self._backlog.is_partner:  # it takes names only with their messages
+            return
         names = [name.encode() for name in map(self._parts.names.name_of, topics) if name]
         for at in range(0, len(names), wire.NAMES_MAX):
             await self.call(Kind.NAMES, names[at : at + wire.NAMES_MAX])
@@ -169,11 +173,18 @@ class PeerCalls:
         """Call `_read` in a thread; if the store fails, leave all messages to a comparison."""
         from_ms = min(each.timestamp for each in wanted.values())
         try:
-            return await trio.to_thread.run_sync(partial(self._read, wanted, whole=whole))
+            found = await self.in_thread(partial(self._read, wanted, whole=whole))
         except StoreError as error:
             self.unreadable(from_ms, error)
             wanted.clear()
             return []
+        self._stream.peer.charge(price_of_bytes(sum(len(packed) for _, packed in found)))
+        return found
+
+    async def in_thread(self, call: Callable[[], _Result]) -> _Result:
+        """Run work that the peer has caused, within its budget."""
+        await self._stream.peer.pace()
+        return await trio.to_thread.run_sync(self._stream.peer.measured, call)
 
     def _read(self, wanted: dict[ContentId, Entry], *, whole: bool) -> list[tuple[Entry, bytes]]:
         """Return the first of some messages, and remove them and those that are gone."""
@@ -194,7 +205,11 @@ class PeerCalls:
         terms = self._backlog.terms({each.parent for each in entries}, time.monotonic())
         packed = []
         for entry, (message, sidecar, unlimited) in zip(entries, found, strict=True):
-            if (own := terms.get(entry.parent)) is not None:
+            lacks = (message.header.blob_len and not message.blob) or (
+                message.header.tfhe_sidecar and not sidecar
+            )
+            own = None if lacks and self._backlog.is_partner else terms.get(entry.parent)
+            if own is not None:
                 if unlimited and own.payload_max:
                     own = own._replace(payload_max=wire.FRAME_BYTES_MAX)
                 packed.append((entry, own.packed(message.header_bytes, message.blob, sidecar)))

@@ -75,7 +75,7 @@ class CommitSender:
         self._sent_bytes -= len(push.messages)
         self._window.answered(sent.window_bytes, now - sent.at)
         if not fates:
-            self._parts.shown(self._stream.peer, push.message_ids)
+            self._parts.shown(self._stream.peer.id, push.message_ids)
         if push.claims is not None:
             push.claims.answered(backlog.relay, signed)
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
-
-import trio
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.backlog import PeerBacklog
@@ -37,11 +36,14 @@ class Comparison:
         if not self._backlog.selection:
             return True
         self._parts.metrics.comparisons += 1
-        after = from_ms.to_bytes(8, "big")
+        after = compared = from_ms.to_bytes(8, "big")
         try:
             while after != _END:
-                rows, last = await trio.to_thread.run_sync(self._page, after)
-                await self._compare(after, last, rows)
+                rows, last = await self._calls.in_thread(partial(self._page, after))
+                if rows:
+                    # A page's own bounds may be keys of topics that the peer must not know of.
+                    begin, compared = max(compared, rows[0][1][:8]), rows[-1][1]
+                    await self._compare(begin, compared, rows)
                 after = last
         except StoreError as error:
             self._calls.unreadable(int.from_bytes(after[:8], "big"), error)
@@ -59,8 +61,6 @@ class Comparison:
         return [each for each in rows if each[0] in wanted], last
 
     async def _compare(self, after: bytes, last: bytes, rows: _Rows) -> None:
-        if not rows:
-            return
         calls, digest = self._calls, wire.digest(key for _, key in rows)
         answer = await calls.call(Kind.COMPARE, [after, last, digest])
         if answer.startswith(b"\x01"):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import trio
 
 from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.peer import LinkPeer
+from luxrelay._limits.cost import Price, price_of_bytes
 from luxrelay.net.streams import FrameCutError, FrameDecoder, RelayStream, encode_frame
 
 Frame = tuple[wire.Kind, list[bytes]]
@@ -15,8 +18,10 @@ Frame = tuple[wire.Kind, list[bytes]]
 class FrameStream:
     """On the loop; ``on_part`` is called when bytes have come that complete no frame."""
 
-    def __init__(self, stream: RelayStream, on_part: Callable[[], None] = lambda: None) -> None:
-        self.peer = stream.peer
+    def __init__(
+        self, stream: RelayStream, peer: LinkPeer, on_part: Callable[[], None] = lambda: None
+    ) -> None:
+        self.peer = peer
         self.linked = stream.protocol == wire.LINK
         """False with a relay of the last release."""
         self._stream = stream
@@ -32,7 +37,9 @@ class FrameStream:
             if not (data := await self._stream.receive_some(wire.BATCH_BYTES)):
                 raise FrameCutError("The stream has ended")
             self._decoder.feed(data)
-        return list(map(wire.decode, frames))
+            await self.peer.pace(Price.READ + price_of_bytes(len(data)))
+        await self.peer.pace(len(frames) * Price.FRAME)
+        return self.peer.measured(partial(list, map(wire.decode, frames)))
 
     async def send(self, frames: Iterable[bytes]) -> None:
         """Write encoded frames together; raises `trio.BrokenResourceError`."""

@@ -17,8 +17,11 @@ import trio
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.frames import Frame, FrameStream
+from luxrelay._cluster.link.partner_receiver import PartnerReceiver
 from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.receiver import Receiver
+from luxrelay._cluster.link.selection import Selection
 from luxrelay._cluster.link.table import LinkTable, State
 from luxrelay._cluster.link.wire import Kind
 from luxrelay._mesh.catch_up.linked_peers import LATE_MS
@@ -37,7 +40,11 @@ _LOOK_S: Final = 0.02
 
 @dataclass(slots=True)
 class SharedWork:
-    """What keeps the readers of all peers from fetching a message twice."""
+    """What keeps the readers of a cluster's peers from fetching a message twice.
+
+    Each partner has its own, because one that promises messages and never sends them would hold up
+    the others.
+    """
 
     turn: trio.Lock = field(default_factory=trio.Lock)
     """One frame at a time, so that an offer is answered after the same message was stored."""
@@ -59,12 +66,12 @@ class LinkReader:
         self,
         parts: StreamParts,
         table: LinkTable,
-        peer: PeerId,
+        peer: LinkPeer,
         shared: SharedWork,
         enter: Callable[[State], None],
     ) -> None:
         self._parts, self._table, self._peer = parts, table, peer
-        self._link = table.inbound[peer]
+        self._link = table.link(peer.id)
         self._shared, self._enter = shared, enter
         self._cursor, self._reopened = b"", False
         self._awaited = 0
@@ -76,8 +83,12 @@ class LinkReader:
 
     async def talk(self, raw: RelayStream) -> Obstacle:
         """Answer the peer's frames until the stream fails, which raises, or the peer refuses."""
-        link, stream = self._link, FrameStream(raw, self._note_part)
-        receiver = Receiver(self._parts, self._peer, linked=stream.linked)
+        link, stream = self._link, FrameStream(raw, self._peer, self._note_part)
+        receiver = (
+            PartnerReceiver(self._parts, self._peer)
+            if self._peer.member
+            else Receiver(self._parts, self._peer, linked=stream.linked)
+        )
         calls, called = trio.open_memory_channel[Frame](1)
         try:
             async with trio.open_nursery() as nursery:
@@ -88,7 +99,7 @@ class LinkReader:
                 nursery.cancel_scope.cancel()
         finally:
             link.working = link.linked = False
-            self._shared.promised.pop(self._peer, None)
+            self._shared.promised.pop(self._peer.id, None)
         return Obstacle.REFUSED
 
     def store_reopened(self) -> None:
@@ -104,22 +115,35 @@ class LinkReader:
         if self._reopened:
             self._cursor, self._reopened = b"", False
         if stream.linked:
-            await parts.exchange_policies(self._peer)  # messages may be bound to versions we lack
+            await parts.exchange_policies(self._peer.id)  # messages may name versions that we lack
         else:
             patterns = map(str.encode, parts.own.patterns.patterns)
             await stream.send([wire.encode(Kind.SUBSCRIBE, patterns)])
         selection, peers = None, list[PeerId]()
         while not self._reopened:
             frames = []
-            if selection != parts.own.current:
-                selection = parts.own.current
+            if selection != (wanted := self._selection()):
+                selection = wanted
                 frames.append(wire.encode(Kind.SUBSCRIBE, [self._cursor, *selection.encode()]))
-            if peers != (linked := [x for x, link in self._table.inbound.items() if link.linked]):
+            if peers != (linked := self._sources()):
                 frames.append(wire.encode(Kind.PEERS, peers := linked))
             if frames and stream.linked:
                 await stream.send(frames)
             await self.changed.wait(math.inf)
         raise trio.ClosedResourceError("the store was reopened")
+
+    def _selection(self) -> Selection:
+        if self._peer.member:
+            return Selection(patterns=self._parts.membership.crossing)
+        return self._parts.own.current
+
+    def _sources(self) -> list[PeerId]:
+        """Return the relays whose commits arrive here; a partner learns only the roster's."""
+        links, member_of = (
+            self._table.inbound | self._table.partners,
+            self._parts.membership.member_of,
+        )
+        return [x for x, y in links.items() if y.linked and (member_of(x) or not self._peer.member)]
 
     async def _read(
         self, stream: FrameStream, receiver: Receiver, calls: trio.MemorySendChannel[Frame]
@@ -136,7 +160,8 @@ class LinkReader:
             self._link.part_at = -math.inf
             if commits:
                 self._parts.metrics.hops += 1
-                await stream.send(await in_thread(partial(receiver.commit, commits)))
+                work = partial(self._peer.measured, partial(receiver.commit, commits))
+                await stream.send(await in_thread(work))
 
     async def _answer_calls(
         self, stream: FrameStream, receiver: Receiver, called: trio.MemoryReceiveChannel[Frame]
@@ -165,7 +190,7 @@ class LinkReader:
                 self._enter(State.LIVE)
 
     async def _answer(self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]) -> bytes:
-        shared, peer = self._shared, self._peer
+        shared, peer = self._shared, self._peer.id
         if kind not in {Kind.LIVE, Kind.HISTORY, Kind.NAMES}:
             shared.promised.pop(peer, None)
         if kind is not Kind.OFFER:
@@ -180,19 +205,21 @@ class LinkReader:
         self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]
     ) -> bytes:
         async with self._shared.turn:
-            answer = await trio.to_thread.run_sync(receiver.answer, kind, fields)
+            work = partial(receiver.answer, kind, fields)
+            await self._peer.pace()
+            answer: bytes = await trio.to_thread.run_sync(self._peer.measured, work)
             self._note_promise(kind, fields, answer)
         return answer
 
     def _note_promise(self, kind: Kind, fields: Sequence[bytes], answer: bytes) -> None:
-        promised, until = self._shared.promised, time.monotonic() + _PROMISE_S
+        peer, promised, until = self._peer.id, self._shared.promised, time.monotonic() + _PROMISE_S
         if kind is Kind.OFFER:
             self._awaited = sum(answer)
             wanted = {each for each, wants in zip(fields, answer, strict=True) if wants}
-            promised[self._peer] = wanted, until
-        elif kind is not Kind.NAMES and self._peer in promised:
+            promised[peer] = wanted, until
+        elif kind is not Kind.NAMES and peer in promised:
             self._awaited -= len(fields) // 4
-            promised[self._peer] = promised[self._peer][0], until if self._awaited > 0 else 0.0
+            promised[peer] = promised[peer][0], until if self._awaited > 0 else 0.0
 
 
 def _is_of_comparison(kind: Kind, fields: Sequence[bytes], last: Kind | None) -> bool:

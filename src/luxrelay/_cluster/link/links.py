@@ -22,7 +22,9 @@ from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.backlog import WorkKind
 from luxrelay._cluster.link.inbound import LinkReader, SharedWork
 from luxrelay._cluster.link.outbound import LinkServer
+from luxrelay._cluster.link.partner_links import PartnerLinks
 from luxrelay._cluster.link.parts import StreamMetrics, StreamParts
+from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.table import LinkTable, State
 from luxrelay._cluster.refill import Attempt
 from luxrelay._mesh.catch_up.behind import LASTING_MS
@@ -55,12 +57,15 @@ class PeerLinks:
         table: LinkTable,
         server: LinkServer,
         barrier: StartupBarrier,
+        *,
+        partners: PartnerLinks,
     ) -> None:
+        self.partners = partners
         self._parts, self._host = parts, host
         self.table, self._links, self.server = table, table.inbound, server
         shared = SharedWork()
         self._readers = {
-            peer: LinkReader(parts, table, peer, shared, partial(self._enter, peer))
+            peer: LinkReader(parts, table, LinkPeer(peer), shared, partial(self._enter, peer))
             for peer in self._links
         }
         self._progress = LoopWakeup()
@@ -76,12 +81,14 @@ class PeerLinks:
         parts.policies.changed.subscribe(partial(server.changed, WorkKind.NAME))
         parts.hosted.changed.subscribe(lambda *_: self._tell_peers())
         parts.store.reopened.subscribe(self._store_reopened)
-        for protocol in (wire.LINK, wire.TOPICS):
-            host.handle(protocol, server.serve)
+        partners.changed.subscribe(self._tell_peers)
+        host.handle(wire.LINK, server.serve, partners=True)
+        host.handle(wire.TOPICS, server.serve)
 
     async def keep(self) -> None:
         """Subscribe at each peer whenever it is connected, until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.partners.keep)
             for peer, reader in self._readers.items():
                 protocols, ended = (wire.LINK, wire.TOPICS), partial(self._ended, peer)
                 stream = OutboundStream(self._host, peer, protocols, reader.talk, ended=ended)
@@ -105,13 +112,13 @@ class PeerLinks:
 
     def _store_reopened(self) -> None:
         """Compare both ways: an unsynced write may be lost, and a failed one may be there."""
-        for reader in self._readers.values():
+        for reader in (self._readers | self.partners.readers).values():
             reader.store_reopened()
         for backlog in self.table.backlogs.values():
             backlog.compare_again(0, time.monotonic())
 
     def _tell_peers(self) -> None:
-        for reader in self._readers.values():
+        for reader in (self._readers | self.partners.readers).values():
             reader.changed.tell()
 
     def _silent(self) -> list[PeerId]:
@@ -154,6 +161,7 @@ class PeerLinks:
 
     def problems(self, loaded: Callable[[], bool]) -> Iterator[Problem]:
         """Report links that cannot open or keep up; the latter only warn while ``loaded``."""
+        yield from self._parts.declined_policies.problems()
         for peer, link in self._links.items():
             if self.awaited and link.state in _OBSTACLES:
                 why, remedy = _OBSTACLES[link.state]
@@ -167,6 +175,17 @@ class PeerLinks:
                 )
                 remedy = "check the connection to that peer, and this machine's CPU and disk"
                 yield Problem("behind-peers", text, remedy, failing=not loaded())
+
+    def state(self, peer: bytes) -> State:
+        """Return how far the subscription at a peer of the cluster, or a partner, has come."""
+        return self.table.link(peer).state
+
+    def lag(self, peer: bytes) -> tuple[int, float]:
+        """Return how many messages wait for a peer, and the age of the oldest in seconds."""
+        backlog = self.table.backlogs.get(PeerId(peer))
+        count, oldest_ms = (0, None) if backlog is None else backlog.lag()
+        now_ms = self._parts.clock_ms()
+        return count, max(0, now_ms - (oldest_ms or now_ms)) / 1000
 
     def view(self) -> dict[str, Any]:
         """Return the state for the status page."""

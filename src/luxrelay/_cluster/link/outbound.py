@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -12,6 +13,7 @@ from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.backlog import PeerBacklog, WorkKind
 from luxrelay._cluster.link.frames import FrameStream
 from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.selection import Selection
 from luxrelay._cluster.link.sender import LinkSender
 from luxrelay._cluster.link.table import LinkTable
@@ -48,8 +50,10 @@ class LinkServer:
     ) -> None:
         self._parts, self._table, self._direct, self._random = parts, table, direct, random
         self._streams = InboundStreams()
-        self._turns = {peer: trio.Lock() for peer in table.inbound}
-        self._due = {peer: {kind: LoopWakeup() for kind in WorkKind} for peer in table.inbound}
+        self._turns = defaultdict[PeerId, trio.Lock](trio.Lock)
+        self._due = defaultdict[PeerId, dict[WorkKind, LoopWakeup]](
+            lambda: {kind: LoopWakeup() for kind in WorkKind}
+        )
 
     def committed(self, commit: Commit, claims: CommitClaims | None) -> None:
         """Pass on the messages that a commit has stored or displaced."""
@@ -64,6 +68,8 @@ class LinkServer:
                 fresh = commit.origin is Origin.CLIENT and by_pattern
             if batch:
                 backlog.add(batch, claims, now, fresh=fresh)
+            if commit.completed:
+                backlog.completed(commit.completed, now)
             if backlog.cursor and backlog.displaced_mark != mark:
                 backlog.wake(WorkKind.COMPARE)
 
@@ -72,13 +78,20 @@ class LinkServer:
         for backlog in self._table.backlogs.values():
             backlog.wake(kind)
 
+    def drop(self, peer: PeerId) -> None:
+        """End a peer's stream and forget what waits for it; it has to subscribe and compare."""
+        self._streams.end(peer)
+        self._table.backlogs = {k: v for k, v in self._table.backlogs.items() if k != peer}
+        self._turns.pop(peer, None)
+        self._due.pop(peer, None)
+
     async def serve(self, raw: RelayStream) -> None:
         """Serve a peer's subscription, which replaces its earlier one."""
-        if (peer := raw.peer) not in self._table.inbound:
+        if (other := self._parts.peer(peer := raw.peer)) is None:
             await refuse(raw, wire.encode(Kind.REFUSED))
             return
         with self._streams.serving(raw):
-            stream = FrameStream(raw)
+            stream = FrameStream(raw, other)
             with trio.fail_after(_SUBSCRIBE_S):
                 ((kind, fields),) = await stream.receive()
             if kind is not Kind.SUBSCRIBE:
@@ -86,20 +99,26 @@ class LinkServer:
             async with self._turns[peer]:  # the earlier stream first gives back what it had taken
                 backlog = self._backlog(stream, fields)
                 self._table.backlogs = {**self._table.backlogs, peer: backlog}
-                self._direct(peer, stream.linked)
+                self._replace_gossip(other, linked=stream.linked)
                 try:
                     await LinkSender(self._parts, stream, backlog, self._due[peer]).run()
                 finally:
-                    self._direct(peer, False)
+                    self._replace_gossip(other, linked=False)
                     if not stream.linked:  # it cannot resume
                         others = self._table.backlogs.items()
                         self._table.backlogs = {k: v for k, v in others if k != peer}
 
+    def _replace_gossip(self, peer: LinkPeer, *, linked: bool) -> None:
+        if not peer.member:  # gossip knows no partners
+            self._direct(peer.id, linked)
+
     def _backlog(self, stream: FrameStream, fields: Sequence[bytes]) -> PeerBacklog:
         """Return the backlog from which a peer resumes, or a new one, which begins by comparing."""
-        parts, peer, cursor = self._parts, stream.peer, b""
+        parts, peer, cursor = self._parts, stream.peer.id, b""
+        due = self._due[peer]
         if stream.linked:
-            selection, cursor = parts.own.of_peer(fields[1:]), self._random(_CURSOR_BYTES)
+            selection = parts.selection_of(stream.peer, fields[1:])
+            cursor = self._random(_CURSOR_BYTES)
             if (kept := self._table.backlogs.get(peer)) is not None and kept.cursor == fields[0]:
                 kept.select(selection, time.monotonic())
                 parts.metrics.resumed += 1
@@ -109,7 +128,7 @@ class LinkServer:
         return PeerBacklog(
             selection,
             parts.names.name_of,
-            lambda kind: self._due[peer][kind].tell(),
+            lambda kind: due[kind].tell(),
             peer=(peer, peer_text(peer)),
             cursor=cursor,
             unnamed_max=2 * parts.store.config.namespaces_max,

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
+from luxrelay._cluster.link.declined_policies import DeclinedPolicies
+from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.selection import Selection, Share
+from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._metrics import counter, gauge
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.membership import Membership
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.policy_store import PolicyStore
@@ -82,11 +87,6 @@ class OwnSelection:
         whole = frozenset(each.namespace_id for each in self._hosted.entries())
         self.current = replace(self.current, whole=whole)
 
-    def of_peer(self, fields: Sequence[bytes]) -> Selection:
-        """Return a peer's selection as this relay can serve it; raises `LuxRelayError`."""
-        selection = Selection.decode(fields)
-        return selection if self.current.fetches else replace(selection, fetches=False)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamParts:
@@ -98,6 +98,9 @@ class StreamParts:
     policies: PolicyStore
     ingest: Ingest
     own: OwnSelection
+    membership: Membership
+    meter: PeerMeter
+    declined_policies: DeclinedPolicies
     clock_ms: Callable[[], int]
     sign: Callable[[ClaimDigests], Signed]
     arrived: Callable[[Batch], None]
@@ -107,3 +110,17 @@ class StreamParts:
     take_losses: Callable[[Sequence[DisplacedLoss]], None]
     exchange_policies: Callable[[PeerId], Awaitable[None]]
     metrics: StreamMetrics = field(default_factory=StreamMetrics)
+
+    def peer(self, peer: PeerId) -> LinkPeer | None:
+        """Return what a peer is now; None if it may have no link."""
+        if (member := self.membership.partners.get(peer)) is not None:
+            return LinkPeer(peer, member.name, self.meter)
+        return LinkPeer(peer) if peer in self.membership.cluster else None
+
+    def selection_of(self, peer: LinkPeer, fields: Sequence[bytes]) -> Selection:
+        """Return a peer's selection as this relay serves it; raises `LuxRelayError`."""
+        asked = peer.measured(partial(Selection.decode, fields))
+        if not peer.member:
+            return asked if self.own.current.fetches else replace(asked, fetches=False)
+        # Blob streams name no topic, so partners have none and get every payload in a frame.
+        return peer.measured(partial(replace, asked, fetches=False, within=self.membership.shares))

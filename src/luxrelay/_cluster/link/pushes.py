@@ -8,11 +8,13 @@ from typing import Final, NamedTuple
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.wire import Entry
 from luxrelay._relay.commit.batch import Batch
-from luxrelay._relay.commit.claims import CommitClaims
+from luxrelay._relay.commit.claims import Claimed, CommitClaims
 from luxrelay.bus import MessageId, NamespaceId
+from luxrelay.bus._storage_receipt import NONCE_BYTES
 
 _COMMIT_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
 """Leaves room for the claims."""
+_UNASKED: Final = Claimed(bytes(NONCE_BYTES), (), shared=False)
 
 
 class TopicFraming(NamedTuple):
@@ -66,6 +68,12 @@ def pushes_of(
     ]
 
 
+def is_whole(batch: Batch, row: int) -> bool:
+    """Return whether a row has its blob and its sidecar."""
+    lacks_sidecar = batch.headers[row].tfhe_sidecar is not None and batch.sidecars[row] is None
+    return batch.blobs[row] is not None and not lacks_sidecar
+
+
 def with_claims(push: Push, claims: CommitClaims, relay: str) -> Push:
     """Return a push that asks its peer to sign for the claims whose messages it has all."""
     places = {each.content_id: at for at, each in enumerate(push.entries)}
@@ -77,7 +85,9 @@ def with_claims(push: Push, claims: CommitClaims, relay: str) -> Push:
         if asked:
             claim.awaited.add(relay)
     statements = claims.statements
-    field = wire.claims_field(statements.seed, zip(statements.claims, listed, strict=True))
+    # The others keep their places, but they may be of topics that the peer must not know of.
+    pairs = zip(statements.claims, listed, strict=True)
+    field = wire.claims_field(statements.seed, [(x if at else _UNASKED, at) for x, at in pairs])
     return push._replace(claims=claims, claims_field=field) if any(listed) else push
 
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._relay.blobs.missing import SENDER_MAX
@@ -30,7 +31,6 @@ from luxrelay.bus import (
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import LuxRelayError
-from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text
 from luxrelay.store.config import WhenFull
 from luxrelay.sync import WireMessage
@@ -73,7 +73,7 @@ class Receiver:
 
     """
 
-    def __init__(self, parts: StreamParts, peer: PeerId, *, linked: bool) -> None:
+    def __init__(self, parts: StreamParts, peer: LinkPeer, *, linked: bool) -> None:
         self._parts, self._peer, self._linked = parts, peer, linked
         self._declined = 0
         self.lacking = 0
@@ -147,7 +147,7 @@ class Receiver:
                 words = (
                     "a peer's signed policy is not taken over, so anybody may write to the topic"
                 )
-                where = {"peer": peer_text(self._peer), "namespace": topic.hex()}
+                where = {"peer": peer_text(self._peer.id), "namespace": topic.hex()}
                 log(logging.ERROR, words, **where, error=str(error))
 
     def _take_messages(self, fields: Sequence[bytes], *, history: bool) -> bytes:
@@ -181,10 +181,11 @@ class Receiver:
         for field, message in messages:
             row = len(batch.headers)
             if field in topics:
-                batch.add_served(topics[field], message, source=self._peer)
+                batch.add_served(topics[field], message, source=self._peer.id)
             rows.append(row if len(batch.headers) > row else None)
+        batch, rows = self._kept(batch, rows)
         with parts.names.giving(names):
-            commit = parts.ingest.served(batch)
+            commit = self._commit(batch)
         parts.metrics.received += len(messages)
         parts.metrics.stored += len(commit.stored)
         if fresh and commit.stored:
@@ -195,6 +196,13 @@ class Receiver:
             fates[:] = [0 if x is None else self._fate(commit, x, crowded=crowded) for x in rows]
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
+
+    def _kept(self, batch: Batch, rows: list[int | None]) -> tuple[Batch, list[int | None]]:
+        """Return the messages that may be stored, and the row of each input."""
+        return batch, rows
+
+    def _commit(self, batch: Batch) -> Commit:
+        return self._parts.ingest.served(batch)
 
     def _fate(self, commit: Commit, row: int, *, crowded: bool) -> Disposition:
         batch, verdict = commit.batch, commit.verdicts[row]
@@ -235,8 +243,12 @@ class Receiver:
         return equal + len(keys).to_bytes(4) if self._linked else equal
 
     def _wants(self, entry: Entry, now_ms: int) -> bool:
+        return not self._parts.store.has(entry.content_id) and self._lacks(entry, now_ms)
+
+    def _lacks(self, entry: Entry, now_ms: int) -> bool:
+        """Return whether a message that is not stored would be."""
         parts, store = self._parts, self._parts.store
-        if store.has(entry.content_id) or store.keeps_loser(entry.content_id, now_ms):
+        if store.keeps_loser(entry.content_id, now_ms):
             return False
         if store.queues.is_other(entry.parent, entry.lane, entry.seq, entry.content_id):
             return True

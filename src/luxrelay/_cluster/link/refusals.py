@@ -7,7 +7,8 @@ Topics take turns, and one whose messages get through is sent at full speed.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 from luxrelay._cluster.link.wire import MESSAGES_MAX, Entry
@@ -26,6 +27,10 @@ class RefusedMessages:
 
     def __len__(self) -> int:
         return self._count
+
+    def entries(self) -> Iterator[Entry]:
+        """Yield all messages; change nothing meanwhile."""
+        return chain.from_iterable(self._topics.values())
 
     def add(self, entry: Entry) -> None:
         """Put a message behind the others of its topic."""

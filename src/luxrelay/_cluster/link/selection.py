@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -31,6 +31,8 @@ class Selection:
     others: Share = Share.NOTHING
     fetches: bool = False
     """Whether it fetches the payloads that are left out of a frame."""
+    within: Callable[[str], bool] | None = field(default=None, compare=False)
+    """For a partner, whether a topic is shared; it gets no other, whatever it asks for."""
     _index: PatternIndex[bool] = field(init=False, compare=False, default_factory=PatternIndex)
 
     def __post_init__(self) -> None:
@@ -42,13 +44,21 @@ class Selection:
 
     def matches(self, name: str) -> bool:
         """Return whether a pattern matches a name."""
-        return bool(name and self.patterns and self._index.match(name))
+        return bool(name and self.patterns and self._index.match(name)) and self.allows(name)
+
+    def allows(self, name: str) -> bool:
+        """Return whether the peer may know of a topic."""
+        return self.within is None or self.within(name)
 
     def share(self, topic: NamespaceId, name: str) -> Share:
         """Return what is wanted of a topic; ``name`` is empty if it is not known."""
         if topic in self.headers:
-            return Share.HEADERS
-        return Share.WHOLE if topic in self.whole or self.matches(name) else self.others
+            share = Share.HEADERS
+        elif topic in self.whole or (name and self.patterns and self._index.match(name)):
+            share = Share.WHOLE
+        else:
+            share = self.others
+        return share if not share or self.allows(name) else Share.NOTHING
 
     def exceeds(self, other: Selection) -> bool:
         """Return whether it may want a topic that ``other`` does not."""

@@ -91,7 +91,8 @@ class LinkSender:
                 elif kind is Kind.PEERS and self._stream.linked:
                     self._backlog.sources = frozenset(fields)
                 elif kind is Kind.SUBSCRIBE and self._stream.linked:
-                    self._backlog.select(self._parts.own.of_peer(fields[1:]), time.monotonic())
+                    selection = self._parts.selection_of(self._stream.peer, fields[1:])
+                    self._backlog.select(selection, time.monotonic())
                 else:
                     raise wire.malformed()
 
@@ -108,9 +109,9 @@ class LinkSender:
         backlog, more = self._backlog, True
         while more:
             names, cursor, more = self._parts.names.since(backlog.names_cursor, wire.NAMES_MAX)
-            if names:
+            if names and not backlog.is_partner:  # that takes names only with their messages
                 await self._calls.call(Kind.NAMES, [each.encode() for each in names])
-                backlog.named(names, time.monotonic())
+            backlog.named(names, time.monotonic())
             backlog.names_cursor = cursor
         while names := backlog.take_names():
             await self._calls.call(Kind.NAMES, [each.encode() for each in names])
@@ -218,7 +219,7 @@ class LinkSender:
                     place = each.timestamp, each.namespace_id, each.seq
                     entries.append(Entry(each.parent, *place, each.content_id))
             await self._calls.offer(Kind.HISTORY, entries)
-            if losses:
+            if losses and not backlog.is_partner:  # it would not believe them
                 await self._calls.call(Kind.LOSSES, losses)
             if backlog.displaced_mark == since:  # else the peer has selected further topics
                 backlog.displaced_mark = mark

@@ -79,13 +79,20 @@ class LinkTable:
 
     def __init__(self, listed: Collection[bytes], own: PeerId) -> None:
         self.inbound = {PeerId(each): InboundLink() for each in sorted(listed) if each != own}
+        """Of the cluster."""
+        self.partners: dict[PeerId, InboundLink] = {}
+        """Apart, because no part may wait for a partner or rely on one; replaced whole."""
         self.backlogs: dict[PeerId, PeerBacklog] = {}
         """Of the peers that have subscribed; replaced whole, so that readers need no lock."""
 
+    def link(self, peer: bytes) -> InboundLink:
+        """Return the subscription at any peer."""
+        return self.inbound.get(PeerId(peer)) or self.partners.get(PeerId(peer)) or InboundLink()
+
     def epoch(self, peer: bytes) -> int:
         """Return 0 unless a peer's commits arrive; it grows whenever some may have been missed."""
-        link = self.inbound.get(PeerId(peer))
-        return link.epoch if link is not None and link.linked else 0
+        link = self.link(peer)
+        return link.epoch if link.linked else 0
 
     def receivers(self, topic: NamespaceId, name: str) -> int:
         """Return how many peers get a topic's messages by their links now."""

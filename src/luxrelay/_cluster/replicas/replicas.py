@@ -30,6 +30,7 @@ from luxrelay._observers import Observers
 from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay._relay.commit.claims import SEED_BYTES, Claim, CommitClaims
 from luxrelay._relay.commit.request import PublishRequest
+from luxrelay.bus import NamespaceId
 from luxrelay.bus._storage_receipt import (
     MESSAGES_MAX,
     ReplicaRequest,
@@ -187,6 +188,7 @@ class ReplicaCollector:
         links: Asks peers for theirs.
         relays: This relay's peer id, then those that its configuration names.
         random: Returns so many unpredictable bytes.
+        may_have: Whether a peer may learn anything of a topic; None if all may.
 
     """
 
@@ -196,7 +198,9 @@ class ReplicaCollector:
         links: StorageLinks,
         relays: Sequence[str],
         random: Callable[[int], bytes],
+        may_have: Callable[[bytes, NamespaceId], bool] | None = None,
     ) -> None:
+        self._may_have = may_have
         self.counters = ReplicaCounters()
         self.signer = signer
         self.links = links
@@ -345,6 +349,10 @@ class ReplicaCollector:
         collection.unheard -= 1  # that it is not connected is known without a wait
         peer, nonce, ids = peer_id_of(peer_key(relay)), collection.claim.nonce, collection.claim.ids
         wanted: list[int] = []
+        may_have, topics = self._may_have, set(collection.batch.parents)
+        if may_have is not None and not all(may_have(peer, each) for each in topics):
+            collection.troubles[relay] = "is no relay that this topic is shared with"
+            return
         sent: Counter[int] = Counter()
         for attempt in count(1):
             # A client may name relays that never sign, and nobody pays for these turns of the loop.

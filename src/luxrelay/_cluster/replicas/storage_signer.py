@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeVar
 
@@ -41,6 +41,7 @@ from luxrelay._relay.limits.threads import SharedThread
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay.bus import ContentId, NamespaceId, SigningKey, Verdict
 from luxrelay.bus._storage_receipt import StorageReceipt
+from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.errors import StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
@@ -63,6 +64,8 @@ _COPIES_BYTES: Final = 512 * 1024
 """Copies share a write up to this size; each frame has those of only one topic."""
 _SILENCE_S: Final = 2 * IDLE_S
 """A stream without a whole frame for this long is closed; its peer would have done so before."""
+
+_NO_ID: Final = ContentId(bytes(HASH_BYTES))
 
 _Result = TypeVar("_Result")
 
@@ -113,7 +116,10 @@ class StorageSigner:
         meter: PeerMeter,
         clock_ms: Callable[[], int],
         fitness: FitnessMonitor,
+        may_have: Callable[[bytes, NamespaceId], bool] | None = None,
     ) -> None:
+        """``may_have`` says whether a peer may learn anything of a topic; None if all may."""
+        self._may_have = may_have
         self._fitness = fitness
         self.counters = SignerCounters()
         self._identity = identity
@@ -212,7 +218,9 @@ class StorageSigner:
 
         async def answer(ask: Ask) -> None:
             try:
-                await send(await self._answer(ask, named=named))
+                await send(
+                    await self._answer(await self._within_reach(ask, stream.peer), named=named)
+                )
             except trio.BrokenResourceError:
                 nursery.cancel_scope.cancel()
             finally:
@@ -263,6 +271,24 @@ class StorageSigner:
         with suppress(StoreError):  # it is not signed for
             verdicts = self._intake.ingest(batch, PREFIX + peer_text(peer))
             self.counters.copied += sum(each.accepted for each in verdicts)
+
+    async def _within_reach(self, ask: Ask, peer: PeerId) -> Ask:
+        """Return the request with an id that nothing has in place of each that is not the peer's.
+
+        A message that is not stored yet is judged by the topic that the peer names for it.
+        """
+        if (may_have := self._may_have) is None or self._meter.is_named(peer):
+            return ask
+
+        def allowed() -> list[ContentId]:
+            topics = (
+                self._store.topic_of(x) or y for x, y in zip(ask.ids, ask.parents, strict=True)
+            )
+            return [
+                x if may_have(peer, y) else _NO_ID for x, y in zip(ask.ids, topics, strict=True)
+            ]
+
+        return replace(ask, ids=await self._work.wait_and_run(allowed))
 
     async def _answer(self, ask: Ask, *, named: bool) -> Answer:
         if self._refuses():  # without a thread: they may all be waiting for the disk

@@ -80,6 +80,8 @@ class Batch:
     """A client's header may come without its sidecar if that is stored with another message."""
     unlisted: bool = False
     """History from a peer that the configuration does not list; it must be admitted too."""
+    member: str = ""
+    """The firm of the partner that has brought it; empty for any other source."""
     own: bool = False
     """The relay has signed the messages itself, and pays itself no fee."""
     fresh: bool = False
@@ -211,6 +213,7 @@ class Batch:
             proofs_checked=self.proofs_checked,
             borrows_sidecars=self.borrows_sidecars,
             unlisted=self.unlisted,
+            member=self.member,
             own=self.own,
             fresh=self.fresh,
             claims=self.claims,

@@ -148,9 +148,19 @@ class PolicyStore:
                 code="gateway.fault",
             ) from error
 
-    def answer(self, frame: bytes, peer: str, *, configured: bool = False) -> bytes:
-        """Take what is valid of a peer's frame and answer it; raises `PolicyError` if malformed."""
-        states = decode(frame)
+    def answer(
+        self,
+        frame: bytes,
+        peer: str,
+        *,
+        configured: bool = False,
+        shown: Callable[[NamespaceId], bool] = lambda _: True,
+    ) -> bytes:
+        """Take what is valid of a peer's frame and answer it; raises `PolicyError` if malformed.
+
+        A namespace that is not ``shown`` is treated like one that the relay does not know.
+        """
+        states = [each for each in decode(frame) if shown(each.namespace_id)]
         for each in states:
             if (each.documents or each.other_documents) and each.namespace_id in self.chains:
                 self._take(each, peer, configured=configured)

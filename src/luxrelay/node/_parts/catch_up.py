@@ -13,7 +13,6 @@ from luxrelay._mesh.catch_up.displaced import DisplacedSync
 from luxrelay._mesh.catch_up.driver import CatchUpLoop
 from luxrelay._mesh.catch_up.gossip_blame import GossipBlame
 from luxrelay._mesh.catch_up.linked_peers import LinkedPeers
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
 from luxrelay._mesh.catch_up.reconciler import Reconciler
 from luxrelay._mesh.catch_up.side import CatchUpSide
 from luxrelay._mesh.catch_up.sink import StoreSink
@@ -128,14 +127,15 @@ def policy_streams_of(base: BaseParts) -> PolicyStreams:
     """Return the exchange of policy versions with gossip peers; the host answers it from now on."""
     # A relay that asks readers for a certificate does not show its writer lists to any peer.
     private = base.config.sync_limits.tls_client_ca is not None
-    listed = listed_peers(base.config)
     return PolicyStreams(
         base.policies.store,
         base.host,
         base.meters.peers,
-        listed,
+        base.membership.cluster,
         named_only=private,
         has_link=base.links.epoch,
+        membership=base.membership,
+        name_of=base.names.name_of,
     )
 
 

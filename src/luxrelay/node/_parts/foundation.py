@@ -58,6 +58,7 @@ class BaseParts:
     """As of the start; a reload does not change it."""
     identity: SigningKey
     store: RelayStore
+    store_is_new: bool
     policies: CurrentPolicies
     rng: random.Random
     clock: RelayClock
@@ -103,8 +104,8 @@ def base_of(
         put_in_force(roster.at_start, membership)
     peer_clocks = PeerClocks(membership.cluster, peers_min=config.peering.clock_peers_min)
     clock = RelayClock(peer_clocks, clock_ms, steady_ms)
-    certificates, meters = Certificates(config, clock.now_ms), meters_of(config)
-    host = _host(config, identity, meters.peers, clock.machine_ms)
+    certificates, meters = Certificates(config, clock.now_ms), meters_of(config, membership)
+    host = _host(config, identity, meters.peers, membership, clock.machine_ms)
     router = _router(config, rng, host.peer_id, EnvelopeSigner(identity, clock.now_ms))
 
     def peer_follows(namespace: NamespaceId) -> bool:
@@ -117,6 +118,7 @@ def base_of(
         config=config,
         identity=identity,
         store=store,
+        store_is_new=store_is_new,
         policies=policies,
         rng=rng,
         clock=clock,
@@ -132,17 +134,21 @@ def base_of(
         hosted=hosted,
         names=TopicDirectory(store, hosted.topics, names),
         known=KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new),
-        links=LinkTable(listed_peers(config), host.peer_id),
+        links=LinkTable(membership.cluster, host.peer_id),
         repair=RepairState(rng, config.sync_limits.declined_ms / 1000),
     )
 
 
 def _host(
-    config: NodeConfig, identity: SigningKey, meter: SharedMeter, clock_ms: Callable[[], int]
+    config: NodeConfig,
+    identity: SigningKey,
+    meter: SharedMeter,
+    gate: Membership,
+    clock_ms: Callable[[], int],
 ) -> RelayHost:
     bounds = net_config_of(config)
     bans = _bans(config, bounds, clock_ms)
-    return RelayHost(identity.seed, bounds, bans=bans, clock_ms=clock_ms, meter=meter)
+    return RelayHost(identity.seed, bounds, bans=bans, clock_ms=clock_ms, meter=meter, gate=gate)
 
 
 def _bans(config: NodeConfig, net_config: NetConfig, clock_ms: Callable[[], int]) -> BanList:

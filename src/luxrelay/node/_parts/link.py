@@ -5,9 +5,11 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
+from luxrelay._cluster.link.declined_policies import DeclinedPolicies
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._cluster.link.onward import OnwardGossip
 from luxrelay._cluster.link.outbound import LinkServer
+from luxrelay._cluster.link.partner_links import PartnerLinks
 from luxrelay._cluster.link.parts import OwnSelection, StreamParts
 from luxrelay._cluster.replicas.storage_signer import StorageSigner
 from luxrelay._mesh.gossip.envelopes import GossipIngest
@@ -18,6 +20,7 @@ from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.gossip import NodeRole, PeerId
 from luxrelay.net import GossipDriver
+from luxrelay.node._lifecycle.repair import names_peers
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of
 
@@ -56,6 +59,9 @@ def links_of(
         policies=base.policies.store,
         ingest=ingest,
         own=own,
+        membership=base.membership,
+        meter=base.meters.peers,
+        declined_policies=DeclinedPolicies(base.policies.store),
         clock_ms=base.clock.now_ms,
         sign=signer.sign_claims,
         arrived=arrived,
@@ -64,4 +70,9 @@ def links_of(
         exchange_policies=exchange_policies,
     )
     server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes)
-    return PeerLinks(parts, base.host, base.links, server, barrier)
+    partners = PartnerLinks(parts, base.host, base.links, server, driver.keep_connected)
+    if base.membership.closed and base.store_is_new:
+        partners.passed.subscribe(barrier.require("partners"))
+    if base.membership.closed and not names_peers(config):
+        barrier.open()  # only a peer of the cluster could end that wait
+    return PeerLinks(parts, base.host, base.links, server, barrier, partners=partners)

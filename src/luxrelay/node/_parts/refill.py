@@ -61,7 +61,7 @@ def refill_of(
     bootstraps = any(not each.endswith(host.peer_text) for each in config.peering.bootstrap)
     joins = compares and bootstraps and not has_peers
     refill = StartupRefill(
-        needed=has_peers or joins,
+        needed=has_peers or joins or bool(base.membership.partners),
         longest_s=UNLISTED_REFILL_S if joins else math.inf,
         patience_s=config.sync_limits.refill_wait_ms / 1000,
         ttl_s=config.longest_ttl_ms / 1000,
@@ -87,6 +87,8 @@ def refill_of(
         refill.add("messages", lambda: sequences.attempt(hurried=not refill.done))
     if links.awaited:
         refill.add("the topics of patterns", links.attempt)
+    if base.membership.partners:
+        refill.add("the partners' messages", links.partners.attempt)
     if joins:
         refill.add("messages", FirstRepair(repairer, lambda: not refill.done).attempt)
     elif compares and has_peers:

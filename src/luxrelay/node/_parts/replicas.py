@@ -36,6 +36,10 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
     def fetching(content_id: ContentId) -> bool:
         return any(ingest.wanted.is_awaited((content_id, sidecar)) for sidecar in (False, True))
 
+    def is_shared(peer: bytes, topic: NamespaceId) -> bool:
+        return base.membership.may_have(peer, base.names.name_of(topic))
+
+    may_have = is_shared if base.membership.closed else None
     intake = CopyIntake(
         follows=follows, accepts=accepts, fetching=fetching, ingest=ingest.history_batch
     )
@@ -47,9 +51,10 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
         meter=base.meters.peers,
         clock_ms=base.clock.now_ms,
         fitness=ingest.fitness,
+        may_have=may_have,
     )
-    host.handle(STORAGE, signer.serve)
+    host.handle(STORAGE, signer.serve, partners=True)
     peers = [host.peer_id, *(parse_peer_address(each)[1] for each in config.gossip_peers)]
     # Only a peer id that contains an Ed25519 key lets a client verify a receipt.
     relays = [peer_text(each[-32:]) for each in peers if peer_id_of(each[-32:]) == each]
-    return ReplicaCollector(signer, StorageLinks(host), relays, secrets.token_bytes)
+    return ReplicaCollector(signer, StorageLinks(host), relays, secrets.token_bytes, may_have)

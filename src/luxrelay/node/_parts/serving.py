@@ -9,8 +9,8 @@ from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter, pace_here
 from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._relay.limits.meters import Meters
+from luxrelay._relay.membership import Membership
 from luxrelay._settings.field import arguments_for, values_in
-from luxrelay.net.addresses import parse_peer_address
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.observe import ObserverConfig
@@ -59,12 +59,13 @@ def meter_of(config: NodeConfig) -> SharedMeter:
     return SharedMeter(_budgets(config), known_hosts=known_hosts(config), pace=pace_here())
 
 
-def _peer_meter(config: NodeConfig) -> PeerMeter:
+def _peer_meter(config: NodeConfig, membership: Membership) -> PeerMeter:
     return PeerMeter(
         _budgets(config),
         known_hosts=known_hosts(config),
-        known_peers=[parse_peer_address(each)[1] for each in config.gossip_peers],
+        known_peers=membership.cluster,
         pace=pace_here(),
+        member_of=membership.firm_of,
     )
 
 
@@ -72,9 +73,9 @@ def _budgets(config: NodeConfig) -> CostConfig:
     return CostConfig(**arguments_for(CostConfig, values_in(config.sync_limits)))
 
 
-def meters_of(config: NodeConfig) -> Meters:
+def meters_of(config: NodeConfig, membership: Membership) -> Meters:
     """Return the meters of a configuration, with full buckets."""
-    return Meters(meter_of(config), _peer_meter(config))
+    return Meters(meter_of(config), _peer_meter(config, membership))
 
 
 def pages_of(config: NodeConfig) -> ObserverConfig:

@@ -343,6 +343,14 @@ class StoreReading:
         with self._gate.passage():
             return self._ledger.slices.get(layout.CONTENTS, content_id) is not None
 
+    def topic_of(self, content_id: ContentId) -> NamespaceId | None:
+        """Return the parent of a stored message; None if it is not stored. It reads no header."""
+        with self._gate.passage():
+            if (entry := self._ledger.slices.get(layout.CONTENTS, content_id)) is None:
+                return None
+            state = self._ledger.states.get(layout.split_slot(layout.decode_content(entry)[0])[0])
+            return None if state is None else state.parent
+
     def slot_holders(self, namespace_id: NamespaceId, seq: int) -> dict[bytes, ContentId]:
         """Return the senders of a slot's candidates, each with the content that is kept.
 

@@ -9,9 +9,11 @@ from tests.support.ingest import IngestPaths, plain_validator
 
 from luxrelay._cluster.link import receiver
 from luxrelay._cluster.link.parts import OwnSelection, StreamParts
+from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.receiver import Receiver
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.membership import Membership
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable
@@ -58,6 +60,9 @@ class Relay:
             policies=None,
             ingest=paths.ingest,
             own=OwnSelection(hosted, frozenset(), others_whole=True, fetches=True),
+            membership=Membership(b"own", [b"peer"]),
+            meter=None,
+            declined_policies=None,
             sign=None,
             arrived=lambda _: None,
             shown=None,
@@ -65,7 +70,7 @@ class Relay:
             exchange_policies=None,
             clock_ms=lambda: self.now,
         )
-        self.receiver = Receiver(parts, b"peer", linked=True)
+        self.receiver = Receiver(parts, LinkPeer(b"peer"), linked=True)
 
     def name(self, *names):
         self.receiver.answer(Kind.NAMES, [each.encode() for each in names])

@@ -1,0 +1,80 @@
+"""`PartnerReceiver`: answers the frames of another firm's relay, which may lie.
+
+It takes whole messages of the shared topics, if today's policies and fees admit them. No answer
+depends on what the relay has of any other topic, so a partner cannot probe for one.
+
+Source: docs/development/link.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.peer import LinkPeer
+from luxrelay._cluster.link.pushes import is_whole
+from luxrelay._cluster.link.receiver import Receiver
+from luxrelay._cluster.link.selection import Selection, Share
+from luxrelay._cluster.link.wire import Entry, Kind
+from luxrelay._limits.cost import Price
+from luxrelay._relay.commit.batch import Batch, Commit
+from luxrelay.bus import Code, topic_namespace
+from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.errors import PolicyError
+
+
+class PartnerReceiver(Receiver):
+    """Its methods block."""
+
+    def __init__(self, parts: StreamParts, peer: LinkPeer) -> None:
+        super().__init__(parts, peer, linked=True)
+        self._shared = Selection(others=Share.WHOLE, within=parts.membership.shares)
+
+    def answer(self, kind: Kind, fields: Sequence[bytes]) -> bytes:
+        """See `Receiver.answer`."""
+        # Names come with their messages, and nobody can check a loss.
+        return b"" if kind in {Kind.NAMES, Kind.LOSSES} else super().answer(kind, fields)
+
+    def _selection(self) -> Selection:
+        return self._shared
+
+    def _take_policy(self, name: str, documents: Sequence[bytes]) -> None:
+        """Take only what the steward has signed, or any member could make itself an owner."""
+        parts, topic = self._parts, topic_namespace(name)
+        if not self._shared.share(topic, name) or topic in parts.policies.chains:
+            return
+        try:
+            signer = SignedPolicy.decode(documents[0]).signer
+        except PolicyError:
+            raise wire.malformed() from None
+        if signer == parts.membership.steward:
+            # The exchange of policies brings the later versions, and judges them as a stranger's.
+            super()._take_policy(name, documents[:1])
+        else:
+            parts.declined_policies.note(self._peer.member, name)
+
+    def _kept(self, batch: Batch, rows: list[int | None]) -> tuple[Batch, list[int | None]]:
+        # A header alone could withhold its payload for good, or name that of a private message.
+        whole = [row for row in range(len(batch)) if is_whole(batch, row)]
+        if len(whole) == len(batch):
+            return batch, rows
+        places: dict[int | None, int] = {row: at for at, row in enumerate(whole)}
+        return batch.select(whole), list(map(places.get, rows))
+
+    def _commit(self, batch: Batch) -> Commit:
+        batch.unlisted, batch.member = True, self._peer.member
+        commit = super()._commit(batch)
+        # Other threads verify the signatures of a large batch, so their time is not measured.
+        failed = sum(not (x.accepted or x.code is Code.DUPLICATE) for x in commit.verdicts)
+        self._peer.charge(failed * Price.SIGNATURE)
+        return commit
+
+    def _wants(self, entry: Entry, now_ms: int) -> bool:
+        parts, store = self._parts, self._parts.store
+        if not parts.membership.shares(parts.names.name_of(entry.parent)):
+            return True  # as for a topic that is new here; the name comes with the message
+        if (topic := store.topic_of(entry.content_id)) is not None:
+            return topic != entry.parent or parts.ingest.wanted.lists((entry.content_id, False))
+        head = store.head(entry.lane)
+        return (head.latest_seq > 0 and head.parent != entry.parent) or self._lacks(entry, now_ms)
