@@ -162,7 +162,7 @@ def _positions(path: Path) -> dict[NamespaceId, int]:
         if records:
             position = SubscriberPosition()
             position.restore(saved, records)
-            return position.sequences
+            return {name: each.seq for name, each in position.lanes.items()}
         named = saved.get("positions", saved).items()
         others = ("version", "timestamps")
         return {NamespaceId(from_hex(k)): int(v) for k, v in named if k not in others}

@@ -14,7 +14,7 @@ content ids are kept, for the relay may cut off a page inside a slot and send it
 dated at or before that. A lane without a position is read from its oldest message, and a message
 that is newer than its lane's entry is delivered whatever its sequence. So forgetting can only cause
 a repeat.
-*Jumps*: `HoleFinder` puts a `Jump` before whatever would skip sequences in silence.
+*Jumps*: `HoleFinder` puts a gap before whatever would skip sequences in silence.
 *Bounds*: a place has the lanes that moved last, `LANES_MAX` or as many as the relay takes. A relay
 before 0.3.0 takes ``NAMED_MAX`` of a topic; what it repeats of the others is left out here.
 
@@ -27,7 +27,7 @@ import json
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from luxrelay._model.events import Beyond, Live, Progress
 from luxrelay._model.requests import PREFIX_BYTES_MAX
@@ -45,14 +45,6 @@ LANES_MAX: Final = 100_000
 """Lanes of one place, unless its relay takes more."""
 LATEST: Final = "latest"
 """Begin with what comes from now on."""
-
-
-class Jump(NamedTuple):
-    """Sequences that a relay would pass over without declaring a gap."""
-
-    gap: Gap
-    afresh: bool
-    """The lane has no position, and may have been dropped after they were read."""
 
 
 @dataclass(slots=True)
@@ -219,7 +211,9 @@ class Place:
     def _move(self, namespace_id: NamespaceId, seq: int) -> None:
         if seq > self.positions.get(namespace_id, 0):  # over messages whose times are not known
             self.timestamps.pop(namespace_id, None)
-        advance(self.positions, namespace_id, seq)
+        if seq > self.positions.get(namespace_id, -1):  # they stay in the order in which they moved
+            self.positions.pop(namespace_id, None)
+            self.positions[namespace_id] = seq
         if len(self.positions) > max(LANES_MAX, self._lanes_max):
             self._forget(next(each for each in self.positions if each not in self._kept))
 
@@ -229,13 +223,6 @@ class Place:
         self._slot.pop(lane, None)
         self.timestamps.pop(lane, None)
         self.gaps.ranges.pop(lane, None)
-
-
-def advance(positions: dict[NamespaceId, int], lane: NamespaceId, seq: int) -> None:
-    """Raise a lane's position; ``positions`` stay in the order in which they moved."""
-    if seq > positions.get(lane, -1):
-        positions.pop(lane, None)
-        positions[lane] = seq
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -288,16 +275,6 @@ class Subscribe:
             raise ClientArgumentError('a sequence or "latest"', where="after")
         if len(self.payload_prefix) > PREFIX_BYTES_MAX:
             raise ClientArgumentError(f"{PREFIX_BYTES_MAX} bytes at most", where="payload_prefix")
-
-    @property
-    def _scopes(self) -> Sequence[NamespaceId | str]:
-        """What to ask a relay for, to get the heads of all subscribed lanes."""
-        return self.namespaces
-
-    @property
-    def _named_max(self) -> int:
-        """How many positions a relay takes that does not say."""
-        return NAMED_MAX
 
     @property
     def _filters(self) -> bool:

@@ -152,7 +152,7 @@ def test_a_position_shrinks_once_the_horizon_has_passed_it():
     for horizon_ms in (1, 2**62):
         position.advance_to(Progress(2**62, horizon_ms), topics)
         position.prune(100, topics)
-        lanes.append(len(position.sequences.keys() - topics))
+        lanes.append(len(position.lanes.keys() - topics))
     assert lanes[0] > lanes[1] == 0
 
 

@@ -6,7 +6,8 @@ import anyio
 
 from luxrelay import Client, Last, Subscriber
 from luxrelay.client import Beyond, Dropped, Gap, Withheld
-from luxrelay.client._core.reader.machine import Reader, _Found
+from luxrelay.client._core.reader.machine import Reader
+from luxrelay.client._core.reader.search import Found
 from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client._state import position_log
 
@@ -29,7 +30,7 @@ def jump(reader, name, last, parent):
     lane = reader.table.get(name, parent)
     lane.seq = max(lane.seq, last)
     yield from ()
-    return _Found()
+    return Found()
 
 
 def take_out(defences):

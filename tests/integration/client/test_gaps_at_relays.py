@@ -66,7 +66,7 @@ def test_the_start_of_a_lane_is_not_given_up_while_a_relay_is_away(expiring: Pai
 @slow
 def test_a_relay_that_is_gone_does_not_hold_a_gap(pair: Pair, monkeypatch: Any, eventually: Any):
     """It is closed on the word of the relay that answers."""
-    monkeypatch.setattr("luxrelay.client._core.reader.machine.WAIT_PERIODS", 0.2 / PATIENCE_S)
+    monkeypatch.setattr("luxrelay.client._core.reader.search.WAIT_PERIODS", 0.2 / PATIENCE_S)
     pair.a.put(pair.signed(5)[3:])
     pair.a.forges = (b'"floorSeq":0', b'"floorSeq":3')
     pair.b.cut()

@@ -221,9 +221,7 @@ def test_a_gap_is_filled_although_its_callback_raised(relay, topic):
             with pytest.raises(LookupError):
                 next(subscriber)
             assert next(subscriber).header.seq == 3
-            assert list(subscriber._inner._reader.position.gaps.spans()) == [
-                (signer.namespace_id, 2, 2)
-            ]
+            assert subscriber._inner._reader.position.lanes[signer.namespace_id].gaps == [(2, 2)]
             client.publish([second])
             assert subscriber.receive(PATIENCE_S).header.seq == 2
 

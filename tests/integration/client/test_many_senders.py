@@ -89,7 +89,7 @@ def test_positions_shrink_and_readers_are_told_the_truth(node, tmp_path, eventua
     ):
         for n in range(4):
             shop.publish(f"/order/{n}", "new")
-        sequences = reader._inner._reader.position.sequences
+        sequences = reader._inner._reader.position.lanes
         assert all(reader.receive(PATIENCE_S) for _ in range(4))
         eventually(lambda: not reader.receive(0.05) and len(sequences) == 1)
         eventually(lambda: len(shop.topics("/order/*")) <= 1)

@@ -17,6 +17,7 @@ from luxrelay._os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Message, SubscriberConfig
 from luxrelay.client._blocking.loop_thread import LoopThread
+from luxrelay.client._core.reader.saved import SavedLane
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
 from luxrelay.client._state.position_log import parse_log
 from luxrelay.errors import ClientFileError
@@ -84,7 +85,7 @@ def test_a_message_costs_one_append_and_a_batch_one_hop(
         subscriber.ack()
         subscriber.ack()
         assert (costs["write"], costs["sync"]) == (COUNT + 1, 1)
-        assert saved(file.read_bytes()).sequences[lane] == COUNT
+        assert saved(file.read_bytes()).lanes[lane].seq == COUNT
     assert costs["sync"] == 2
 
 
@@ -120,7 +121,10 @@ def test_a_kill_after_any_message_repeats_what_save_every_allows(relay, topic, l
     with Subscriber(topic, relay=relay, position=file, config=config) as subscriber:
         for handled in range(60):
             read(subscriber, 1)
-            assert saved(file.read_bytes()).sequences.get(lane, 0) == handled - handled % every
+            assert (
+                saved(file.read_bytes()).lanes.get(lane, SavedLane(lane)).seq
+                == handled - handled % every
+            )
 
 
 KILLED = """
@@ -157,8 +161,9 @@ def test_a_torn_log_repeats_and_never_skips(relay, topic, file):
 
     def handled(data):
         position = saved(data)
-        missing = {n for _, first, last in position.gaps.spans() for n in range(first, last + 1)}
-        return set(range(1, position.sequences.get(signer.namespace_id, 0) + 1)) - missing
+        lane = position.lanes.get(signer.namespace_id, SavedLane(signer.namespace_id))
+        missing = {n for first, last in lane.gaps for n in range(first, last + 1)}
+        return set(range(1, lane.seq + 1)) - missing
 
     counts = set()
     for end in range(whole.index(b"\n") + 1, len(whole) + 1):
@@ -182,7 +187,7 @@ def test_the_log_is_compacted(relay, topic, lane, file, monkeypatch):
             read(subscriber, 1)
             snapshot, _, log = file.read_bytes().partition(b"\n")
             assert len(log) < 200 + max(1000, len(snapshot))
-            assert saved(file.read_bytes()).sequences.get(lane, 0) == handled
+            assert saved(file.read_bytes()).lanes.get(lane, SavedLane(lane)).seq == handled
 
 
 def test_a_full_disk_is_reported_and_loses_nothing(relay, topic, lane, file, monkeypatch):
@@ -200,9 +205,9 @@ def test_a_full_disk_is_reported_and_loses_nothing(relay, topic, lane, file, mon
             for call in (subscriber.receive, subscriber.ack):
                 with pytest.raises(ClientFileError, match="No space"):
                     call()
-        assert saved(file.read_bytes()).sequences[lane] == 2
+        assert saved(file.read_bytes()).lanes[lane].seq == 2
         assert found + read(subscriber, 3) == numbered(6)
-        assert saved(file.read_bytes()).sequences[lane] == 5
+        assert saved(file.read_bytes()).lanes[lane].seq == 5
 
 
 def test_an_ack_replaces_a_deleted_file(relay, topic, lane, file):
@@ -210,7 +215,7 @@ def test_an_ack_replaces_a_deleted_file(relay, topic, lane, file):
         read(subscriber, 3)
         file.unlink()
         subscriber.ack()
-        assert saved(file.read_bytes()).sequences[lane] == 3
+        assert saved(file.read_bytes()).lanes[lane].seq == 3
 
 
 @pytest.mark.usefixtures("lane")
@@ -238,7 +243,7 @@ def test_a_signal_handler_may_call_the_subscriber_in_the_middle_of_an_append(
         assert found + read(subscriber, 2) == numbered(4)
         pending.append(subscriber.close)
         assert subscriber.receive(PATIENCE_S) is None
-    assert saved(file.read_bytes()).sequences[lane] == 3
+    assert saved(file.read_bytes()).lanes[lane].seq == 3
 
 
 @pytest.mark.usefixtures("lane")

@@ -278,7 +278,7 @@ class History:
                 self._file[:] = [json.dumps(saved)]
             self.tell("stopped")
         finally:
-            self.open_gaps = list(reader.position.gaps.spans())
+            self.open_gaps = [(x.name, *y) for x in reader.position.lanes.values() for y in x.gaps]
             with trio.CancelScope(shield=True):
                 await reader.stop()
                 await core.witnesses.aclose()

@@ -46,10 +46,40 @@ class Rows:
     parent: bytes
     messages: dict = field(default_factory=dict)
     erased: set = field(default_factory=set)
+    newest_ms: int = 0
+    oldest_kept_ms: float = -math.inf
+    """Until that has expired, `kept` and `head` hold; they are half of a history's cost."""
+    kept: list = field(default_factory=list)
+    head: Head | None = None
 
-    @property
-    def newest_ms(self):
-        return max(each.header.timestamp for each in self.messages.values())
+    def changed(self):
+        self.newest_ms = max(each.header.timestamp for each in self.messages.values())
+        self.oldest_kept_ms = -math.inf
+
+    def at(self, lane, expired_ms):
+        """Bring `kept` and `head` up to date."""
+        if expired_ms < self.oldest_kept_ms:
+            return self
+        rows = [(x, y, y.header.timestamp) for x, y in sorted(self.messages.items())]
+        self.oldest_kept_ms = min((ms for *_, ms in rows if ms > expired_ms), default=math.inf)
+        self.kept = [y for x, y, ms in rows if ms > expired_ms and x not in self.erased]
+        expired = [(seq, ms) for seq, _, ms in rows if ms <= expired_ms]
+        contiguous = floor = expired[-1][0] if expired else 0
+        while contiguous + 1 in self.messages:
+            contiguous += 1
+        self.head = Head(
+            namespace_id=lane,
+            parent_id=self.parent,
+            earliest_seq=seq_of(self.kept[0]) if self.kept else 0,
+            contiguous_seq=contiguous,
+            latest_seq=rows[-1][0],
+            latest_timestamp=rows[-1][2],
+            messages=len(self.kept),
+            floor_seq=floor,
+            floor_ms=max((ms for _, ms in expired), default=0),
+            erased=tuple(of_seqs(self.erased)),
+        )
+        return self
 
 
 class HonestRelay:
@@ -66,21 +96,24 @@ class HonestRelay:
 
     def store(self, message):
         header = message.header
-        self.lanes.setdefault(header.namespace_id, Rows(message.parent)).messages[header.seq] = (
-            message
-        )
+        rows = self.lanes.setdefault(header.namespace_id, Rows(message.parent))
+        rows.messages[header.seq] = message
+        rows.changed()
         self._wake()
 
     def erase(self, lane, seq):
         if lane in self.lanes and seq in self.lanes[lane].messages:
             self.lanes[lane].erased.add(seq)
+            self.lanes[lane].changed()
 
     def lose(self, lane, above):
         """Go back to a store that ends earlier."""
         if rows := self.lanes.get(lane):
             rows.messages = {seq: each for seq, each in rows.messages.items() if seq <= above}
             rows.erased &= rows.messages.keys()
-            if not rows.messages:
+            if rows.messages:
+                rows.changed()
+            else:
                 del self._lanes[lane]
 
     def cut(self):
@@ -104,42 +137,27 @@ class HonestRelay:
 
     @property
     def lanes(self):
-        for name in [x for x, rows in self._lanes.items() if rows.newest_ms <= self.horizon_ms]:
+        horizon_ms = self.horizon_ms
+        for name in [x for x, rows in self._lanes.items() if rows.newest_ms <= horizon_ms]:
             self.forgotten_ms = max(self.forgotten_ms, self._lanes.pop(name).newest_ms)
         return self._lanes
 
     def kept(self, lane):
-        rows, expired_ms = self.lanes.get(lane) or Rows(lane), self.expired_ms
-        kept = (x for seq, x in sorted(rows.messages.items()) if seq not in rows.erased)
-        return [each for each in kept if each.header.timestamp > expired_ms]
+        rows = self.lanes.get(lane)
+        return rows.at(lane, self.expired_ms).kept if rows else []
 
     def true_head(self, lane):
-        head = Head(namespace_id=lane, parent_id=lane, window_start_ms=self.expired_ms + 1)
-        if (rows := self.lanes.get(lane)) is None:
-            return head
-        kept, latest = self.kept(lane), max(rows.messages)
-        expired = [x for x in rows.messages.values() if x.header.timestamp <= self.expired_ms]
-        contiguous = floor = max(map(seq_of, expired), default=0)
-        while contiguous + 1 in rows.messages:
-            contiguous += 1
-        return replace(
-            head,
-            parent_id=rows.parent,
-            earliest_seq=seq_of(kept[0]) if kept else 0,
-            contiguous_seq=contiguous,
-            latest_seq=latest,
-            latest_timestamp=rows.messages[latest].header.timestamp,
-            messages=len(kept),
-            floor_seq=floor,
-            floor_ms=max((each.header.timestamp for each in expired), default=0),
-            erased=tuple(of_seqs(rows.erased)),
-        )
+        """The start of the window is read only from the head of a lane without messages."""
+        rows, expired_ms = self.lanes.get(lane), self.expired_ms
+        head = rows.at(lane, expired_ms).head if rows else Head(namespace_id=lane, parent_id=lane)
+        return head if head.messages else replace(head, window_start_ms=expired_ms + 1)
 
     def names(self, parents):
-        return [x for x, rows in self.lanes.items() if rows.parent in self.allowed & set(parents)]
+        allowed = self.allowed.intersection(parents)
+        return [name for name, rows in self.lanes.items() if rows.parent in allowed]
 
-    def shown_heads(self, parents):
-        return [self.true_head(each) for each in self.names(parents)]
+    def shown_heads(self, lanes):
+        return [self.true_head(each) for each in lanes]
 
     def shown(self, lane):
         return self.kept(lane)
@@ -177,12 +195,12 @@ class HonestRelay:
 
     async def head(self, lane):
         await self._call(lane)
-        listed = (each for each in self.shown_heads(TOPICS) if each.namespace_id == lane)
-        return next(listed, self.true_head(bytes(20)))
+        listed = self.shown_heads([lane] if lane in self.names(TOPICS) else [])
+        return listed[0] if listed else self.true_head(bytes(20))
 
     async def heads(self, parent, _cursor, _limit):
         await self._call(parent)
-        return self.shown_heads(TOPICS if isinstance(parent, str) else [parent]), ""
+        return self.shown_heads(self.names(TOPICS if isinstance(parent, str) else [parent])), ""
 
     def _holes(self, lane):
         head, rows = self.true_head(lane), self.lanes.get(lane) or Rows(lane)
@@ -249,7 +267,7 @@ class HeadStream(Stream):
     def news(self):
         if trio.current_time() < self.due_at < math.inf:
             return []
-        heads = (each for each in self.relay.shown_heads(self.parents) if each.messages)
+        heads = (x for x in self.relay.shown_heads(self.relay.names(self.parents)) if x.messages)
         ends = [
             ReportedHead(x.namespace_id, x.parent_id, x.latest_seq, x.latest_timestamp)
             for x in heads
@@ -302,8 +320,11 @@ class Subscription(Stream):
         return Began(starts, dates, since_ms, *times, 100_000)
 
     def _read(self, lane):
-        rows, head = self.relay.lanes[lane], self.relay.true_head(lane)
-        kept, at = {seq_of(each): each for each in self.relay.kept(lane)}, self.at.get(lane, 0)
+        rows = self.relay.lanes[lane].at(lane, self.relay.expired_ms)
+        head, at = rows.head, self.at.get(lane, 0)
+        if (at, self.dates.get(lane)) == (head.latest_seq, rows.newest_ms) and not self.holes:
+            return
+        kept = {seq_of(each): each for each in rows.kept}
         known_ms = self.dates.get(lane, math.inf)
         newer = [x for x, each in rows.messages.items() if each.header.timestamp > known_ms]
         if newer and min(newer) <= at:
@@ -367,9 +388,9 @@ class Liar(HonestRelay):
     def shown(self, lane):
         return [each for each in self.kept(lane) if each.header not in self.hidden]
 
-    def shown_heads(self, parents):
+    def shown_heads(self, lanes):
         found = []
-        for head in super().shown_heads(parents) if self.lies["heads"] != "none" else ():
+        for head in super().shown_heads(lanes) if self.lies["heads"] != "none" else ():
             shown = self.shown(head.namespace_id)
             last = shown[-1].header if shown else None
             lowered = last and {"latest_seq": last.seq, "latest_timestamp": last.timestamp}

@@ -11,7 +11,7 @@ from tests.unit.client.virtual import MemoryRelay, opened, true_ms
 
 from luxrelay._model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
-from luxrelay.client._core.reader import handled, retired
+from luxrelay.client._core.reader import handled, saved
 
 
 @dataclass(eq=False)
@@ -145,7 +145,7 @@ async def test_a_withheld_sender_is_fetched_although_its_newest_message_is_erase
 async def test_a_lane_beyond_the_retired_ones_goes_on_without_an_alarm(
     monkeypatch, remembered, reported
 ):
-    monkeypatch.setattr(retired, "RETIRED_MAX", remembered)
+    monkeypatch.setattr(saved, "RETIRED_MAX", remembered)
     (*read, _, fourth), other = Sender().signs(4), Sender().signs()
     async with reading((await opened(relay := ScriptedRelay(began=FLEETING)))[0]) as reader:
         relay.script += [*read, *other, Progress(true_ms() + 9, true_ms() + 5), fourth]
@@ -155,7 +155,7 @@ async def test_a_lane_beyond_the_retired_ones_goes_on_without_an_alarm(
 
 @virtual
 async def test_lanes_of_its_own_do_not_let_a_relay_hide_a_sender(monkeypatch):
-    monkeypatch.setattr(retired, "RETIRED_MAX", 1)
+    monkeypatch.setattr(saved, "RETIRED_MAX", 1)
     a, b = cluster(2, ScriptedRelay)
     a.began, a.log = FLEETING, []
     b.log += Sender().signs(2, true_ms() - 3_600_000)

@@ -15,11 +15,10 @@ from tests.unit.client.virtual import EPOCH_MS
 
 from luxrelay._model.events import Beyond, Live, Missed, Progress, Waiting, Withheld
 from luxrelay.client import Gap, Message
-from luxrelay.client._core.reader import retired
+from luxrelay.client._core.reader import saved
 from luxrelay.client._core.reader.actions import (
     FetchRanges,
     Lacks,
-    LaneSnapshot,
     Leave,
     Passed,
     Prove,
@@ -27,6 +26,7 @@ from luxrelay.client._core.reader.actions import (
 )
 from luxrelay.client._core.reader.lanes import LaneTable
 from luxrelay.client._core.reader.machine import Reader
+from luxrelay.client._core.reader.saved import SavedLane
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.subscriptions import opening
 from luxrelay.client._wire.events import Began
@@ -102,7 +102,7 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
             return {"type": "withheld", "relay": x.relay, "witness": x.witness, **span(x)}
         case Missed():
             return {"type": "missed", "sinceMs": time(x.since_ms)}
-        case LaneSnapshot():
+        case SavedLane():
             return {"type": "lane", "name": lane(x.name), "position": position(x)}
         case Started():
             return {"type": "started", "lanes": positions(x.lanes)}
@@ -153,10 +153,10 @@ class Recorded(Reader):
             "ids": "".join(sorted(each.hex() for each in names)),
             "contested": "".join(each.hex() for each in table.ids._contested),
             "idsForgottenMs": time(ids["forgotten"]),
-            "retiredMax": retired.RETIRED_MAX,
+            "retiredMax": saved.RETIRED_MAX,
             "retired": [
                 time(ends.forgotten_ms),
-                *([lane(x), y.seq, time(y.newest_ms), y.origin_seq] for x, y in ends._ends.items()),
+                *([lane(x), y[0], time(y[1]), y[2]] for x, y in ends._ends.items()),
             ],
         }
         self.cases.append({"given": given, "steps": self.steps})
@@ -174,6 +174,8 @@ class Recorded(Reader):
 
         table.emit, claims.add = emitted, added
         super().__init__(table, claims, settings)
+        self._refill, self.search.refill = self.search.refill, self.refill
+        self._check, self.ends.check = self.ends.check, self.check
 
     def set_time(self, now, clock_ms):
         is_first = not self.table.clock_ms
@@ -199,11 +201,11 @@ class Recorded(Reader):
         return self.recorded("take", super().take(event), event=encoded(event, self.topic))
 
     def refill(self):
-        return self.recorded("refill", super().refill())
+        return self.recorded("refill", self._refill())
 
     def check(self, load):
         names = "receivedBytes", "wasPaused", "isBehind"
-        return self.recorded("check", super().check(load), load=dict(zip(names, load, strict=True)))
+        return self.recorded("check", self._check(load), load=dict(zip(names, load, strict=True)))
 
     def recorded(self, task, steps, **arguments):
         self.note(task, **arguments)
@@ -231,7 +233,7 @@ def traces(seed):
         stack.enter_context(patch.object(Recorded, "cases", cases, create=True))
         stack.enter_context(patch.object(opening, "Reader", Recorded))
         stack.enter_context(patch.object(LaneTable, "compare", lambda *_: None))
-        stack.enter_context(patch.object(retired, "RETIRED_MAX", 1 + 99 * (seed % 3 > 0)))
+        stack.enter_context(patch.object(saved, "RETIRED_MAX", 1 + 99 * (seed % 3 > 0)))
         play(history)
     return [short({"name": f"history {seed}, run {n}", **x}) for n, x in enumerate(cases, 1)]
 

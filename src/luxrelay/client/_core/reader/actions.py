@@ -9,20 +9,8 @@ from luxrelay._model.events import Progress
 from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.client._core.reader.saved import SavedLane
 from luxrelay.client.values import Event, Message
-
-
-class LaneSnapshot(NamedTuple):
-    """What is saved of a lane; the fields are those of `Lane`."""
-
-    name: NamespaceId
-    parent: NamespaceId | None = None
-    seq: int = 0
-    dated_seq: int = 0
-    newest_ms: int = 0
-    origin: tuple[int, int] = 0, 0
-    gaps: SeqRanges = ()
-    quiet: SeqRanges = ()
 
 
 class Passed(NamedTuple):
@@ -34,10 +22,10 @@ class Passed(NamedTuple):
 class Started(NamedTuple):
     """The lanes that a start has passed over; they are saved before anything is delivered."""
 
-    lanes: Sequence[LaneSnapshot]
+    lanes: Sequence[SavedLane]
 
 
-Item = Event | Passed | LaneSnapshot | Started | Progress
+Item = Event | Passed | SavedLane | Started | Progress
 
 
 class FetchRanges(NamedTuple):

@@ -28,10 +28,10 @@ from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
-from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within, without
-from luxrelay.client._core.reader.actions import Item, LaneSnapshot, Passed
+from luxrelay.bus.seq_ranges import GAPS_MAX, inside, minus, union, within
+from luxrelay.client._core.reader.actions import Item, Passed
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
-from luxrelay.client._core.reader.retired import RetiredEnd, RetiredLanes
+from luxrelay.client._core.reader.saved import RetiredLanes, SavedLane
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.reader.verdicts import GapVerdict
 from luxrelay.client._core.senders import KnownSenders
@@ -44,24 +44,8 @@ _RECENT_MS: Final = 600_000
 
 
 @dataclass(slots=True)
-class Lane:
-    """What a reader knows of one lane; the fields up to `quiet` are saved."""
-
-    parent: NamespaceId | None = None
-    seq: int = 0
-    """Up to here everything is delivered, precedes the start, or was a gap."""
-    dated_seq: int = 0
-    newest_ms: int = 0
-    """Nothing up to `dated_seq` is dated later; 0 if no date is known."""
-    origin: tuple[int, int] = 0, 0
-    """The start has passed over what is at or below this sequence and timestamp.
-
-    An excused gap sets only the sequence. A lane without any date gets only a time, to retire by.
-    """
-    gaps: SeqRanges = ()
-    """Those that are still asked for."""
-    quiet: SeqRanges = ()
-    """The parts of them whose end is no news: they were reported as final, or precede the start."""
+class Lane(SavedLane):
+    """What a reader knows of one lane, beside what is saved."""
 
     is_fresh: bool = False
     """This run has found it without a position, and has delivered nothing of it."""
@@ -83,11 +67,6 @@ class Lane:
     """Since when a confirmation is awaited for its gaps, and up to which sequence."""
     doubt: tuple[float, int, int] | None = None
     """When it was seen to have begun again, at which sequence, and its newest date before that."""
-
-    @property
-    def date_ms(self) -> int:
-        """The time by which it is retired; 0 if it has none yet."""
-        return self.newest_ms or self.origin[1]
 
     @property
     def resume_after(self) -> tuple[int, int]:
@@ -127,14 +106,14 @@ class LaneTable:
 
     def __init__(
         self,
-        saved: Iterable[LaneSnapshot],
+        saved: Iterable[SavedLane],
         topics: Collection[NamespaceId],
         memory: ReaderMemory,
         start_of: Callable[[NamespaceId | None, str | None], TopicStart],
         emit: Callable[[Item], None],
     ) -> None:
         self.lanes: OrderedDict[NamespaceId, Lane] = OrderedDict(
-            (each.name, Lane(*each[1:])) for each in saved
+            (each.name, Lane(*each.fields())) for each in saved
         )
         self.unsettled = {name: None for name, lane in self.lanes.items() if lane.gaps}
         """Includes all that have a gap or a doubt."""
@@ -144,6 +123,10 @@ class LaneTable:
         """Monotonic seconds and the client's clock, as `Reader.set_time` has last given them."""
         self.horizon_ms = self.relay_horizon_ms = 0
         """Of the last progress, and of the start of the stream."""
+        self.complete_ms = 0
+        """As in `Place`."""
+        self.has_begun = False
+        """A relay has taken one of this run's streams."""
         self.is_rewound = False
         """A cursor was set back, so the open stream has to be replaced."""
         self._saved_forgotten_ms, self._began_at = self.forgotten_ms, math.inf
@@ -159,32 +142,33 @@ class LaneTable:
         if (lane := self.lanes.get(name)) is None and (end := self._retired.get(name)):
             seq, newest_ms, origin_seq = end
             origin = (origin_seq, newest_ms) if origin_seq else (0, 0)
-            return Lane(None, seq, seq, newest_ms, origin, repeats=(seq, newest_ms))
+            return Lane(name, None, seq, seq, newest_ms, origin, repeats=(seq, newest_ms))
         return lane
+
+    def peek(self, name: NamespaceId) -> Lane:
+        """Return the record of a lane, or that of a new one, without keeping it."""
+        return self.find(name) or Lane(name, is_fresh=True)
 
     def get(self, name: NamespaceId, parent: NamespaceId | None = None) -> Lane:
         """Return the record of a lane, which is made if there is none."""
         if (lane := self.lanes.get(name)) is None:
-            lane = self.lanes[name] = self.find(name) or Lane(is_fresh=True)
+            lane = self.lanes[name] = self.peek(name)
             lane.parent = parent
             if lane.origin[0]:  # the position may have retired it too
                 self.emit(self.position(name))
         lane.parent = lane.parent or parent
         return lane
 
-    def position(self, name: NamespaceId) -> LaneSnapshot:
+    def position(self, name: NamespaceId) -> SavedLane:
         """Return what is saved of a lane."""
-        x = self.lanes[name]
-        return LaneSnapshot(
-            name, x.parent, x.seq, x.dated_seq, x.newest_ms, x.origin, x.gaps, x.quiet
-        )
+        return SavedLane(*self.lanes[name].fields())
 
-    def start(self, name: NamespaceId, seq: int, newest_ms: int, until_ms: int) -> LaneSnapshot:
+    def start(self, name: NamespaceId, seq: int, newest_ms: int, until_ms: int) -> SavedLane:
         """Begin a lane behind a sequence that a relay has chosen, and that it dates so."""
         if newest_ms > self.clock_ms + CLOCK_ERROR_MS:  # no witness could show that it is false
             newest_ms = self.clock_ms
         origin = (seq, max(newest_ms, until_ms)) if seq else (0, 0)
-        self.lanes[name] = Lane(None, seq, seq * bool(newest_ms), newest_ms, origin)
+        self.lanes[name] = Lane(name, None, seq, seq * bool(newest_ms), newest_ms, origin)
         self.lanes[name].is_fresh = not seq
         return self.position(name)
 
@@ -213,8 +197,7 @@ class LaneTable:
         if is_news:
             self.report_beyond(Beyond(name, seq, lane.seq, anew=True))
         self._expect_repeats(lane)
-        lane.seq, lane.dated_seq = seq, min(lane.dated_seq, seq)
-        lane.gaps, lane.quiet = within(lane.gaps, 1, seq), within(lane.quiet, 1, seq)
+        lane.set_back(seq)
         lane.cursor, lane.is_probed = None, False
         self.emit(self.position(name))
 
@@ -270,16 +253,13 @@ class LaneTable:
     def _advance(self, lane: Lane, message: Message, *, fetched: bool) -> None:
         header, name, seq = message.header, message.header.namespace_id, message.header.seq
         self.ids.add(short_id(header), header.timestamp)
-        lane.dated_seq = max(lane.dated_seq, seq)
-        lane.newest_ms = max(lane.newest_ms, header.timestamp)
-        if seq > lane.seq:
-            lane.seq = seq
+        is_next, had_gaps = seq > lane.seq, bool(lane.gaps)
+        lane.advance(seq, header.timestamp)
+        if is_next:
             self.lanes.move_to_end(name)
-        elif lane.gaps:
-            lane.gaps = without(lane.gaps, seq)[-GAPS_MAX:]
-            if lane.quiet and seq <= lane.origin[0]:  # what was excused above it is now a hole
-                lane.quiet = within(lane.quiet, 1, seq - 1)
-                self.emit(self.position(name))
+        elif had_gaps and lane.quiet and seq <= lane.origin[0]:
+            lane.quiet = within(lane.quiet, 1, seq - 1)  # what was excused above it is now a hole
+            self.emit(self.position(name))
         if fetched:
             self._expect_repeats(lane)
 
@@ -336,7 +316,7 @@ class LaneTable:
         """
         gap, name = verdict.gap, verdict.gap.namespace_id
         lane = self.get(name, gap.parent_id)
-        before, parts = self.position(name), within(lane.gaps, gap.first, gap.last)
+        before, parts = lane.fields(), within(lane.gaps, gap.first, gap.last)
         if gap.first <= lane.seq + 1 <= gap.last:
             parts = union(parts, [(lane.seq + 1, gap.last)])
             lane.seq = gap.last
@@ -353,8 +333,8 @@ class LaneTable:
             lane.gaps, self.unsettled[name] = union(lane.gaps, parts)[-GAPS_MAX:], None
             if gap.final or is_excused:
                 lane.quiet = union(lane.quiet, parts)[-GAPS_MAX:]
-        if (after := self.position(name))[2:] != before[2:]:
-            self.emit(after)
+        if lane.fields() != before:
+            self.emit(self.position(name))
 
     # Reading again.
 
@@ -395,8 +375,8 @@ class LaneTable:
 
     def report_beyond(self, event: Beyond) -> None:
         """Report it, unless the lane is so old that a relay may forget it and its sender too."""
-        lane = self.find(event.namespace_id) or Lane()
-        if not 0 < lane.date_ms <= max(self.horizon_ms, self.relay_horizon_ms):
+        date_ms = self.peek(event.namespace_id).date_ms
+        if not 0 < date_ms <= max(self.horizon_ms, self.relay_horizon_ms):
             self.emit(event)
 
     # Witnesses.
@@ -405,7 +385,7 @@ class LaneTable:
         """Return whether the application lacks the message of a head, if it exists."""
         if self.senders.wants_lane(end.lane) is False:
             return False
-        lane = self.find(end.lane) or Lane(is_fresh=True)
+        lane = self.peek(end.lane)
         if end.seq <= lane.seq and (
             not 0 < lane.date_ms < end.timestamp or inside(lane.gaps, end.seq)
         ):
@@ -433,20 +413,14 @@ class LaneTable:
         self.horizon_ms = horizon_ms
         if self._sweeps.is_due(len(self.lanes)):
             for name, lane in list(self.lanes.items()):
-                if not lane.date_ms:
-                    lane.origin = lane.origin if lane.quiet else (0, self.clock_ms)
-                elif lane.date_ms <= horizon_ms and not (lane.gaps or lane.doubt):
+                if lane.is_behind(horizon_ms, self.clock_ms) and not lane.doubt:
                     self._retire(name)
 
     def limit(self, lanes_max: int) -> None:
-        """Retire the lanes that moved longest ago; one with an open gap is read again instead."""
+        """Retire the lanes that moved longest ago."""
         while len(self.lanes) > max(lanes_max, len(self.topics)):
             self._retire(next(each for each in self.lanes if each not in self.topics))
 
     def _retire(self, name: NamespaceId) -> None:
         if name not in self.topics:
-            lane = self.lanes.pop(name)
-            if lane.gaps or not lane.seq:
-                self._retired.discard(name)
-            else:
-                self._retired.add(name, RetiredEnd(lane.seq, lane.date_ms, lane.origin[0]))
+            self._retired.add(self.lanes.pop(name))

@@ -26,7 +26,6 @@ from luxrelay.client._core.reader.actions import (
     FetchRanges,
     Item,
     Lacks,
-    LaneSnapshot,
     Leave,
     Passed,
     Prove,
@@ -34,8 +33,9 @@ from luxrelay.client._core.reader.actions import (
     Started,
     Steps,
 )
+from luxrelay.client._core.reader.ends import Load
 from luxrelay.client._core.reader.lanes import ReaderMemory
-from luxrelay.client._core.reader.machine import Load
+from luxrelay.client._core.reader.saved import SavedLane
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, may_retry
 from luxrelay.client._core.subscriptions.fetcher import RangeFetcher, lacks_payload, with_payload
@@ -47,9 +47,7 @@ from luxrelay.client._wire.events import Began, StreamEvent, TopicNamed
 from luxrelay.client.calls import Query
 from luxrelay.client.session import Place
 from luxrelay.client.values import Event, Message, Reconnected
-from luxrelay.errors import (
-    ClientRemoteError,
-)
+from luxrelay.errors import ClientRemoteError
 
 
 class Reached(NamedTuple):
@@ -59,7 +57,7 @@ class Reached(NamedTuple):
     topics: Sequence[NamespaceId]
 
 
-Queued = Event | Reached | Passed | LaneSnapshot
+Queued = Event | Reached | Passed | SavedLane
 
 
 class FeedTarget(Protocol):
@@ -105,13 +103,14 @@ class StreamFeed:
         spawn(partial(self._refill, refill_s))
         if self._relays.several:
             spawn(partial(self._watch.run, self._check))
-        again = Reconnection(self._relays, RETRY, self._opening.lost, self._runtime)
+        opening = self._opening
+        again = Reconnection(self._relays, RETRY, opening.lost, self._runtime, opening.patterns)
         again.optional |= {"blobs"}  # the first release delivers no late payloads; they are fetched
         try:
             while True:
                 await self._runtime.sleep(await self._subscribe(again))
         except NotCarriedError as error:
-            parents = self._opening.parents
+            parents = opening.parents
             absent = next((each for each in parents if each in error.namespaces), parents[0])
             raise await self._core.not_carried(self._topics.names[absent]) from None
 
@@ -142,7 +141,7 @@ class StreamFeed:
     def _place(self) -> Place:
         """Return where the next stream begins."""
         reader, place = self._reader, Place(OrderedDict())
-        place.since_ms, place.complete_ms = reader.since_ms, reader.complete_ms
+        place.since_ms, place.complete_ms = reader.since_ms, reader.table.complete_ms
         for name, lane in reader.table.lanes.items():
             place.positions[name], place.timestamps[name] = lane.resume_after
         return place
@@ -193,7 +192,7 @@ class StreamFeed:
                     for each in (await self._pause(self._relays.current.page(query))).messages[:1]:
                         table.senders.wants(each)
             case Began():
-                self._opening.began(event, self._reader.complete_ms)
+                self._opening.began(event, table.complete_ms)
                 self._into.began(event)
             case Live() if event.not_carried:
                 raise NotCarriedError.of(event.not_carried)
@@ -233,7 +232,7 @@ class StreamFeed:
         was_paused = until > began and min(until, now) - since > self._relays.failover_s / 4
         self._set_time()
         load = Load(self._received - received, was_paused, self._into.is_behind(began))
-        await self._drive(self._reader.check(load))
+        await self._drive(self._reader.ends.check(load))
 
     async def _refill(self, every_s: float) -> NoReturn:
         rest_s = min(every_s, 1.0)  # no notice of a relay shortens it
@@ -242,7 +241,7 @@ class StreamFeed:
             if self._opening.is_done and self._reader.table.unsettled:
                 self._failed.clear()
                 self._set_time()
-                await self._drive(self._reader.refill())
+                await self._drive(self._reader.search.refill())
                 await self._runtime.sleep(rest_s)
 
     async def _pause(self, work: Awaitable[Result]) -> Result:

@@ -22,6 +22,7 @@ from typing import Any, Final, Generic
 
 from luxrelay._model.events import Dropped, Live, Missed, Progress
 from luxrelay._model.fitness import Service
+from luxrelay._model.requests import PATTERN_LANES_MAX
 from luxrelay.bus.seq_ranges import NAMED_MAX, inside
 from luxrelay.client._core.backoff import Retry, opening_s, patiently
 from luxrelay.client._core.moving import leave_if_impaired
@@ -50,7 +51,7 @@ from luxrelay.client._wire.events import (
 )
 from luxrelay.client._wire.refusals import lacks_stored_start
 from luxrelay.client.calls import Query
-from luxrelay.client.session import LATEST, Jump, Place, Subscribe
+from luxrelay.client.session import LATEST, Place, Subscribe
 from luxrelay.client.values import Event, Message, Reconnected
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
@@ -61,7 +62,7 @@ Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 """Is called with each failure after which a subscription is tried again."""
 
 
-def _apply(event: StreamEvent | Jump, place: Place, wanted: Subscribe) -> Event | Progress | None:
+def _apply(event: StreamEvent, place: Place, wanted: Subscribe) -> Event | Progress | None:
     """Move the place; return what the subscriber is to see of an event."""
     if isinstance(event, Message):
         header = event.header
@@ -71,8 +72,6 @@ def _apply(event: StreamEvent | Jump, place: Place, wanted: Subscribe) -> Event 
         # Before the place moves: Ctrl-C may be raised at any call, and would skip the message.
         unwanted = wanted._lacks_prefix(event)  # noqa: SLF001
         return event if place.take(event) and not unwanted else None
-    if isinstance(event, Jump):
-        return event.gap if not event.afresh and place.take(event.gap) else None
     if isinstance(event, Live) and not wanted._filters:  # noqa: SLF001  it moves no position then
         return event
     if isinstance(event, Began):
@@ -84,44 +83,42 @@ def _apply(event: StreamEvent | Jump, place: Place, wanted: Subscribe) -> Event 
     return event if place.take(event) else None
 
 
-def _gap_queries(place: Place, event: Event | Progress, *, had_gaps: bool) -> list[RangePages]:
-    """Return queries for the reported gaps, if an event shows that they may have been filled.
-
-    A stream delivers what fills a gap, unless it has dropped that or was not open at the time.
-    """
-    missed = event.late > 0 if isinstance(event, Dropped) else had_gaps and isinstance(event, Live)
-    if not missed:
-        return []
-    return [
-        RangePages(Query(namespace_id=namespace_id, after_seq=first - 1, to_seq=last))
-        for namespace_id, first, last in place.gaps.spans()
-    ]
+def _may_have_filled(event: Event | Progress, *, had_gaps: bool) -> bool:
+    """A stream delivers what fills a gap, unless it has dropped that or was closed then."""
+    return event.late > 0 if isinstance(event, Dropped) else had_gaps and isinstance(event, Live)
 
 
-async def _next_page(relay: ReadRelay, queries: list[RangePages]) -> Sequence[Message]:
-    """Read a page of the first query; it stays the first while it has more."""
-    page = await queries[0].read(relay.page)
-    if not queries[0].has_more:
-        del queries[0]
-    return page.messages
-
-
-def _as_late(place: Place, wanted: Subscribe, message: Message) -> Message | None:
-    """Return a message that fills a reported gap, as a stream delivers it; None for another."""
-    header = message.header
-    if not place.gaps.fill(header.namespace_id, header.seq) or not wanted.wants(message):
-        return None
-    place.gaps.read(header.encode())
-    return replace(message, late=True, blob=None if wanted.blobs == "none" else message.blob)
+async def _refill(
+    relay: ReadRelay, place: Place, wanted: Subscribe
+) -> AsyncGenerator[Message, None]:
+    """Yield what a relay has of the reported gaps, as a stream delivers it."""
+    for lane, first, last in place.gaps.spans():
+        pages = RangePages(Query(namespace_id=lane, after_seq=first - 1, to_seq=last))
+        while pages.has_more:
+            for each in (await pages.read(relay.page)).messages:
+                if place.gaps.fill(each.header.namespace_id, each.header.seq) and wanted.wants(
+                    each
+                ):
+                    place.gaps.read(each.header.encode())
+                    yield replace(
+                        each, late=True, blob=None if wanted.blobs == "none" else each.blob
+                    )
 
 
 class Reconnection(Generic[Client]):
     """Decides where and when a stream is opened again, and what it asks for."""
 
     def __init__(
-        self, relays: RelayChoice[Client], retry: Retry, lost: Lost | None, runtime: BasicRuntime
+        self,
+        relays: RelayChoice[Client],
+        retry: Retry,
+        lost: Lost | None,
+        runtime: BasicRuntime,
+        patterns: Sequence[str] = (),
     ) -> None:
         self.relays: RelayChoice[Client] = relays
+        self._patterns = patterns
+        """They are asked for instead of the namespaces, which are then their ids."""
         self.attempts = 0
         """Connections that failed since the last event."""
         self._retry, self._lost, self._runtime = retry, lost, runtime
@@ -165,7 +162,7 @@ class Reconnection(Generic[Client]):
     def _request(
         self, wanted: Subscribe, place: Place, limits: Limits, handled: Sequence[bytes] | None
     ) -> dict[str, Any]:
-        most = limits.number("positionsMax", wanted._named_max)  # noqa: SLF001
+        most = limits.number("positionsMax", PATTERN_LANES_MAX if self._patterns else NAMED_MAX)
         positions = place.named(wanted.namespaces, int(most))
         if place.since_ms:  # the positions stand for the start, so an older relay can go on too
             wanted = replace(wanted, after=0, last=0, since_ms=place.since_ms)
@@ -173,7 +170,16 @@ class Reconnection(Generic[Client]):
         elif place.complete_ms and all(each in positions for each in wanted.namespaces):
             after = 0 if wanted.after == LATEST else wanted.after
             wanted = replace(wanted, after=after, last=0, since_ms=0)
+        if self._patterns:
+            # A position of 0 under a pattern's id records that it has begun. All lanes are named,
+            # so one without a position is new, and is read from its oldest message.
+            if any(each in positions for each in wanted.namespaces):
+                wanted = replace(wanted, last=0, since_ms=0)
+            positions = {lane: seq for lane, seq in positions.items() if seq}
         frame = wanted._frame(positions, place.timestamps, handled)  # noqa: SLF001
+        if self._patterns:
+            del frame["namespaces"]
+            frame["patterns"] = list(self._patterns)
         frame["progress"] = True
         return {name: value for name, value in frame.items() if name not in self._refused}
 
@@ -217,7 +223,7 @@ class Reconnection(Generic[Client]):
         return self._retry.pause_s(self._failures, self._runtime.rng)
 
 
-async def follow(  # noqa: C901  a generator for each stream would cost every message a step
+async def follow(
     runtime: BasicRuntime,
     relays: RelayChoice[Any],
     wanted: Subscribe,
@@ -252,11 +258,10 @@ async def follow(  # noqa: C901  a generator for each stream would cost every me
                                 if (seen := _apply(event, place, wanted)) is None:
                                     continue
                                 yield seen
-                                queries = _gap_queries(place, seen, had_gaps=had_gaps)
-                                while queries:
-                                    for message in await _next_page(relay, queries):
-                                        if late := _as_late(place, wanted, message):
-                                            yield late
+                                if _may_have_filled(seen, had_gaps=had_gaps):
+                                    async with aclosing(_refill(relay, place, wanted)) as filled:
+                                        async for message in filled:
+                                            yield message
             except FAULTS as fault:
                 pause_s = again.failed(relay, fault)
             finally:

@@ -1,8 +1,8 @@
 """`HoleFinder`: counts the sequences of a plain stream, so that a relay skips none in silence.
 
 After its start a reader lets only a verified message or a declared gap move a lane, and only to
-the next sequence. Whatever else would move it further is preceded by a `Jump`, which the reader
-treats as a gap. There is no I/O here.
+the next sequence. Whatever else would move it further is preceded by a ``missing`` gap.
+There is no I/O here.
 
 Nothing is counted under a filter, since the relay then leaves messages out as asked.
 """
@@ -17,7 +17,7 @@ from luxrelay._model.events import Live
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.client._wire.events import Began, StreamEvent
-from luxrelay.client.session import Jump, Place, Subscribe
+from luxrelay.client.session import Place, Subscribe
 from luxrelay.client.values import Message
 
 
@@ -32,45 +32,39 @@ class HoleFinder:
         self._first: int | None = after if isinstance(after, int) else 0
         """Where a lane without a position begins; None if only the relay knows."""
 
-    def split(self, event: StreamEvent) -> Sequence[StreamEvent | Jump]:
-        """Return an event with the jumps that it makes, in the order in which they are taken."""
+    def split(self, event: StreamEvent) -> Sequence[StreamEvent]:
+        """Return an event after the gaps that it would pass over."""
         if not self._counts:
             return (event,)
         if isinstance(event, Message):
             lane, below = event.header.namespace_id, event.header.seq - 1
-            if below <= self._positions.get(lane, 0):
+            # A late one moves no position, but proves that the sequences below it exist.
+            is_unread = (event.late or event.completes) and lane not in self._positions
+            if below <= self._positions.get(lane, 0) or is_unread:
                 return (event,)
-            if not (event.late or event.completes):
-                return *self._jumps({lane: below}, event.parent), event
-            # It moves no position, but proves that the sequences below it exist.
-            return *self._jumps(
-                {lane: below} if lane in self._positions else {}, event.parent
-            ), event
+            return *self._jumps({lane: below}, event.parent), event
         if isinstance(event, Gap) and event.reason != "displaced":
             return *self._jumps({event.namespace_id: event.first - 1}, event.parent_id), event
         if isinstance(event, Live):
-            return *self._live(event.positions), event
+            if self._first is None:
+                new = {x: seq for x, seq in event.positions.items() if x not in self._positions}
+                self._place.take(Live(new))
+            return *self._jumps(event.positions, None), event
         if isinstance(event, Began):
             return self._began(event)
         return (event,)
 
-    def _jumps(self, ends: Mapping[NamespaceId, int], parent: NamespaceId | None) -> list[Jump]:
+    def _jumps(self, ends: Mapping[NamespaceId, int], parent: NamespaceId | None) -> list[Gap]:
         found = []
         for lane, last in ends.items():
             reached = self._positions.get(lane, self._first)
-            if reached is not None and last > reached:
-                gap = Gap(lane, reached + 1, last, "missing", None, parent)
-                afresh = not self._positions.get(lane) and self._place._has_dropped  # noqa: SLF001
-                found.append(Jump(gap, afresh))
+            # A lane without a position may have been dropped after it was read.
+            is_dropped = not self._positions.get(lane) and self._place._has_dropped  # noqa: SLF001
+            if reached is not None and last > reached and not is_dropped:
+                found.append(Gap(lane, reached + 1, last, "missing", None, parent))
         return found
 
-    def _live(self, ends: Mapping[NamespaceId, int]) -> list[Jump]:
-        if self._first is None:
-            self._place.take(Live({x: n for x, n in ends.items() if x not in self._positions}))
-        # The notice before it may have dropped lanes that the relay still names.
-        return [each for each in self._jumps(ends, None) if not each.afresh]
-
-    def _began(self, began: Began) -> list[StreamEvent | Jump]:
+    def _began(self, began: Began) -> list[StreamEvent]:
         """Only a start that was asked for sets positions, and only of lanes that have none."""
         if self._has_start and not began.now_ms:  # an earlier release names only some lanes
             self._first = None

@@ -3,35 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.backoff import opening_s, patiently
+from luxrelay.client._core.backoff import opening_s
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.reader.actions import (
-    Item,
-    LaneSnapshot,
-)
+from luxrelay.client._core.reader.actions import Item
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, LaneTable, ReaderMemory, TopicStart
 from luxrelay.client._core.reader.machine import Reader, Settings
+from luxrelay.client._core.reader.saved import SavedLane
 from luxrelay.client._core.relay_choice import may_retry
-from luxrelay.client._core.subscriptions.paging import STALE_PAGES_MAX
-from luxrelay.client._core.subscriptions.pattern_request import PatternSubscribe
 from luxrelay.client._core.subscriptions.position import SubscriberPosition, TopicProgress
-from luxrelay.client._core.subscriptions.relay_heads import HEADS_PER_PAGE, Heads, RelayHeads
+from luxrelay.client._core.subscriptions.relay_heads import Heads, RelayHeads
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._core.witnesses.claims import HeadClaims
 from luxrelay.client._wire.events import Began
 from luxrelay.client.session import LANES_MAX, LATEST, Subscribe
-from luxrelay.errors import (
-    ClientRefusedError,
-    ClientUnreachableError,
-)
+from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 
 def lanes_max(core: ClientCore[ReadRelay]) -> int:
@@ -54,22 +48,20 @@ class FeedOpening:
         """``start`` is for topics of which none has a position."""
         self._core, self._runtime, self._position = core, core.runtime, position
         self.topics, self.parents = topics, list(topics.names)
-        self._resumes = bool(position.sequences)
+        self._resumes = bool(position.lanes)
         """An earlier run has saved positions."""
-        self._added = [each for each in self.parents if each not in position.sequences]
+        self._added = [each for each in self.parents if each not in position.lanes]
         self._by_pattern = isinstance(topics, Patterns)
         starts = not (self._by_pattern and self._resumes)
         self._latest, (last, since_ms) = latest and starts, start if start and starts else (0, 0)
-        request: Callable[..., Subscribe] = partial(Subscribe, after=LATEST if latest else 0)
-        if self._by_pattern:
-            request = partial(PatternSubscribe, patterns=list(topics.names.values()))
-        request = partial(request, namespaces=self.parents, blobs="later", displaced=True)
-        self.wanted = request(last=last, since_ms=since_ms)
+        wanted = Subscribe(namespaces=self.parents, blobs="later", displaced=True)
+        self.wanted = replace(wanted, after=LATEST if latest else 0, last=last, since_ms=since_ms)
+        self.patterns = list(topics.names.values()) if self._by_pattern else []
         self.relays, self._lanes_max = core.relays_for(topics.named), lanes_max(core)
-        lanes = position.sequences.__len__
+        lanes = position.lanes.__len__
         self.relay_heads = RelayHeads(core.runtime, self.relays, topics, lanes, self._lanes_max)
         self._opening_ms = min(core.relay_time_ms(), core.runtime.wall_ms())
-        self._answered_at = core.runtime.now()
+        self._most_listed, self._answered_at = 0, core.runtime.now()
         """Opening counts from the last page of heads, since many lanes take long to list."""
         self._first_heads: Heads | None = None
         self.is_prepared = self.is_done = self._outage_reported = False
@@ -82,16 +74,17 @@ class FeedOpening:
         if self._resumes or (added and not relay_chooses):
             self._first_heads = await self.heads()
         heads = self._first_heads or {}
-        for lane, head in heads.items():
-            position.note_parent(lane, head.parent_id)
-            if head.latest_seq and head.latest_seq == position.sequences.get(lane):
-                position.checkpoints.setdefault(lane, (head.latest_seq, head.newest_ms))
+        for name, head in heads.items():
+            if (lane := position.lanes.get(name)) is not None:
+                position.note_parent(lane, head.parent_id)
+                if 0 < head.latest_seq == lane.seq and not lane.newest_ms:
+                    lane.dated_seq, lane.newest_ms = lane.seq, head.newest_ms
         if added:
             await self._start_at_heads(heads)
         is_listed = self._first_heads is not None and len(heads) <= self._lanes_max
         # Asking a relay for ``latest`` would also skip the new lanes of the other topics.
         for topic in added if self._resumes or (is_listed and names_starts) else ():
-            position.sequences.setdefault(topic, 0)
+            position.lanes.setdefault(topic, SavedLane(topic))
         self.is_prepared = True
 
     async def _start_at_heads(self, own: Heads) -> None:
@@ -104,18 +97,18 @@ class FeedOpening:
         # A subscription names the last positions, and the relay needs those where it is behind.
         for head in sorted(new, key=lambda x: (_is_above(x, own), x.latest_timestamp)):
             lane, seq, newest_ms = head.namespace_id, head.latest_seq, head.newest_ms
-            if seq and lane not in self._position.sequences:
+            if seq and lane not in self._position.lanes:
                 # A displaced message may be newer than the head, and still precede the start.
                 origin = seq, max(newest_ms, now_ms)
-                self._position.set(LaneSnapshot(lane, head.parent_id, seq, seq, newest_ms, origin))
+                self._position.set(SavedLane(lane, head.parent_id, seq, seq, newest_ms, origin))
 
     def reader(self, memory: ReaderMemory, emit: Callable[[Item], None]) -> Reader:
         """Return the feed's reader, once all feeds are prepared."""
         position, topics, relays = self._position, self.topics.names, self.relays
         only = min(position.topics) if len(position.topics) == 1 and relays.topics else None
-        saved = (position.of(x) for x, seq in position.sequences.items() if seq or x in topics)
+        saved = (x for x in position.lanes.values() if x.seq or x.name in topics)
         own = [
-            x._replace(parent=x.parent or only)
+            replace(x, parent=x.parent or only)
             for x in saved
             if x.name in topics or (x.name not in position.topics and x.parent in {None, *topics})
         ]
@@ -180,49 +173,25 @@ class FeedOpening:
 
     async def heads(self) -> Heads | None:
         """Return the heads of all lanes, waiting out an outage; None if it is refused."""
-        found: Heads = {}
-        for parent in self.topics.scopes:
-            if (heads := await self._heads_of(parent, self._lanes_max - len(found))) is None:
-                return None
-            found |= heads
-        return found
-
-    async def _heads_of(self, parent: NamespaceId | str, most: int) -> Heads | None:
-        found: Heads = {}
-        cursor, failures, listed, stale = "", 0, 0, 0
-        while len(found) <= most:  # a lane that is left out is read again, and not repeated
-            relay = self.relays.current
+        # Its pages may be short: the limit is a setting of the relay.
+        listing = partial(self.relay_heads.listing, pages_max=self._lanes_max, note=self._listed)
+        listing, failures = partial(listing, scopes=self.topics.scopes), 0
+        while True:
             try:
-                call = partial(self._heads_page, parent, cursor)
-                page, cursor = await patiently(self._runtime, call)
+                return await self._core.any_relay(self.relays, listing)
             except (ClientUnreachableError, ClientRefusedError) as error:
-                if cursor and relay is not self.relays.current:  # which refuses that cursor
-                    found, cursor = {}, ""
-                    continue
                 if not may_retry(error, known=self.is_done):
                     if self._by_pattern and not self.is_done:  # the stream would be refused too
                         raise
                     LOG.warning("positions are not compared with the relay: %s", error.what)
                     return None
                 self.lost(error)
-                found, cursor, failures = {}, "", failures + 1
-                await self._runtime.sleep(self._core.pause_s(failures))
-                continue
-            before = len(found)
-            found |= {head.namespace_id: head for head in page}
-            stale += bool(cursor) and len(found) == before
-            if stale > STALE_PAGES_MAX:  # the stream and the witnesses do without the rest
-                break
-            if len(found) > listed:  # a listing that fails midway begins again, and must end too
-                listed, self._answered_at = len(found), self._runtime.now()
-            if not cursor:
-                break
-        return found
+            failures += 1
+            await self._runtime.sleep(self._core.pause_s(failures))
 
-    async def _heads_page(self, parent: NamespaceId | str, cursor: str) -> tuple[list[Head], str]:
-        return await self._core.any_relay(
-            self.relays, lambda relay: relay.heads(parent, cursor, HEADS_PER_PAGE)
-        )
+    def _listed(self, count: int) -> None:
+        if count > self._most_listed:  # a listing that fails midway begins again, and must end too
+            self._most_listed, self._answered_at = count, self._runtime.now()
 
 
 def _is_above(head: Head, own: Heads) -> bool:

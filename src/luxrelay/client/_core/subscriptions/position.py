@@ -30,11 +30,9 @@ from luxrelay._model.requests import HANDLED_BYTES
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
-from luxrelay.bus.seq_ranges import SeqRanges, ToldGaps, minus, within
-from luxrelay.client._core.reader.actions import LaneSnapshot
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, without
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
-from luxrelay.client._core.reader.retired import RetiredEnd, RetiredLanes
-from luxrelay.client.session import advance
+from luxrelay.client._core.reader.saved import RetiredLanes, SavedLane
 from luxrelay.client.values import Message
 
 _PROGRESS: Final = bytes(NAMESPACE_BYTES).hex()
@@ -47,12 +45,18 @@ def message_record(header: MsgHeader) -> bytes:
     return f'["{lane}",{header.seq},{header.timestamp},"{name}"]'.encode()
 
 
+def lane_record(lane: SavedLane, *late: str | int) -> bytes:
+    """Return the record of a lane's whole state."""
+    state = lane.seq, [lane.dated_seq, lane.newest_ms, lane.origin, lane.quiet], lane.gaps
+    return json.dumps([lane.name.hex(), *state, *late], separators=(",", ":")).encode()
+
+
 def _lane(digits: str) -> NamespaceId:
     return NamespaceId(from_hex(digits, NAMESPACE_BYTES))
 
 
 def _ranges(value: Any) -> SeqRanges:
-    return [(int(first), int(last)) for first, last in value]
+    return union((int(first), int(last)) for first, last in value)[-GAPS_MAX:] if value else ()
 
 
 @dataclass(slots=True)
@@ -68,21 +72,12 @@ class TopicProgress:
 
 
 class SubscriberPosition:
-    """Sequences, checkpoints and open gaps, by lane."""
+    """A record for each lane, and the times of each topic."""
 
     def __init__(self, topics: Collection[NamespaceId] = ()) -> None:
-        self.sequences: dict[NamespaceId, int] = OrderedDict()
-        """Up to here all is handled or a gap; the lane that moved last is last."""
-        self.checkpoints: dict[NamespaceId, tuple[int, int]] = {}
-        """`Lane.dated_seq` and `Lane.newest_ms`."""
-        self.gaps = ToldGaps()
-        self.quiet: dict[NamespaceId, SeqRanges] = {}
+        self.lanes: OrderedDict[NamespaceId, SavedLane] = OrderedDict()
+        """The lane that moved last is last. Parents are known only if there are several topics."""
         self.ids, self.retired = HandledMessages(), RetiredLanes()
-        self.origins: dict[NamespaceId, tuple[int, int]] = {}
-        """The sequences that the start has passed over, each with the time of that.
-
-        A lane of which no timestamp is known gets a time here, by which it is retired.
-        """
         self.since_ms: dict[NamespaceId, int] = {}
         """`Place.since_ms` of the topics that began with their last messages or at a time."""
         self.start_ms: dict[NamespaceId, int] = {}
@@ -90,55 +85,42 @@ class SubscriberPosition:
         self.progress: dict[NamespaceId, TopicProgress] = {}
         self.topics = topics
         """The topics or patterns that it has positions of, also from earlier runs."""
-        self.parents: dict[NamespaceId, NamespaceId] = {}
-        """The topic of each lane as far as it is known, if there are several `topics`."""
 
-    def of(self, lane: NamespaceId) -> LaneSnapshot:
-        """Return the position of a lane."""
-        gaps = [*self.gaps.ranges.get(lane, ())]
-        quiet = minus(gaps, minus(gaps, self.quiet.get(lane, ())))
-        dated, origin = self.checkpoints.get(lane, (0, 0)), self.origins.get(lane, (0, 0))
-        seq = self.sequences.get(lane, 0)
-        return LaneSnapshot(lane, self.parents.get(lane), seq, *dated, origin, gaps, quiet)
-
-    def set(self, position: LaneSnapshot) -> None:
-        """Replace the position of a lane."""
-        lane = position.name
-        advance(self.sequences, lane, position.seq)
-        self.sequences[lane] = position.seq  # it may have been set back
-        self.note_parent(lane, position.parent)
-        for table in (self.checkpoints, self.origins, self.gaps.ranges, self.quiet):
-            table.pop(lane, None)
-        if position.newest_ms:
-            self.checkpoints[lane] = position.dated_seq, position.newest_ms
-        if any(position.origin):
-            self.origins[lane] = position.origin
-        for first, last in position.gaps:
-            self.gaps.tell(lane, first, last)
-        if position.quiet:
-            self.quiet[lane] = position.quiet
+    def set(self, lane: SavedLane) -> None:
+        """Replace the record of a lane."""
+        old, parent = self.lanes.get(lane.name), lane.parent
+        self.lanes[lane.name], lane.parent = lane, old.parent if old else None
+        self.note_parent(lane, parent)
+        if lane.quiet:  # the table leaves in it what has been filled since
+            lane.quiet = minus(lane.quiet, minus(lane.quiet, lane.gaps))
+        if old and lane.seq > old.seq:
+            self.lanes.move_to_end(lane.name)
 
     def handled(self, message: Message) -> list[bytes]:
         """Move past a message, or take it out of its gap; return the records of that."""
         header, name = message.header, short_id(message.header)
         if message.contested:  # the slot's other content may still be owed
             return [b'["%b"]' % name.hex().encode()] * self.ids.add_contested(name)
-        lane = header.namespace_id
+        lane = self._pass(header.namespace_id, header.seq, header.timestamp)
         self.note_parent(lane, message.parent)
-        self._pass(lane, header.seq, header.timestamp)
         self.ids.add(name, header.timestamp)
-        return [self.lane_record(lane, name.hex(), header.timestamp)] if message.late else []
+        return [lane_record(lane, name.hex(), header.timestamp)] if message.late else []
 
-    def _pass(self, lane: NamespaceId, seq: int, time_ms: int) -> None:
-        known, known_ms = self.checkpoints.get(lane, (0, 0))
-        self.checkpoints[lane] = max(known, seq), max(known_ms, time_ms)
-        self.gaps.fill(lane, seq)
-        advance(self.sequences, lane, seq)
+    def _get(self, name: NamespaceId) -> SavedLane:
+        return self.lanes.get(name) or self.lanes.setdefault(name, SavedLane(name))
 
-    def note_parent(self, lane: NamespaceId, parent: NamespaceId | None) -> None:
+    def _pass(self, name: NamespaceId, seq: int, time_ms: int) -> SavedLane:
+        if seq > (lane := self._get(name)).seq:
+            self.lanes.move_to_end(name)
+        lane.advance(seq, time_ms)
+        if lane.quiet:
+            lane.quiet = without(lane.quiet, seq)
+        return lane
+
+    def note_parent(self, lane: SavedLane, parent: NamespaceId | None) -> None:
         """Remember a lane's topic, whose horizon may differ from that of the others."""
-        if len(self.topics) > 1 and parent is not None and parent in self.topics:
-            self.parents[lane] = parent
+        if len(self.topics) > 1 and parent in self.topics:
+            lane.parent = parent
 
     def advance_to(self, progress: Progress, topics: Collection[NamespaceId]) -> bytes:
         """Note that all before a notice was handled; return the record of that."""
@@ -169,71 +151,59 @@ class SubscriberPosition:
         self.start_ms = {x: each for x, each in self.start_ms.items() if x in topics}
         horizons = {each: self.horizon_ms([each]) for each in topics}
         now_ms = max((x.complete_ms for x in self.progress.values() if x.horizon_ms), default=0)
-        for lane, seq in list(self.sequences.items()):
-            if lane in topics:
-                continue
-            parent, origin = self.parents.get(lane), self.origins.get(lane, (0, 0))
-            newest_ms = self.checkpoints.get(lane, origin)[1]
-            horizon_ms = lowest_ms if parent is None else horizons.get(parent)
-            if horizon_ms is None or not seq:  # its topic has left the file, or it says nothing
-                del self.sequences[lane]
-                self.retired.discard(lane)
-            elif not newest_ms:
-                if now_ms and not self.of(lane).quiet:
-                    self.origins[lane] = 0, now_ms
-            elif newest_ms <= horizon_ms and lane not in self.gaps.ranges:
-                del self.sequences[lane]
-                self.retired.add(lane, RetiredEnd(seq, newest_ms, origin[0]))
-        idle = (each for each in self.sequences if each not in topics)
-        for lane in list(islice(idle, max(0, len(self.sequences) - lanes_max))):
-            del self.sequences[lane]  # its gaps are reported again when it is read again
-            self.retired.discard(lane)
-        for table in (self.checkpoints, self.origins, self.parents, self.gaps.ranges, self.quiet):
-            for lane in table.keys() - self.sequences.keys():
-                del table[lane]
-
-    def lane_record(self, lane: NamespaceId, *late: str | int) -> bytes:
-        """Return the record of a lane's whole state."""
-        x = self.of(lane)
-        state = x.seq, [x.dated_seq, x.newest_ms, x.origin, x.quiet], x.gaps
-        return json.dumps([lane.hex(), *state, *late], separators=(",", ":")).encode()
+        for lane in [each for each in self.lanes.values() if each.name not in topics]:
+            horizon_ms = lowest_ms if lane.parent is None else horizons.get(lane.parent)
+            if horizon_ms is None or not lane.seq:  # its topic has left, or it says nothing
+                self.retired.discard(self.lanes.pop(lane.name).name)
+            elif lane.is_behind(horizon_ms, now_ms):
+                self.retired.add(self.lanes.pop(lane.name))
+        idle = (each for each in self.lanes if each not in topics)
+        for name in list(islice(idle, max(0, len(self.lanes) - lanes_max))):
+            del self.lanes[name]  # its gaps are reported again when it is read again
+            self.retired.discard(name)
 
     def snapshot(self) -> dict[str, Any]:
         """Return the state of all lanes, after `prune`."""
-        lanes: dict[str, list[str]] = {}
-        for lane, parent in self.parents.items():
-            lanes.setdefault(parent.hex(), []).append(lane.hex())
+        lanes = {name.hex(): each for name, each in self.lanes.items()}
+        by_topic: dict[str, list[str]] = {}
+        for name, each in lanes.items():
+            if each.parent is not None:
+                by_topic.setdefault(each.parent.hex(), []).append(name)
         return {
-            "positions": {lane.hex(): seq for lane, seq in self.sequences.items()},
-            "checkpoints": {lane.hex(): each for lane, each in self.checkpoints.items()},
-            "gaps": [[lane.hex(), first, last] for lane, first, last in self.gaps.spans()],
-            "origins": {lane.hex(): each for lane, each in self.origins.items()},
+            "positions": {name: each.seq for name, each in lanes.items()},
+            "checkpoints": {x: (y.dated_seq, y.newest_ms) for x, y in lanes.items() if y.newest_ms},
+            "gaps": [[name, *gap] for name, each in lanes.items() for gap in each.gaps],
+            "origins": {name: each.origin for name, each in lanes.items() if any(each.origin)},
             "since": {topic.hex(): time_ms for topic, time_ms in self.since_ms.items()},
             "starts": {topic.hex(): time_ms for topic, time_ms in self.start_ms.items()},
-            "quiet": {lane.hex(): each for lane, each in self.quiet.items()},
+            "quiet": {name: each.quiet for name, each in lanes.items() if each.quiet},
             "handled": self.ids.snapshot(),
             "retired": self.retired.snapshot(),
             "progress": {topic.hex(): astuple(each) for topic, each in self.progress.items()},
-            "lanes": lanes,
+            "lanes": by_topic,
         }
 
     def restore(self, snapshot: Any, records: Iterable[Any]) -> None:
         """Load a snapshot and the records after it; raises what a wrong form raises."""
-        for lane, seq in snapshot["positions"].items():
-            advance(self.sequences, _lane(lane), int(seq))
-        for lane, (seq, time_ms) in snapshot.get("checkpoints", {}).items():
-            self.checkpoints[_lane(lane)] = int(seq), int(time_ms)
-        for lane, first, last in snapshot["gaps"]:
-            self.gaps.tell(_lane(lane), int(first), int(last))
-        for lane, (seq, time_ms) in snapshot.get("origins", {}).items():
-            self.origins[_lane(lane)] = int(seq), int(time_ms)
+        checkpoints, origins, quiet = (
+            snapshot.get(x, {}) for x in ("checkpoints", "origins", "quiet")
+        )
+        gaps: dict[str, list[Any]] = {}
+        for name, *gap in snapshot["gaps"]:
+            gaps.setdefault(name, []).append(gap)
+        for name, seq in snapshot["positions"].items():
+            rest = origins.get(name, (0, 0)), quiet.get(name, ())
+            self._restore_lane(
+                name, int(seq), (*checkpoints.get(name, (0, 0)), *rest), gaps.get(name, ())
+            )
         self.since_ms = {_lane(topic): int(ms) for topic, ms in snapshot.get("since", {}).items()}
         self.start_ms = {_lane(topic): int(ms) for topic, ms in snapshot.get("starts", {}).items()}
-        self.quiet = {_lane(x): _ranges(each) for x, each in snapshot.get("quiet", {}).items()}
         for topic, times in snapshot.get("progress", {}).items():
             self.progress[_lane(topic)] = TopicProgress(*map(int, times))
-        for topic, lanes in snapshot.get("lanes", {}).items():
-            self.parents |= dict.fromkeys(map(_lane, lanes), _lane(topic))
+        for topic, names in snapshot.get("lanes", {}).items():
+            parent = _lane(topic)
+            for name in names:
+                self._get(_lane(name)).parent = parent
         if "handled" in snapshot:
             self.ids.restore(snapshot["handled"])
         for each in records:
@@ -242,12 +212,12 @@ class SubscriberPosition:
         horizon_ms = max((each.horizon_ms for each in self.progress.values()), default=0)
         self.retired.restore(snapshot.get("retired", [horizon_ms, ""]))
         if "handled" not in snapshot:  # earlier versions have no ids
-            self.ids.forgotten_ms = max((ms for _, ms in self.checkpoints.values()), default=0)
+            self.ids.forgotten_ms = max((x.newest_ms for x in self.lanes.values()), default=0)
 
     def _restore_record(self, value: Any) -> None:
         match value:
             case [lane, seq, checkpoint, gaps, name, time_ms]:
-                self._restore_lane(_lane(lane), seq, checkpoint, gaps)
+                self._restore_lane(lane, seq, checkpoint, gaps)
                 self.ids.add(from_hex(name, HANDLED_BYTES), int(time_ms))
             case [marker, None, [complete_ms, horizon_ms, *topics], []] if marker == _PROGRESS:
                 progress = Progress(int(complete_ms), int(horizon_ms))
@@ -259,19 +229,19 @@ class SubscriberPosition:
                 for name in names:
                     self.ids.add(from_hex(name, HANDLED_BYTES), time_ms)
             case _:
-                self._restore_lane(_lane(value[0]), *value[1:])
+                self._restore_lane(*value)
 
-    def _restore_message(self, lane: NamespaceId, seq: int, time_ms: int) -> None:
-        known, known_ms = self.checkpoints.get(lane, (0, 0))
-        if seq < known and time_ms > known_ms:  # earlier releases have no record of a new beginning
-            old = self.of(lane)
-            self.set(old._replace(seq=seq, dated_seq=seq, gaps=within(old.gaps, 1, seq)))
-        self._pass(lane, seq, time_ms)
+    def _restore_message(self, name: NamespaceId, seq: int, time_ms: int) -> None:
+        lane = self._get(name)
+        # Earlier releases have no record of a new beginning.
+        if seq < lane.dated_seq and time_ms > lane.newest_ms:
+            lane.set_back(seq)
+        self._pass(name, seq, time_ms)
 
-    def _restore_lane(self, lane: NamespaceId, seq: int | None, checkpoint: Any, gaps: Any) -> None:
-        old = self.of(lane)
+    def _restore_lane(self, name: str, seq: int | None, checkpoint: Any, gaps: Any) -> None:
+        old = self._get(_lane(name))
         dated_seq, newest_ms, *more = checkpoint or (0, 0)
         (origin_seq, origin_ms), quiet = more or (old.origin, ())
         seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
         origin = int(origin_seq), int(origin_ms)
-        self.set(LaneSnapshot(lane, old.parent, seq, *dated, origin, _ranges(gaps), _ranges(quiet)))
+        self.set(SavedLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet)))

@@ -13,13 +13,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
+from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.ports import ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
+from luxrelay.client._core.subscriptions.paging import STALE_PAGES_MAX
 from luxrelay.client._core.topics import Topics
-from luxrelay.client.calls import Query
+from luxrelay.client._core.witnesses.lag_check import proof_of
+from luxrelay.client._core.witnesses.polling import HEADS_PER_PAGE
 
 Heads = dict[NamespaceId, Head]
 _LOOKUPS_MIN: Final = 16
@@ -27,7 +30,6 @@ _LOOKUPS_MIN: Final = 16
 _LISTED_PER_LOOKUP: Final = 32
 """Listing is put off until the lookups are so large a part of the lanes, so that the cost of a few
 gaps does not grow with the number of senders."""
-HEADS_PER_PAGE: Final = 1000
 _UNPROVEN_MAX: Final = 16
 """Heads for which a relay shows no header before it is asked for no more."""
 
@@ -96,7 +98,7 @@ class RelayHeads:
             return await patiently(self._runtime, partial(relay.head, lane))
         if period.listed is None:
             period.listed = {}  # if the listing fails, the relay lacks everything for this period
-            period.listed = await self._list(relay, self._topics.scopes)
+            period.listed = await self.listing(relay, self._topics.scopes)
             period.until = self._runtime.now() + self._relays.failover_s
         return period.listed.get(lane) or Head(namespace_id=lane, parent_id=lane)
 
@@ -116,7 +118,7 @@ class RelayHeads:
 
         async def ask(relay: ReadRelay) -> None:
             with suppress(*FAULTS):
-                listings[relay] = await self._list(relay, parents)
+                listings[relay] = await self.listing(relay, parents)
 
         others = self._relays.responsive_others(self._relays.current)
         await self._runtime.together([partial(ask, each) for each in others])
@@ -138,31 +140,38 @@ class RelayHeads:
     async def _raise_by_proof(self, relay: ReadRelay, claims: Heads, found: Heads) -> None:
         unproven = 0
         for lane, claim in claims.items():
-            seq, known = claim.latest_seq, found.get(lane, Head(namespace_id=lane, parent_id=lane))
-            is_later = (seq, claim.latest_timestamp) > (known.latest_seq, known.latest_timestamp)
-            if not (claim.messages and is_later):
+            end = ReportedHead(lane, claim.parent_id, claim.latest_seq, claim.latest_timestamp)
+            known = found.get(lane, Head(namespace_id=lane, parent_id=lane))
+            if not claim.messages or end[2:] <= (known.latest_seq, known.latest_timestamp):
                 continue
             await self._look_up(relay, claim)
-            query = Query(namespace_id=lane, after_seq=seq - 1, to_seq=seq, limit=1)
-            page = await patiently(self._runtime, partial(relay.page, query))
-            headers = [each.header for each in page.messages if self._topics.is_parent(each)]
-            if headers and (headers[0].namespace_id, headers[0].seq) == (lane, seq):
-                found[lane] = replace(
-                    claim, latest_timestamp=headers[0].timestamp, newest_timestamp=0
-                )
+            proof = await patiently(self._runtime, partial(proof_of, relay, end))
+            if proof is not None and self._topics.is_parent(proof):
+                found[lane] = replace(claim, newest_timestamp=0)
             elif (unproven := unproven + 1) == _UNPROVEN_MAX:
                 return
 
-    async def _list(self, relay: ReadRelay, parents: Sequence[NamespaceId | str]) -> Heads:
+    async def listing(
+        self,
+        relay: ReadRelay,
+        scopes: Sequence[NamespaceId | str],
+        pages_max: int = 0,
+        note: Callable[[int], None] = lambda _: None,
+    ) -> Heads:
+        """Return a relay's heads; ``note`` is told after each page how many there are so far.
+
+        A listing may be cut short. A lane that is left out is then read again, and not repeated.
+        """
         found: Heads = {}
-        for parent in parents:
-            cursor = ""
-            for _ in range(2 * self._lanes_max // HEADS_PER_PAGE):
-                page, cursor = await patiently(
-                    self._runtime, partial(relay.heads, parent, cursor, HEADS_PER_PAGE)
-                )
-                own = (x for x in page if isinstance(parent, str) or x.parent_id == parent)
+        for scope in scopes:
+            cursor, stale = "", 0
+            for _ in range(pages_max or 2 * self._lanes_max // HEADS_PER_PAGE):
+                call, before = partial(relay.heads, scope, cursor, HEADS_PER_PAGE), len(found)
+                page, cursor = await patiently(self._runtime, call)
+                own = (x for x in page if isinstance(scope, str) or x.parent_id == scope)
                 found |= {each.namespace_id: each for each in own}
-                if not cursor or len(found) > self._lanes_max:
+                note(len(found))
+                stale += len(found) == before
+                if not cursor or stale > STALE_PAGES_MAX or len(found) > self._lanes_max:
                     break
         return found

@@ -36,14 +36,19 @@ from luxrelay.client._core.event_log import summarize
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.reader.actions import LaneSnapshot, Passed
+from luxrelay.client._core.reader.actions import Passed
 from luxrelay.client._core.reader.lanes import ReaderMemory
+from luxrelay.client._core.reader.saved import SavedLane
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
 from luxrelay.client._core.subscriptions.handover import ThreadHandover
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
-from luxrelay.client._core.subscriptions.position import SubscriberPosition, message_record
+from luxrelay.client._core.subscriptions.position import (
+    SubscriberPosition,
+    lane_record,
+    message_record,
+)
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began
@@ -165,7 +170,7 @@ class ClientSubscription(Activity):
             return [(self._topics, self._start)]
         parts: dict[StoredStart | None, list[str]] = {}
         for topic, name in self._topics.names.items():
-            start = None if topic in self.position.sequences else self._start
+            start = None if topic in self.position.lanes else self._start
             parts.setdefault(start, []).append(name)
         most = self._core.first_limits.number("subscriptionNamespacesMax", _TOPICS_PER_STREAM)
         whole = {x: Topics(y) if len(parts) > 1 else self._topics for x, y in parts.items()}
@@ -179,7 +184,7 @@ class ClientSubscription(Activity):
         self._take_back()
         # What follows the last message; without it the next run might report a loss.
         for event in self._queue if self._in_hand is None else ():
-            if not isinstance(event, Reached | Passed | LaneSnapshot | Live):
+            if not isinstance(event, Reached | Passed | SavedLane | Live):
                 break
             self._note(event)
         await self._log.compact()
@@ -199,7 +204,7 @@ class ClientSubscription(Activity):
     async def take(self, timeout_s: float | None, receiving: Receiving) -> TopicMessage | None:
         """Count the previous message as handled and return the next; None after the timeout."""
         self.handled()
-        if len(self.position.sequences) > 2 * self._lanes_max:  # older relays send no horizon
+        if len(self.position.lanes) > 2 * self._lanes_max:  # older relays send no horizon
             self._prune()
         if self._log.needs_snapshot:
             await self._log.compact()
@@ -337,11 +342,11 @@ class ClientSubscription(Activity):
                 self._reach(event)
             case Passed(message):
                 self._record(message)
-            case LaneSnapshot(lane, parent):
+            case SavedLane(name, parent):
                 # Every feed has a lane whose topic was unknown, and only one reads it.
-                if parent is not None or lane not in self.position.parents:
+                if parent is not None or self.position.lanes.get(name, event).parent is None:
                     self.position.set(event)
-                    self._log.add(self.position.lane_record(lane), at_once=True)
+                    self._log.add(lane_record(event), at_once=True)
             case Beyond():
                 return replace(event, file=self._log.name)
             case Missed(since_ms):
@@ -355,7 +360,7 @@ class ClientSubscription(Activity):
     def _reach(self, reached: Reached) -> None:
         progress = reached.progress
         self._log.add(self.position.advance_to(progress, reached.topics), at_once=True)
-        if self._sweeps.is_due(len(self.position.sequences)):
+        if self._sweeps.is_due(len(self.position.lanes)):
             self._prune()
         queued = (each.parent for each in self._queue if isinstance(each, Message))
         if not any(feed.searches for feed in self._feeds):  # their messages need names too

@@ -54,7 +54,7 @@ class LagCheck:
         place: Place,
     ) -> None:
         self._runtime, self._relays, self._wanted, self._place = runtime, relays, wanted, place
-        self._claims = HeadClaims(wanted._scopes, relays.topics, relays.probes, self._is_owed)  # noqa: SLF001
+        self._claims = HeadClaims(wanted.namespaces, relays.topics, relays.probes, self._is_owed)
         self.watch = StreamWatch(runtime, relays, witnesses, self._claims)
         self._proven: deque[tuple[bytes, int, int]] = deque(maxlen=_PROVEN_MAX)
         """The heads that were shown, so that one message cannot move the reader twice."""

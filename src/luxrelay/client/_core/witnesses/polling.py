@@ -18,7 +18,7 @@ from luxrelay.client._core.ports import Probe
 from luxrelay.client._core.witnesses.claims import HeadClaims
 from luxrelay.errors import ClientRefusedError
 
-_HEADS_PER_PAGE: Final = 1000
+HEADS_PER_PAGE: Final = 1000
 _PAGES_MAX: Final = 16
 """Further pages of one topic or pattern in one poll; the next poll goes on behind them."""
 _FULL_PAGE: Final = 100
@@ -80,7 +80,7 @@ class WitnessPoll:
             (number, cursor), account.listing = account.listing, (0, "")  # after a failure
             heads, following = list[Head](), ""
             with suppress(ClientRefusedError):  # the token may allow the other scopes
-                heads, following = await probe.heads(scopes[number], cursor, _HEADS_PER_PAGE)
+                heads, following = await probe.heads(scopes[number], cursor, HEADS_PER_PAGE)
             number += not following
             account.listing = (number, following) if number < len(scopes) else None
             stored = (x for x in heads if x.messages)

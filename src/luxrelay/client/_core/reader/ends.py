@@ -1,0 +1,194 @@
+"""`EndCheck`: finds the withheld end of a lane, which leaves no hole, by the witnesses' heads.
+
+Nothing follows from a head until the witness has shown its message. A relay that withholds can look
+like a slow link, so what follows depends on the stream. There is no I/O here.
+
+| The stream, since the last check | A head that is a period old |
+|---|---|
+| was quiet, has since been called complete, or its relay admits the lag | is fetched, and named |
+| was busy, and has brought nothing as old as the head | is fetched a period later, in parts |
+| was busy with older messages, as in a backlog | likewise, once its lane has stood for a turn |
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from luxrelay._model.pacing import MIN_BYTES_PER_S
+from luxrelay.bus.answers import Gap
+from luxrelay.client._core.reader.actions import FetchRanges, Lacks, Leave, Prove, Steps
+from luxrelay.client._core.reader.search import Found, GapSearch
+from luxrelay.client._core.reader.verdicts import RangeAnswer
+from luxrelay.client._core.witnesses.claims import LOOKUPS_MAX, TURN_PERIODS, HeadClaim, HeadClaims
+from luxrelay.client.values import Message
+
+_BUSY_PERIODS: Final = 2
+_BUSY_MESSAGES_MAX: Final = 16
+"""Fetched in one check beside a busy stream, which may bring them too."""
+_BACKLOG_PER_S: Final = 20
+"""Messages of a stream that counts as reading a backlog: about the slowest link's rate."""
+_BACKLOG_PATIENCE: Final = 4
+"""By this factor such a stream is left later, and still within the default time to live."""
+
+
+class Load(NamedTuple):
+    """What has occupied the stream since the last check."""
+
+    received_bytes: int = 0
+    """On its connection, also for other streams."""
+    was_paused: bool = False
+    """It was not read for a while, as during a search."""
+    is_behind: bool = False
+    """A new message has had to wait for the application."""
+
+
+class EndCheck:
+    """Of one reader, over all its streams."""
+
+    def __init__(self, search: GapSearch, claims: HeadClaims) -> None:
+        self.table, self.claims = search.table, claims
+        self._search, self._period_s = search, search.period_s
+        self.moved_at = self.checked_at = self._taken_at = -math.inf
+        self._taken, self._oldest_ms = 0, math.inf
+        """How many messages the stream has brought since the last check, and the oldest of them."""
+        self._patience = TURN_PERIODS
+        """The periods after which a slow relay is left; it doubles, for the link may be slow."""
+
+    def note(self, time_ms: int) -> None:
+        """Count a message of the stream."""
+        self._taken, self._taken_at = self._taken + 1, self.table.now
+        self._oldest_ms = min(self._oldest_ms, time_ms)
+
+    def check(self, load: Load) -> Steps[None]:
+        """Compare the witnesses' heads with what has arrived; call it about once a period."""
+        now, stream = self.table.now, self._search.stream
+        span_s, self.checked_at = now - self.checked_at, now
+        taken, oldest_ms = self._taken, self._oldest_ms
+        self._taken, self._oldest_ms = 0, math.inf
+        if self._periods(self.moved_at) < 1 or (load.is_behind and not taken):
+            return
+        is_busy = stream.is_open and (
+            load.received_bytes >= MIN_BYTES_PER_S * span_s or load.was_paused or load.is_behind
+        )
+        if not self.table.has_begun:
+            waited = self._periods(stream.opened_at) / (_BACKLOG_PATIENCE if is_busy else 1)
+            if stream.is_open and waited >= self._patience:
+                self._patience *= 2
+                yield Leave(None, "the subscription has not begun")
+            return
+        waiting: list[tuple[int, HeadClaim]] = []
+        for witness in sorted(self.claims.accounts.keys() - {stream.relay}):
+            unmet = self.claims.unmet(witness, self.table.now, self._period_s)
+            overdue = [each for each in unmet if not is_busy or self._is_passed(each)]
+            overdue = overdue or (yield from self._admitted(unmet))
+            yield from self._fetch_heads(witness, overdue, stream.relay)
+            if self._search.stream.relay != stream.relay or (is_busy and not stream.is_open):
+                return
+            slow = [x for x in reversed(unmet) if is_busy and self.table.owes(x.end)]
+            yield from self._fetch_heads(
+                witness, filter(partial(self._stays_away, oldest_ms), slow)
+            )
+            waiting += [(witness, each) for each in slow if self.table.owes(each.end)]
+        if not waiting:
+            self._patience = TURN_PERIODS
+        elif not load.is_behind:
+            factor = _BACKLOG_PATIENCE if taken >= _BACKLOG_PER_S * span_s else 1
+            yield from self._leave_if_slow(*min(waiting, key=lambda x: x[1].since), factor)
+
+    def _periods(self, since: float) -> float:
+        """Return the periods since a time, of which only those at the stream's relay count."""
+        return (self.table.now - max(since, self.moved_at)) / self._period_s
+
+    def _is_passed(self, claim: HeadClaim) -> bool:
+        """Return whether the relay has sent all that it had stored a period after a head came."""
+        stream = self._search.stream
+        due_s = max(0.0, claim.since + self._period_s - stream.opened_at)
+        return (
+            stream.began.now_ms > 0 and stream.began.now_ms + 1000 * due_s <= self.table.complete_ms
+        )
+
+    def _stays_away(self, oldest_ms: float, claim: HeadClaim) -> bool:
+        if claim.end.timestamp < oldest_ms:
+            return self._periods(claim.since) >= _BUSY_PERIODS
+        lane = self.table.peek(claim.end.lane)
+        is_overtaken = lane.moved_at < self._taken_at  # or the whole stream has stood
+        return is_overtaken and self._periods(max(claim.since, lane.moved_at)) >= TURN_PERIODS
+
+    def _admitted(self, claims: Sequence[HeadClaim]) -> Steps[list[HeadClaim]]:
+        """Return a head of which the stream's relay admits that it lacks it, if one is found."""
+        for claim in islice((each for each in claims if not each.is_held), LOOKUPS_MAX):
+            if (lacks := (yield Lacks(claim.end))) is not False:
+                return [claim] if lacks else []
+            claim.is_held = True
+        return []
+
+    def _fetch_heads(
+        self, witness: int, claims: Iterable[HeadClaim], accused: int | None = None
+    ) -> Steps[None]:
+        """Fetch lanes up to the heads that a witness can show; in part, unless one is accused."""
+        table, began = self.table, self.table.now
+        room = _BUSY_MESSAGES_MAX * (accused is None)
+        for claim in claims:
+            if table.now > began + self._period_s:  # the other witnesses must not wait
+                return
+            if not table.owes(claim.end):
+                continue
+            if (proof := (yield from self._proof(witness, claim))) is None:
+                return
+            yield from self._fetch_up_to(witness, proof, found := Found(room))
+            if found.is_full:
+                return
+            self.claims.drop(witness, claim, table.now)
+            room -= found.count * bool(room)
+            if accused is not None and (
+                yield from self._search.name(accused, claim.end.lane, found)
+            ):
+                return
+
+    def _proof(self, witness: int, claim: HeadClaim) -> Steps[Message | None]:
+        answer: RangeAnswer | None = yield Prove(witness, claim.end)
+        proof = answer.messages[0] if answer and answer.messages else None
+        if proof is not None and proof.header.seq != claim.end.seq:
+            # It has to wait too, or a witness could show a message a moment before the stream does.
+            end = claim.end._replace(seq=proof.header.seq, timestamp=proof.header.timestamp)
+            if self.table.owes(end):
+                self.claims.drop(witness, claim, self.table.now)
+                self.claims.add(witness, [end], self.table.now)
+                return None
+            proof = None
+        shows, turn_s = None if answer is None else bool(proof), TURN_PERIODS * self._period_s
+        self.claims.answered(witness, claim, self.table.now, turn_s, shows=shows)
+        return proof
+
+    def _fetch_up_to(self, witness: int, proof: Message, found: Found) -> Steps[None]:
+        table, header, name = self.table, proof.header, proof.header.namespace_id
+        lane = table.get(name, proof.parent)
+        table.senders.wants(proof)
+        # A witness that keeps messages for longer may have the lane from before it began again.
+        is_repeat = header in table.ids and header.timestamp < lane.newest_ms
+        if is_repeat or table.senders.wants_lane(name) is False:
+            return
+        if table.precedes_start(lane, proof):
+            return
+        # The stream's relay has a vote too: it may be honest and behind, and the witness a liar.
+        relays = sorted(
+            [*self._search.others, self._search.stream.relay], key=lambda x: x != witness
+        )
+        if header.seq <= lane.seq:
+            fetch = FetchRanges(0, name, [(1, header.seq)], 0, lane.date_ms + 1, True)
+            yield from self._search.newer(fetch, [witness], found)
+        if (first := table.get(name).seq + 1) < header.seq:
+            hole = Gap(name, first, header.seq - 1, "missing", None, proof.parent)
+            yield from self._search.fill(hole, [(first, hole.last)], relays, (), found)
+        if not found.is_full:
+            self._search.take_fetched(witness, proof, found)
+
+    def _leave_if_slow(self, witness: int, claim: HeadClaim, factor: int) -> Steps[None]:
+        is_due = self._periods(claim.since) >= self._patience * factor
+        if is_due and (yield from self._proof(witness, claim)):
+            self._patience *= 2
+            yield Leave(witness, "it is slow to deliver messages that another relay has")

@@ -1,0 +1,115 @@
+"""What is saved of a lane while it is read, and after it is retired. There is no I/O here.
+
+A lane that a relay's horizon has passed is no longer named to relays. But the horizon is only a
+relay's word, and a reader that forgot the lane could not see a hole before its next message. So the
+last `RETIRED_MAX` are remembered. Beyond that only a time remains, up to which an unknown lane may
+have been read.
+"""
+
+from __future__ import annotations
+
+import struct
+from base64 import b64decode, b64encode
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Any, Final
+
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, within, without
+
+RETIRED_MAX: Final = 8192
+_KEY_BYTES: Final = 8
+_ROW: Final = struct.Struct(f">{_KEY_BYTES}sQQQ")
+
+
+@dataclass(slots=True)
+class SavedLane:
+    """The position in one lane."""
+
+    name: NamespaceId
+    parent: NamespaceId | None = None
+    seq: int = 0
+    """Up to here everything is delivered, precedes the start, or was a gap."""
+    dated_seq: int = 0
+    newest_ms: int = 0
+    """Nothing up to `dated_seq` is dated later; 0 if no date is known."""
+    origin: tuple[int, int] = 0, 0
+    """The start has passed over what is at or below this sequence and timestamp.
+
+    An excused gap sets only the sequence. A lane without any date gets only a time, to retire by.
+    """
+    gaps: SeqRanges = ()
+    """Those that are still asked for."""
+    quiet: SeqRanges = ()
+    """The parts of them whose end is no news: they were reported as final, or precede the start."""
+
+    @property
+    def date_ms(self) -> int:
+        """The time by which it is retired; 0 if it has none yet."""
+        return self.newest_ms or self.origin[1]
+
+    def fields(self) -> tuple[Any, ...]:
+        """Return the fields of this class, for a copy."""
+        dated = self.dated_seq, self.newest_ms
+        return self.name, self.parent, self.seq, *dated, self.origin, self.gaps, self.quiet
+
+    def advance(self, seq: int, time_ms: int) -> None:
+        """Move past a message, or take it out of its gap."""
+        self.dated_seq, self.newest_ms = max(self.dated_seq, seq), max(self.newest_ms, time_ms)
+        if seq > self.seq:
+            self.seq = seq
+        elif self.gaps:
+            self.gaps = without(self.gaps, seq)[-GAPS_MAX:]
+
+    def set_back(self, seq: int) -> None:
+        """Forget what lies above a sequence, because it was signed again."""
+        self.seq, self.dated_seq = seq, min(self.dated_seq, seq)
+        self.gaps, self.quiet = within(self.gaps, 1, seq), within(self.quiet, 1, seq)
+
+    def is_behind(self, horizon_ms: int, now_ms: int) -> bool:
+        """Return whether it may be retired; without a date, it is given the present time."""
+        if not self.date_ms and now_ms and not self.quiet:
+            self.origin = 0, now_ms
+            return False
+        return 0 < self.date_ms <= horizon_ms and not self.gaps
+
+
+class RetiredLanes:
+    """By the last bytes of their ids."""
+
+    def __init__(self) -> None:
+        self._ends: OrderedDict[bytes, tuple[int, ...]] = OrderedDict()
+        self.forgotten_ms = 0
+        """The newest date of a lane that is no longer remembered."""
+
+    def get(self, lane: NamespaceId) -> tuple[int, ...] | None:
+        """Return the sequence, the date and the origin of a lane, if it is remembered."""
+        return self._ends.get(lane[-_KEY_BYTES:])
+
+    def add(self, lane: SavedLane) -> None:
+        """Remember the end of a lane; one with an open gap is read again instead."""
+        self.discard(lane.name)
+        if lane.seq and not lane.gaps:
+            self._ends[lane.name[-_KEY_BYTES:]] = lane.seq, lane.date_ms, lane.origin[0]
+        if len(self._ends) > RETIRED_MAX:
+            _, (_, date_ms, _) = self._ends.popitem(last=False)
+            self.forgotten_ms = max(self.forgotten_ms, date_ms)
+
+    def discard(self, lane: NamespaceId) -> None:
+        """Have a lane read from its beginning when it is next met."""
+        self._ends.pop(lane[-_KEY_BYTES:], None)
+
+    def snapshot(self) -> list[Any]:
+        """Return the state, as JSON."""
+        ends = self._ends.items()  # earlier releases have saved any number that a relay sent
+        rows = (_ROW.pack(key, *(min(max(0, x), MAX_U64) for x in end)) for key, end in ends)
+        return [self.forgotten_ms, b64encode(b"".join(rows)).decode()]
+
+    def restore(self, snapshot: Any) -> None:
+        """Load a snapshot; raises what a wrong form raises."""
+        forgotten_ms, text = snapshot
+        if len(rows := b64decode(text, validate=True)) % _ROW.size:
+            raise ValueError("the retired lanes are cut off")
+        self._ends = OrderedDict((key, tuple(end)) for key, *end in _ROW.iter_unpack(rows))
+        self.forgotten_ms = int(forgotten_ms)

@@ -1,0 +1,240 @@
+"""`GapSearch`: asks the relays for what a stream has not delivered, and names a relay for that.
+
+Every relay that does not give a message has a vote on its gap. A relay is named for a message that
+another has given, unless it has declared that it lacks it. There is no I/O here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from luxrelay._model.events import Withheld
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.seq_ranges import SeqRanges, within
+from luxrelay.client._core.reader.actions import FetchRanges, Leave, Steps
+from luxrelay.client._core.reader.lanes import Lane, LaneTable
+from luxrelay.client._core.reader.verdicts import GapVerdict, RangeAnswer, judge
+from luxrelay.client._wire.events import Began
+from luxrelay.client.values import Message
+
+WAIT_PERIODS: Final = 12
+"""The wait for a relay that has not confirmed a gap: a minute by default."""
+
+_Answers = tuple[RangeAnswer | None, ...]
+
+
+@dataclass(slots=True)
+class StreamState:
+    """The stream, or the last one."""
+
+    relay: int
+    opened_at: float
+    has_start: bool = False
+    """The relay was asked to choose where lanes without a position begin."""
+    is_open: bool = False
+    began: Began = Began({})  # noqa: RUF009  it is frozen
+    expired_ms: int = 0
+    """The relay has declared that it lacks what is dated up to here."""
+    waiting: dict[NamespaceId, int] = field(default_factory=dict)
+    """Up to where it has declared that it lacks the ends of lanes."""
+    drops_lanes: bool = False
+    forgotten_ms: int = 0
+    """`LaneTable.forgotten_ms` when it began."""
+
+
+@dataclass(slots=True)
+class Found:
+    """The new messages of one search, and the first relay that gave one."""
+
+    limit: int = 0
+    count: int = 0
+    relay: int = 0
+    parent: NamespaceId | None = None
+    first: int = 0
+    last: int = 0
+    newest_ms: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the search has to end."""
+        return 0 < self.limit <= self.count
+
+
+class GapSearch:
+    """Relays are their indexes in ``places``."""
+
+    def __init__(self, table: LaneTable, places: Sequence[str], period_s: float) -> None:
+        self.table, self._places, self.period_s = table, places, period_s
+        self.stream = StreamState(0, 0.0)
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether the stream may continue a lane of which the table knows nothing any more."""
+        return self.table.forgotten_ms != self.stream.forgotten_ms
+
+    @property
+    def others(self) -> list[int]:
+        """The relays but the stream's, in the order in which they are asked."""
+        count, own = len(self._places), self.stream.relay
+        return [(own + step) % count for step in range(1, count)]
+
+    def fill(
+        self, gap: Gap, ranges: SeqRanges, relays: Sequence[int], given: _Answers, found: Found
+    ) -> Steps[None]:
+        """Deliver what the relays have of a new gap, and report the rest."""
+        table, name = self.table, gap.namespace_id
+        if table.senders.wants_lane(name) is False:
+            table.settle(GapVerdict(gap, True, 0, False), is_excused=True)
+            return
+
+        def lacking(first: int, last: int, answers: _Answers) -> None:
+            for verdict in judge(replace(gap, first=first, last=last), (*given, *answers)):
+                table.settle(verdict, is_excused=self._is_excused(gap, verdict, bool(given)))
+
+        # An archive would bring all the past of a lane that was forgotten.
+        stored_only = table.get(name).is_fresh and table.forgotten_ms > 0
+        fetch = FetchRanges(0, name, ranges, stored_only=stored_only)
+        yield from self._search(fetch, relays, found, lacking)
+
+    def _is_excused(self, gap: Gap, verdict: GapVerdict, is_of_stream: bool) -> bool:
+        """Return whether a gap precedes the first run, or is of a lane that was forgotten.
+
+        Dates are a relay's word. So no excuse holds above a message that was delivered, and an
+        excused gap is still asked for until it is confirmed.
+        """
+        table = self.table
+        if not table.get(gap.namespace_id).is_fresh:
+            return False
+        start = table.start_of(gap.parent_id, gap.topic)
+        if gap.final and gap.newest_ms:
+            return gap.newest_ms <= max(*start, table.horizon_ms * (table.forgotten_ms > 0))
+        if gap.final:  # what expired at the peers is undated; a new reader meets it before progress
+            is_new_reader = start.passed_ms > 0 and not table.horizon_ms
+            return is_new_reader and verdict.gap.reason == "expired"
+        is_declared = is_of_stream and table.get(gap.namespace_id).skipped_by is None
+        return verdict.deleted_at > 0 and (not is_declared or self.has_forgotten)
+
+    def _search(
+        self,
+        fetch: FetchRanges,
+        relays: Sequence[int],
+        found: Found,
+        lacking: Callable[[int, int, _Answers], None],
+        answers: _Answers = (),
+    ) -> Steps[None]:
+        """Ask the first relay, and the following ones for what it lacks, in order of sequence."""
+        if not relays:
+            for first, last in fetch.ranges:
+                lacking(first, last, answers)
+            return
+        relay, ranges, has_more = relays[0], fetch.ranges, True
+        while ranges and has_more and not found.is_full:
+            limit = max(0, found.limit - found.count)
+            answer = yield from self._ask(fetch._replace(relay=relay, ranges=ranges, limit=limit))
+            has_more = answer is not None and answer.has_more
+            for message in (*(answer.messages if answer else ()), *[None] * (not has_more)):
+                seq = MAX_U64 + 1 if message is None else message.header.seq
+                if (below := within(ranges, 1, seq - 1)) and not found.is_full:
+                    rest = fetch._replace(ranges=below)
+                    yield from self._search(rest, relays[1:], found, lacking, (*answers, answer))
+                ranges = within(ranges, seq + 1, MAX_U64)
+                if message is not None and not found.is_full:
+                    self.take_fetched(relay, message, found)
+
+    def _ask(self, fetch: FetchRanges) -> Steps[RangeAnswer | None]:
+        answer: RangeAnswer | None = yield fetch
+        if answer is None:
+            return None
+        table, stream = self.table, self.stream
+        if fetch.relay == stream.relay and not fetch.is_urgent:
+            # It may have forgotten the lane, and its floor with it.
+            is_old = 0 < table.get(fetch.lane).date_ms <= table.horizon_ms
+            return answer._replace(expired_to=MAX_U64) if is_old else answer
+        if answer.window_ms is None:
+            return answer
+        window_ms = max(answer.window_ms, table.horizon_ms + 1, stream.expired_ms + 1)
+        return answer._replace(window_ms=window_ms)
+
+    def take_fetched(self, relay: int, message: Message, found: Found) -> None:
+        """Deliver a message that a relay was asked for, unless it has a hole below it."""
+        table, header = self.table, message.header
+        message = replace(message, late=False, completes=False, contested=False)
+        table.restart(message, fetched=True)
+        has_hole = header.seq > table.get(header.namespace_id).seq + 1
+        if not has_hole and table.take(message, fetched=True, is_old=True):
+            if not found.first:
+                found.relay, found.parent, found.first = relay, message.parent, header.seq
+            found.count, found.last = found.count + 1, max(found.last, header.seq)
+            found.newest_ms = max(found.newest_ms, header.timestamp)
+
+    def newer(self, fetch: FetchRanges, relays: Sequence[int], found: Found) -> Steps[None]:
+        """Deliver what was signed again in a range; each relay is asked for all of it."""
+        for relay in relays:
+            yield from self._search(fetch, [relay], found, lambda *_: None)
+
+    def refill(self) -> Steps[None]:
+        """Ask all relays for the open gaps; those of an earlier run no stream would fill."""
+        table = self.table
+        for name in list(table.unsettled):
+            source, found = self.stream.relay, Found()
+            if (lane := table.lanes.get(name)) is not None and lane.gaps:
+                yield from self._refill_lane(name, lane, found)
+            if (lane := table.lanes.get(name)) is not None and lane.doubt:
+                since, seq, newest_ms = lane.doubt
+                if self._has_waited(since):
+                    lane.doubt = None
+                fetch = FetchRanges(0, name, [(1, seq - 1)], 0, newest_ms + 1, True, False)
+                yield from self.newer(fetch, self.others, Found())
+            if (lane := table.lanes.get(name)) is None or not (lane.gaps or lane.doubt):
+                del table.unsettled[name]
+            if lane is not None and lane.skipped_by == source:
+                yield from self.name(source, name, found)
+
+    def _refill_lane(self, name: NamespaceId, lane: Lane, found: Found) -> Steps[None]:
+        table, pending = self.table, [0]
+        wait = lane.wait if lane.wait and lane.wait[1] >= lane.gaps[0][0] else None
+        waited_to = wait[1] if wait and self._has_waited(wait[0]) else 0
+        evicted_to, date_ms = lane.evicted_to, lane.date_ms
+        # An excused gap that is no longer quiet has become a hole, and was never reported.
+        excused_to = 0 if lane.origin[1] else lane.origin[0]
+
+        def lacking(first: int, last: int, answers: _Answers) -> None:
+            reason = "evicted" if first <= evicted_to else "missing"
+            # The lane may have been set back meanwhile.
+            gap = Gap(name, first, min(last, table.get(name).seq), reason, newest_ms=date_ms)
+            for verdict in judge(gap, answers, waited_to):
+                table.settle(verdict, is_news=verdict.gap.first <= excused_to)
+                if verdict.deleted_at and not (verdict.is_confirmed or verdict.is_disputed):
+                    pending.append(verdict.gap.last)
+
+        fetch = FetchRanges(0, name, lane.gaps, is_urgent=False)
+        yield from self._search(fetch, [self.stream.relay, *self.others], found, lacking)
+        begun = (table.now, pending[-1]) if waited_to or not wait else wait
+        (lane := table.get(name)).wait = begun if pending[-1] else None
+        if excused_to and not lane.origin[1]:
+            lane.origin = min(excused_to, lane.quiet[-1][1] if lane.quiet else 0), 0
+
+    def _has_waited(self, since: float) -> bool:
+        return self.table.now - since >= WAIT_PERIODS * self.period_s
+
+    def name(self, accused: int, name: NamespaceId, found: Found) -> Steps[bool]:
+        """Name a relay for messages that another has given, and leave it, unless it is excused."""
+        stream = self.stream
+        if not found.count or accused != stream.relay or found.relay == accused:
+            return False
+        is_declared = found.last <= stream.waiting.get(name, 0) or stream.drops_lanes
+        if is_declared or found.newest_ms <= stream.expired_ms:
+            return False
+        was_open = stream.is_open  # between two connections it could not have delivered them
+        reason, parent = "another relay has messages that it has not delivered", found.parent
+        if not (yield Leave(found.relay, reason, parent)):
+            return False
+        stream.is_open = False
+        if was_open:
+            places = self._places[accused], self._places[found.relay]
+            self.table.emit(Withheld(*places, name, found.first, found.last))
+        return True
