@@ -112,6 +112,12 @@ class History:
         kinds = "erasure", "restarted lane", "outage", "cut", "restart", "loss", "lost ids"
         self.faults = [each for each in kinds if rng.random() < 0.4]
         self.signers = [signer(n, rng.choice(self.topics)) for n in range(1, rng.randint(2, 4))]
+        episodes = self._hidden_beginning, self._erased_end, self._absent_keeper
+        self.episode = random.Random(f"episode {seed}").choice([*episodes, *[None] * 12])
+        """A coincidence that independent draws almost never give; it has a sender of its own."""
+        if self.episode == self._absent_keeper:
+            for relay in self.honest:
+                relay.ttl_ms = 600_000 if relay is self.honest[-1] else 20_000
         self.eras, self.published, self.story = Counter(), {}, []
         self.delivered, self.gaps, self.named, self.open_gaps = defaultdict(list), [], [], []
         self.disturbed, self.started_at = [], math.inf
@@ -140,6 +146,9 @@ class History:
             plan += [(rng.uniform(START_S, BUSY_S), actions[kind]) for _ in range(count)]
         if "outage" in self.faults and len(self.relays) > 1 and self.honest:
             plan.append((rng.uniform(START_S - 20, BUSY_S), self._outage))
+        if self.episode:
+            self.signers.append(signer(len(self.signers) + 1, self.topics[0]))
+            plan.append((START_S - 30, partial(self.episode, len(self.signers) - 1)))
         async with trio.open_nursery() as self._tasks:
             self._tasks.start_soon(self._read)
             for at, action in sorted(plan, key=lambda each: each[0]):
@@ -179,17 +188,20 @@ class History:
         for times in entry.kept.values():
             times[1] = min(times[1], trio.current_time())
 
-    async def _erase(self):
+    async def _erase(self, lane=None):
+        """Erase a recent message, or the last one of a lane."""
         settled = [x for x in self.published.values() if x.at < trio.current_time() - LAG_S]
+        settled = [x for x in settled if lane in {None, x.message.header.namespace_id}]
         if settled := [x for x in settled if x.era == self.eras[x.message.header.namespace_id]]:
-            self.tell("erase", entry := self.rng.choice(settled[-8:]))
+            self.tell("erase", entry := settled[-1] if lane else self.rng.choice(settled[-8:]))
             self._remove(entry)
             self._erased_lanes.add(entry.message.header.namespace_id)
             for relay in self.honest:
                 relay.erase(entry.message.header.namespace_id, seq_of(entry.message))
 
-    async def _restart_lane(self):
-        old = self.signers[number := self.rng.randrange(len(self.signers))]
+    async def _restart_lane(self, number=None):
+        number = self.rng.randrange(len(self.signers)) if number is None else number
+        old = self.signers[number]
         lane, above = old.namespace_id, self.rng.choice([0, self.rng.randrange(old.next_seq)])
         self.tell("restart lane", lane.hex()[:4], "above", above)
         self.signers[number] = signer(number + 1, self._parent(old), above + 1)
@@ -213,14 +225,16 @@ class History:
         if relay is not self.liar:
             self._disturb(0)
 
-    async def _outage(self):
-        relay, seconds = self.rng.choice(self.honest), self.rng.choice([3, 30])
+    async def _outage(self, relay=None):
+        seconds = 30
+        if relay is None:
+            relay, seconds = self.rng.choice(self.honest), self.rng.choice([3, 30])
         self.tell("outage of", self.relays.index(relay), "for", seconds)
-        relay.is_up = False
+        relay.outages += 1
         relay.cut()
         self._disturb(seconds)
         await trio.sleep(seconds)
-        relay.is_up = True
+        relay.outages -= 1
 
     def _disturb(self, seconds):
         """A witness that has failed is tried again after up to a turn."""
@@ -228,6 +242,34 @@ class History:
 
     async def _restart(self):
         self._stop.set()
+
+    # Episodes, which begin half a minute before the reader does.
+
+    async def _burst(self, number, *hidden):
+        for is_hidden in hidden:
+            self._tasks.start_soon(self._publish, number, is_hidden)
+            await trio.sleep(1 / 8)
+        await trio.sleep(LAG_S + 1)
+
+    async def _hidden_beginning(self, number):
+        """A lane begins again, and the liar shows only its second message."""
+        await trio.sleep_until(START_S + 1)
+        await self._burst(number, False, False, False)
+        await self._restart_lane(number)
+        await self._burst(number, True, False)
+
+    async def _erased_end(self, number):
+        """The liar hides a whole lane, whose head names a message that is erased."""
+        await self._burst(number, True, True)
+        await self._erase(self.signers[number].namespace_id)
+
+    async def _absent_keeper(self, number):
+        """Only one relay still has a message when the reader starts, and that one is away."""
+        await self._burst(number, True)
+        await trio.sleep_until(START_S - 10)
+        await self._burst(number, False)
+        if len(self.relays) > 1:
+            await self._outage(self.honest[-1])
 
     # The reader.
 

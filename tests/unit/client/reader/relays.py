@@ -89,7 +89,7 @@ class HonestRelay:
 
     def __init__(self, ttl_s, allowed=TOPICS):
         self.ttl_ms, self.allowed = 1000 * ttl_s, set(allowed)
-        self.is_up, self.forgotten_ms, self.messages_sent = True, 0, 0
+        self.outages = self.forgotten_ms = self.messages_sent = 0
         self._lanes, self.streams = {}, []
 
     # What happens to it.
@@ -126,6 +126,10 @@ class HonestRelay:
             stream.woken.set()
 
     # What it has.
+
+    @property
+    def is_up(self):
+        return not self.outages
 
     @property
     def expired_ms(self):

@@ -25,15 +25,13 @@ from luxrelay.client._core.moving import impairment
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
 from luxrelay.client._core.topics import Topics
-from luxrelay.client._core.witnesses.claims import TURN_PERIODS, HeadClaim, HeadClaims
+from luxrelay.client._core.witnesses.claims import LOOKUPS_MAX, TURN_PERIODS, HeadClaim, HeadClaims
 from luxrelay.client._core.witnesses.lag_check import proof_of
 from luxrelay.client._core.witnesses.polling import WitnessPoll
 
 _RECENT_PERIODS: Final = 12
 """For so many ``failover_s`` a relay is behind for lack of a job; after that the job is taken to be
 finished, or the relay would never get its members back."""
-_LOOKUPS_MAX: Final = 4
-"""Heads that one comparison looks up, however many a relay claims."""
 
 
 class Destination(NamedTuple):
@@ -193,13 +191,13 @@ class Placement:
         self, claims: HeadClaims, index: int, witness: int, unmet: list[HeadClaim]
     ) -> ReportedHead | None:
         """Return a head that a relay admits it lacks, and whose message the witness shows."""
-        for end in (each.end for each in unmet[:_LOOKUPS_MAX]):
-            head = await self._relays.probes[index].head(end.lane)
+        turn_s = TURN_PERIODS * self._relays.failover_s
+        for claim in unmet[:LOOKUPS_MAX]:
+            head = await self._relays.probes[index].head((end := claim.end).lane)
             if max(head.latest_seq, head.floor_seq) < end.seq:
-                proven = await self._shows(witness, end)
-                until = self._runtime.now() + TURN_PERIODS * self._relays.failover_s
-                claims.judge(witness, proven=proven, ignored_until=until)
-                if proven:
+                shows = await self._shows(witness, end)
+                claims.answered(witness, claim, self._runtime.now(), turn_s, shows=shows)
+                if shows:
                     return end
         return None
 

@@ -117,13 +117,9 @@ class HeadClaims:
         # After a failure the head stays: an honest witness does not repeat one that is unchanged.
         if shows is False:
             self.drop(witness, claim, now)
-        self.judge(witness, proven=bool(shows), ignored_until=now + turn_s * (shows is False))
-
-    def judge(self, witness: int, *, proven: bool, ignored_until: float) -> None:
-        """Count whether a witness has shown a message that it had claimed."""
         account = self.accounts[witness]
-        account.unproven = 0 if proven else account.unproven + 1
+        account.unproven = 0 if shows else account.unproven + 1
         if account.unproven == UNPROVEN_MAX:
             account.claims.clear()
             account.lose_claims()
-            account.unproven, account.ignored_until = 0, ignored_until
+            account.unproven, account.ignored_until = 0, now + turn_s * (shows is False)
