@@ -211,9 +211,7 @@ class Place:
     def _move(self, namespace_id: NamespaceId, seq: int) -> None:
         if seq > self.positions.get(namespace_id, 0):  # over messages whose times are not known
             self.timestamps.pop(namespace_id, None)
-        if seq > self.positions.get(namespace_id, -1):  # they stay in the order in which they moved
-            self.positions.pop(namespace_id, None)
-            self.positions[namespace_id] = seq
+        advance(self.positions, namespace_id, seq)
         if len(self.positions) > max(LANES_MAX, self._lanes_max):
             self._forget(next(each for each in self.positions if each not in self._kept))
 
@@ -223,6 +221,13 @@ class Place:
         self._slot.pop(lane, None)
         self.timestamps.pop(lane, None)
         self.gaps.ranges.pop(lane, None)
+
+
+def advance(positions: dict[NamespaceId, int], lane: NamespaceId, seq: int) -> None:
+    """Raise a lane's position; ``positions`` stay in the order in which they moved."""
+    if seq > positions.get(lane, -1):
+        positions.pop(lane, None)
+        positions[lane] = seq
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

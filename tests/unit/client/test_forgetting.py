@@ -119,8 +119,7 @@ async def test_all_tables_level_off_in_a_subscription_that_never_ends():
             topic, now_ms = f"/shop/1/{n}", T + 10 * n
             notice = Progress(now_ms, now_ms - 50)
             assert await reading.gets(TopicNamed(topic), message(1, now_ms, topic), notice) == [1]
-        position = reading.reader.position
-        assert (len(position.sequences), len(position.checkpoints)) == (1 + 5, 5)
+        assert len(reading.reader.position.lanes) == 1 + 5
         assert len(patterns._learnt) <= 2 * 5 + 1
         relay.up = False
         await trio.sleep(1)
@@ -283,7 +282,7 @@ async def test_the_hole_below_a_continued_lane_ends_at_the_horizon(file):
         await reading.gets(gap(9, 0, "missing"), message(10, T), Progress(T + 1, T - 1))
         await trio.sleep(60)
         await reading.gets()
-        assert LANE in reading.reader.position.gaps.ranges
+        assert reading.reader.position.lanes[LANE].gaps
         await reading.gets(Progress(T + 9, T))
         await trio.sleep(60)
         await reading.gets()

@@ -316,7 +316,7 @@ async def test_a_gap_that_all_answering_relays_call_deleted_is_reported_once(ret
         assert await reader.gets(30) == []
         c.up = returns
         assert await reader.gets(2 * TURN_S) == [1, 2] * returns
-        assert not reader.reader.position.gaps.ranges
+        assert not any(each.gaps for each in reader.reader.position.lanes.values())
     assert reader.events == [gap]
 
 
