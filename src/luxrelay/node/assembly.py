@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from luxrelay._api.grpc.server import RelaySyncServer
+from luxrelay._cluster.consortium.table import MemberTable
 from luxrelay._cluster.erasure.eraser import Eraser
 from luxrelay._cluster.erasure.streams import ErasureStreams
 from luxrelay._cluster.link.backlog import WorkKind
@@ -78,6 +79,7 @@ from luxrelay.node._parts.catch_up import (
     displaced_sync_of,
     policy_streams_of,
 )
+from luxrelay.node._parts.consortium import consortium_of
 from luxrelay.node._parts.erasure import erasure_of
 from luxrelay.node._parts.foundation import BaseParts, base_of
 from luxrelay.node._parts.gossip import driver_of, gossip_ingest_of
@@ -133,6 +135,7 @@ class Parts:
     hosted: HostedNamespaces
     names: TopicDirectory
     links: PeerLinks
+    consortium: MemberTable | None
     onward: OnwardGossip
     network: NetworkHealth
     health: Health
@@ -284,6 +287,7 @@ def assemble(
         revocations=revocations,
         revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         links=links,
+        consortium=consortium_of(base, links),
         feed=feed,
         peer_heads=peer_heads,
         first=first,
@@ -351,6 +355,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(parts.links.problems, parts.load.is_high),
         partial(pattern_problems, base),
         parts.certificates.problems,
+        lambda: parts.consortium.problems() if parts.consortium else (),
         partial(policy_problems, parts.policies.store, base.config),
         parts.eraser.problems,
         parts.erasure_streams.problems,

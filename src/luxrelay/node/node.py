@@ -403,6 +403,8 @@ class Node:
                 await nursery.start(parts.driver.run)
                 nursery.start_soon(self._faults.keep, "revocations", parts.revocation_streams.run)
                 nursery.start_soon(self._faults.keep, "erasure orders", parts.erasure_streams.run)
+                if parts.consortium is not None:
+                    nursery.start_soon(self._faults.keep, "roster", parts.consortium.versions.run)
                 await nursery.start(parts.replicas.links.run)
                 exchange = partial(parts.peer_fitness.run, partial(self._offered, parts))
                 nursery.start_soon(self._faults.keep, "peer fitness", exchange)

@@ -13,6 +13,7 @@ import trio
 
 from luxrelay import __version__
 from luxrelay._api.service import GatewayStats
+from luxrelay._cluster.consortium.table import ConsortiumMetrics
 from luxrelay._deprecated import behaves_as
 from luxrelay._model.fitness import Service
 from luxrelay._relay.commit.verdict_counts import PeerVerdicts
@@ -110,6 +111,7 @@ def views_of(
                 channels=channels,
                 policies=parts.policies.store.metrics,
                 streams=parts.links.metrics,
+                consortium=parts.consortium.metrics if parts.consortium else ConsortiumMetrics,
                 fetch_latency=parts.catch_up.blobs.latency.snapshot,
                 blobs=None if parts.blobs.exchange is None else parts.blobs.exchange.counters,
             ),
@@ -128,6 +130,7 @@ def views_of(
             "carry": config.following.carry,
             "patterns": config.patterns,
             "topic_streams": parts.links.view(),
+            "consortium": parts.consortium and parts.consortium.view(),
             "configured_peers": len(config.gossip_peers) + len(config.peering.bootstrap),
             **_fitness_view(parts.fitness.look()),
             "uptime_s": round(readiness.uptime_s(), 1),

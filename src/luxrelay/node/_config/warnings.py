@@ -17,6 +17,7 @@ from luxrelay._relay.limits.capacity import Capacity
 from luxrelay._settings.load import Document
 from luxrelay._settings.units import duration_text
 from luxrelay.bus._topic_warning import topic_warning
+from luxrelay.node._config.consortium import is_public
 from luxrelay.node._config.namespaces import NamespaceEntry
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._parts.peering import outbound_max
@@ -135,6 +136,8 @@ def _contradicted(config: NodeConfig, values: Mapping[str, Any]) -> Iterator[tup
         yield "store.thin_after_ms", "has no effect without a namespace that has a thin_ratio"
     if config.following.carry != "open":
         yield "gossip.follow_demands_per_minute", 'has no effect without gossip.carry = "open"'
+    if config.consortium.roster is not None:
+        yield from _beside_a_roster(config)
     if config.patterns and not config.gossip_peers:
         yield "sync.peers", "does not bring the topics of patterns; list them in gossip.peers too"
         reason = "does not bring the topics of patterns; name each shared topic in a [[namespace]]"
@@ -150,6 +153,21 @@ def _contradicted(config: NodeConfig, values: Mapping[str, Any]) -> Iterator[tup
         names = [entry.partition("=")[0] for entry in values[key]]
         if twice := [name for name in names if names.count(name) > 1]:
             yield key, f"{twice[0]!r} is given twice; the last value counts"
+
+
+def _beside_a_roster(config: NodeConfig) -> Iterator[tuple[str, str]]:
+    """Yield what the roster does not close, and an operator may need open."""
+    gateway = config.gateway
+    if not config.consortium.share:
+        yield "consortium.roster", "no topic crosses without consortium.share"
+    listeners = (gateway.listen, gateway.grpc_listen)
+    if any(
+        x and (is_public(x) or gateway.behind_proxy) and gateway.reads_without_token(x)
+        for x in listeners
+    ):
+        yield "gateway.anonymous", "lets anybody read every topic, whatever the roster says"
+    if is_public(config.http_listen):
+        yield "http.listen", "shows members and the ids of private topics to all who reach it"
 
 
 def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:

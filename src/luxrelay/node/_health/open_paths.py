@@ -33,10 +33,13 @@ def _paths(config: NodeConfig) -> Iterator[str]:
                 f"gateway.{key} ({listen}): {_who(listen)} reads every topic without a token; "
                 'set gateway.anonymous = "nobody"'
             )
-    yield (
-        f"gossip ({', '.join(config.gossip_listen) or 'outbound only'}): any peer reads and "
-        "publishes every topic; admit only your own relays with a firewall"
-    )
+    if config.consortium.roster is None:
+        yield (
+            f"gossip ({', '.join(config.gossip_listen) or 'outbound only'}): any peer reads and "
+            "publishes every topic; admit only your own relays with a firewall"
+        )
+    else:
+        yield "consortium.share: every member reads and publishes those topics"
     may = "reads and publishes" if config.allow_publish else "reads"
     if config.sync_limits.tls_client_ca is None:
         who, remedy = _who(config.sync_listen), "set sync.tls_client_ca, or use a firewall"

@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from luxrelay._cluster.consortium.files import RosterFiles
+from luxrelay._cluster.consortium.table import roster_problems
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.groups.file import (
@@ -26,8 +27,14 @@ from luxrelay._relay.topics.policy_store import read_chains
 from luxrelay.bus._saved_chain import CHAINS_FOLDER
 from luxrelay.errors import ConfigError, LuxRelayError, StoreError
 from luxrelay.gate import is_loopback
+from luxrelay.gossip import PeerId
 from luxrelay.keyfile import read_key_file
-from luxrelay.net.addresses import parse_listen_address, parse_peer_address, peer_id_from_text
+from luxrelay.net.addresses import (
+    parse_listen_address,
+    parse_peer_address,
+    peer_id_from_text,
+    peer_text,
+)
 from luxrelay.net.bans import BanList
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
 from luxrelay.node._parts.foundation import BANS_FILE
@@ -56,7 +63,7 @@ def start_problems(config: NodeConfig, now_ms: int) -> list[ConfigError]:
 
 
 def peer_doubts(config: NodeConfig) -> Iterator[str]:
-    """Yield a warning for a peer that is the relay itself, which a start accepts.
+    """Yield warnings on peers that a start accepts: the relay itself, and those of a roster.
 
     Its own entry beside others is fine, so that all relays can have the same list.
     """
@@ -64,6 +71,7 @@ def peer_doubts(config: NodeConfig) -> Iterator[str]:
     if (identity := config.tokens_dir / IDENTITY_FILE).exists():
         with suppress(LuxRelayError, OSError):  # `start_problems` reports it
             own = peer_id_from_text(peer_id_of(read_key_file(identity)))
+    yield from _roster_doubts(config, own, [peer for _, peer in peers])
     if {peer for _, peer in peers} == {own}:
         yield "gossip.peers names only this relay itself; give the other relay's `luxrelay node id`"
     for listening in map(parse_listen_address, config.gossip_listen):
@@ -71,6 +79,15 @@ def peer_doubts(config: NodeConfig) -> Iterator[str]:
             is_any = ip_address(listening.host).is_unspecified and is_loopback(at.host)
             if peer != own and at.port == listening.port and (at.host == listening.host or is_any):
                 yield f"gossip.peers has {at.text}, but this relay itself listens there"
+
+
+def _roster_doubts(config: NodeConfig, own: bytes | None, peers: list[PeerId]) -> Iterator[str]:
+    if (path := config.consortium.roster) is not None:
+        with suppress(ConfigError):  # `start_problems` reports it
+            roster, cluster = RosterFiles(path, config.data_dir).at_start, map(peer_text, peers)
+            share = config.consortium.share
+            for each in roster_problems(roster, peer_text(own or b""), list(cluster), share):
+                yield f"{each.text}; {each.remedy}"
 
 
 def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:

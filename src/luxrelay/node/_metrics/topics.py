@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from luxrelay._cluster.consortium.table import ConsortiumMetrics
 from luxrelay._cluster.link.parts import StreamMetrics
 from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.topics.policy_store import PolicyMetrics
@@ -46,6 +47,7 @@ class TopicSources:
     """Totals of `MessagingPool`; nothing when no channel was opened."""
     policies: PolicyMetrics | None = None
     streams: Callable[[], StreamMetrics] = StreamMetrics
+    consortium: Callable[[], ConsortiumMetrics] = ConsortiumMetrics
 
 
 def topic_metrics(sources: TopicSources) -> Families:
@@ -66,7 +68,9 @@ def topic_metrics(sources: TopicSources) -> Families:
     yield gauge_family(
         "luxrelay_block_height", "Highest finalized height announced.", blocks["height"]
     )
-    yield from declared(sources.policies or PolicyMetrics(), sources.streams())
+    yield from declared(
+        sources.policies or PolicyMetrics(), sources.streams(), sources.consortium()
+    )
     yield from declared(sources.blobs or BlobCounters())
     yield counter_family(
         "luxrelay_blob_hints", "Blob availability hints accepted.", sources.hints()

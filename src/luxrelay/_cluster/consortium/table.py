@@ -1,0 +1,175 @@
+"""`MemberTable`: the members' relays as this one sees them, for status, metrics and health."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+from luxrelay._cluster.consortium.roster import Roster
+from luxrelay._cluster.consortium.versions import RosterVersions
+from luxrelay._cluster.link.links import PeerLinks
+from luxrelay._cluster.link.table import State
+from luxrelay._metrics import gauge
+from luxrelay._relay.fitness.assessment import Problem
+from luxrelay.gossip import PeerId
+from luxrelay.net.addresses import peer_id_from_text, peer_text
+
+ABSENT_S: Final = 30.0
+"""How long a member may have no link before health warns; a restart takes less."""
+SELF: Final = "self"
+_LINKED: Final = frozenset({SELF, State.LIVE, State.COMPARING})
+_LABELS: Final = ("member", "peer")
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One relay of the roster."""
+
+    member: str
+    peer_id: str
+    link: str
+    """A `State`, or `SELF`."""
+    lag_messages: int
+    """Messages of this relay that wait to be sent to it."""
+    lag_s: float
+    version: int | None
+    """Of its roster: None until it has sent one, and 0 for one that does not count here."""
+
+
+@dataclass(slots=True)
+class ConsortiumMetrics:
+    """The table as metrics; the roster bounds the labels."""
+
+    version: int = gauge("luxrelay_roster_version", "Version of the roster in force; 0 for none.")
+    linked: dict[tuple[str, str], float] = gauge(
+        "luxrelay_member_linked", "1 while a member's relay has a link to this one.", labels=_LABELS
+    )
+    lag_messages: dict[tuple[str, str], float] = gauge(
+        "luxrelay_member_lag_messages", "Messages that wait for a member's relay.", labels=_LABELS
+    )
+    lag_s: dict[tuple[str, str], float] = gauge(
+        "luxrelay_member_lag_seconds", "Age of the oldest of those messages.", labels=_LABELS
+    )
+    versions: dict[tuple[str, str], float] = gauge(
+        "luxrelay_member_roster_version",
+        "Version of the roster that a member's relay has sent last; 0 for none.",
+        labels=_LABELS,
+    )
+
+
+class MemberTable:
+    """Any thread may call it."""
+
+    def __init__(
+        self,
+        versions: RosterVersions,
+        links: PeerLinks,
+        *,
+        own: bytes,
+        cluster: Collection[bytes],
+        share: Sequence[str],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.versions, self._links = versions, links
+        self._own, self._cluster = peer_text(own), [peer_text(each) for each in cluster]
+        self._share, self._clock = share, clock
+        self._absent_since: dict[str, float] = {}
+        self._known: tuple[Roster, dict[str, PeerId], list[Problem]] | None = None
+
+    def _current(self) -> tuple[Roster, dict[str, PeerId], list[Problem]]:
+        """Return what changes only with the version; health is asked often."""
+        roster, known = self.versions.current, self._known
+        if known is None or known[0] is not roster:
+            ids = {each: peer_id_from_text(each) for each in roster.relays}
+            found = list(roster_problems(roster, self._own, self._cluster, self._share))
+            known = self._known = roster, ids, found
+        return known
+
+    def rows(self) -> list[Row]:
+        """Return the relays, by the names of their members."""
+        (roster, ids, _), rows = self._current(), []
+        for text, member in roster.relays.items():
+            if text == self._own:
+                rows.append(Row(member, text, SELF, 0, 0.0, roster.version))
+            else:
+                link, version = self._links.state(ids[text]), self.versions.of_peers.get(ids[text])
+                count, age_s = self._links.lag(ids[text])
+                rows.append(Row(member, text, link.value, count, round(age_s, 1), version))
+        return rows
+
+    def view(self) -> dict[str, Any]:
+        """Return the table for the status page."""
+        roster = self.versions.current
+        return {
+            "name": roster.name,
+            "version": roster.version,
+            "steward": roster.steward_address,
+            "share": list(roster.share),
+            "relays": [asdict(each) for each in self.rows()],
+        }
+
+    def metrics(self) -> ConsortiumMetrics:
+        """Return the table for a scrape."""
+        rows = {(x.member, x.peer_id): x for x in self.rows() if x.link != SELF}
+        return ConsortiumMetrics(
+            version=self.versions.current.version,
+            linked={key: int(x.link in _LINKED) for key, x in rows.items()},
+            lag_messages={key: x.lag_messages for key, x in rows.items()},
+            lag_s={key: x.lag_s for key, x in rows.items()},
+            versions={key: x.version or 0 for key, x in rows.items()},
+        )
+
+    def problems(self) -> Iterator[Problem]:
+        """Report warnings only: no other firm may take this relay out of service."""
+        (roster, _, of_roster), rows = self._current(), self.rows()
+        yield from of_roster
+        if (fault := self.versions.file_fault) is not None:
+            text = f"{fault.where}: {fault.what}" if fault.where else fault.what
+            yield Problem("roster-file", text, fault.hint, failing=False)
+        if self.versions.signed_twice == roster.version:
+            text = f"the steward has signed two different rosters as version {roster.version}"
+            remedy = "the steward must make both changes in one file, as a higher version"
+            yield Problem("roster-conflict", text, remedy, failing=False)
+        if foreign := sorted({x.member for x in rows if x.version == 0}):
+            text = f"the roster of {', '.join(foreign)} is of another steward, or unreadable"
+            remedy = "compare the stewards in `luxrelay consortium status`, and the releases"
+            yield Problem("roster-conflict", text, remedy, failing=False)
+        if self._own in roster.relays and (absent := self._absent(rows)):
+            text = f"no link to {', '.join(absent)} for {ABSENT_S:g} s or more"
+            remedy = (
+                "check the addresses, the firewall and node.network; if no member answers, ask the "
+                "steward for the newest roster, which may no longer list this relay"
+            )
+            yield Problem("member-absent", text, remedy, failing=False)
+
+    def _absent(self, rows: Sequence[Row]) -> list[str]:
+        now, earlier = self._clock(), self._absent_since
+        away = {x.member for x in rows} - {x.member for x in rows if x.link in _LINKED}
+        since = self._absent_since = {name: earlier.get(name, now) for name in away}
+        return sorted(name for name, began in since.items() if now - began >= ABSENT_S)
+
+
+def roster_problems(
+    roster: Roster, own: str, cluster: Collection[str], share: Sequence[str]
+) -> Iterator[Problem]:
+    """Report where a roster and a relay's configuration disagree; peer ids are text."""
+    named = f"version {roster.version} of the roster"
+    if own not in roster.relays:
+        text = f"{named} does not list this relay, so it has no partners: removed, or not yet added"
+        remedy = (
+            "send the steward what `luxrelay node id --config FILE --address` prints, and copy the "
+            "new roster over this relay's"
+        )
+        yield Problem("roster-unlisted", text, remedy, failing=False)
+    elif others := {roster.relays[x] for x in cluster if x in roster.relays} - {roster.relays[own]}:
+        text = (
+            f"gossip.peers has a relay of {', '.join(sorted(others))}, which therefore gets every "
+            "topic and group, also after a removal"
+        )
+        yield Problem("roster-cluster", text, "list only this firm's relays there", failing=False)
+    if uncovered := roster.uncovered(share):
+        text = f"{named} does not share all of {', '.join(uncovered)}; the rest stays in this firm"
+        remedy = "narrow consortium.share, or ask the steward for `luxrelay consortium share`"
+        yield Problem("roster-share", text, remedy, failing=False)
