@@ -157,7 +157,8 @@ export function showRelay(state) {
   say("stored-note", `${size(store.sizeBytes)} of ${size(store.maxBytes)}`);
   meter.hidden = false;
   showCare(state);
-  showPeers(net);
+  showConsortium(state.consortium);
+  showPeers(net, new Map(state.consortium?.relays.map((relay) => [relay.peer_id, relay.member])));
 }
 
 function clockText(clock) {
@@ -188,12 +189,30 @@ function showCare(state) {
 
 const TERMS = [["credit", "credit", 1], ["topic_penalty", "penalties", -1], ["application", "application", 1], ["colocation", "same address", -1], ["behaviour", "behaviour", -1]];
 
-function showPeers(net) {
+function peerCell(peerId, member) {
+  const cell = make("td", "mono", `${member ? member + " " : ""}${peerId.slice(0, 6)}…${peerId.slice(-6)}`);
+  cell.title = peerId;
+  return cell;
+}
+
+function showConsortium(consortium) {
+  at("consortium").hidden = !consortium;
+  if (!consortium) return;
+  say("consortium-title", `Consortium ${consortium.name}`);
+  update(at("consortium-rows"), consortium.relays.map((relay) => make("tr", "",
+    make("td", "", relay.member),
+    peerCell(relay.peer_id),
+    make("td", ["self", "live", "comparing"].includes(relay.link) ? "" : "warn", relay.link),
+    make("td", "n", whole.format(relay.lag_messages)),
+    make("td", "n", relay.lag_messages ? span(relay.lag_s) : "–"),
+    make("td", relay.version === consortium.version ? "n" : "n warn", relay.version ? whole.format(relay.version) : "–"),
+  )));
+}
+
+function showPeers(net, members) {
   const rows = net.peers.map((peer) => {
     const line = make("tr");
-    const id = make("td", "mono");
-    id.append(peer.peerId.slice(0, 6) + "…" + peer.peerId.slice(-6));
-    id.title = peer.peerId;
+    const id = peerCell(peer.peerId, members.get(peer.peerId));
     const terms = make("td");
     const list = make("div", "terms");
     for (const [name, words, sign] of TERMS) {
