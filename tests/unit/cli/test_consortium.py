@@ -21,6 +21,7 @@ A, B, C = (
 )
 MEMBER = '[node]\ndata_dir = "data"\n[consortium]\nroster = "freight.roster"\n'
 SHARING = MEMBER + 'share = ["/freight/**"]\n'
+GATEWAY = '[gateway]\nlisten = "127.0.0.1:9643"\nbehind_proxy = true\n'
 
 
 @pytest.fixture
@@ -85,6 +86,7 @@ def test_the_steward_may_bring_a_key_and_must_choose_among_rosters(run):
     assert "version 2" in run(f"consortium add carrier {A} --roster customs.roster --key own.pem")
 
 
+@pytest.mark.slow
 def test_a_firm_has_its_address_before_it_has_a_roster(run):
     said = run("cluster init --relays 1 --roster theirs.roster --share /freight/** --out firm")
     config = "--config firm/relay-1/relay.toml"
@@ -131,9 +133,10 @@ def test_check_and_start_refuse_what_would_let_others_in(run, text, key):
         (f'{MEMBER}share = ["/freight/1/*", "**"]', "does not share all of **;"),
         (f'{SHARING}[gossip]\npeers = ["{A}"]', "a relay of carrier, which therefore gets every"),
         (f'{SHARING}[http]\nlisten = "0.0.0.0:9642"', "ids of private topics"),
-        (f'{SHARING}[gateway]\nlisten = "0.0.0.0:9643"\nanonymous = "anybody"', "lets anybody"),
+        (f'{SHARING}{GATEWAY}anonymous = "anybody"', "lets anybody"),
     ],
 )
+@pytest.mark.slow
 def test_check_warns(run, text, words):
     Path("relay.toml").write_text(text)
     run(f"consortium add carrier {A}")

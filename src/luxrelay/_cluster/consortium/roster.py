@@ -29,7 +29,6 @@ from luxrelay.net.names import ANY_HOST, PEER_ADDRESS
 FORMAT: Final = 1
 SUFFIX: Final = ".roster"
 BYTES_MAX: Final = 256 * 1024
-"""Above what the limits below allow, also as UTF-16."""
 ADDRESSES_MAX: Final = 128
 SHARED_MAX: Final = 64
 _VERSION_MAX: Final = 2**32
@@ -68,7 +67,10 @@ class Roster:
         """
         content = _content(name, version, share, members)
         _check(content)
-        return cls._of(content, vouch(key, _TAG, _canonical(content)))
+        roster = cls._of(content, vouch(key, _TAG, _canonical(content)))
+        if 2 * len(roster.encoded) > BYTES_MAX:  # it must still fit when it is saved as UTF-16
+            raise ConfigError("the roster is too large", hint="share fewer or shorter names")
+        return roster
 
     @classmethod
     def decode(cls, data: bytes | str, where: str) -> Roster:
@@ -88,6 +90,8 @@ class Roster:
                 error=ConfigError,
             )
             proof = from_hex(content.pop("signature"))
+        except ConfigError:  # a `ValueError` too
+            raise
         except (ValueError, LookupError, TypeError, AttributeError):
             what = "this is no roster, or only a part of one"
             raise ConfigError(what, where=where, hint=_FRESH_COPY) from None

@@ -128,8 +128,10 @@ def test_what_a_steward_cannot_sign(members, words):
 def test_the_largest_roster_can_be_read():
     host = "/dns4/" + ".".join(["a" * 62] * 4)
     members = {f"{x:064}": [address(x, host)] for x in range(ADDRESSES_MAX)}
-    share = [f"{x:02}" + "\x01" * 500 for x in range(SHARED_MAX)]
-    assert len(roster(members=members, share=share).encoded) <= BYTES_MAX
+    share = [f"{x:0512}" for x in range(SHARED_MAX)]
+    assert len(roster(members=members, share=share).encoded.decode().encode("utf-16")) <= BYTES_MAX
+    with pytest.raises(ConfigError, match="too large"):
+        roster(share=[each[-2:] + "\x01" * 500 for each in share])
 
 
 def test_of_two_with_one_number_the_removal_wins():
