@@ -1,74 +1,139 @@
-"""The tutorial of a shipper and a carrier works as typed, and keeps the two apart."""
+"""The tutorial of a shipper and a carrier works as typed, on one machine and on two."""
 
 import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
 
 import pytest
 
 from luxrelay import Client
+from luxrelay.node.folder import read_runtime
 
-from .test_docs_commands import blocks, terminal, typed  # noqa: F401  a fixture
+from .test_docs_commands import LUXRELAY, ROOT, terminal, typed  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
-PAGE, TOPIC, ORDER = (
-    "docs/tutorial/two-organisations.md",
-    "/freight/1/orders",
-    "two crates to Bergen",
-)
+PAGE, TOPIC = "docs/tutorial/two-organisations.md", "/freight/1/orders"
+ORDER, FIRMS = "two crates to Bergen", ("shipper", "carrier")
+*STEPS, INIT_SHIPPER, INIT_CARRIER, CONTEXT = typed(PAGE)
 
 
-def test_a_shipper_and_a_carrier(terminal, eventually):  # noqa: C901, F811  one story
-    folder = terminal.folder
-    names, relays, (carriers, shippers), said = {}, {}, blocks(PAGE, "toml"), ""
+class Names(dict):
+    """What the page calls SHIPPER, SHIPPER_RELAY and so on."""
 
-    def filled(text):
-        return terminal.moved(re.sub(r"\b(\w+_RELAY|SHIPPER)\b", lambda x: names[x[0]], text))
+    def learn(self, line, said):
+        if " cluster init " in line:
+            firm, found = line.partition("--out ")[2].split()[0], re.search(r"MEMBER (\S+)", said)
+            self[f"{firm.upper()}_ADDRESS"] = found[1]
+            self[f"{firm.upper()}_RELAY"] = found[1].rpartition("/")[2]
+        elif " keys new " in line:
+            self["SHIPPER"] = re.search(r"address +(\w+)", said)[1]
 
-    def write_config(firm, text):
-        (folder / firm).mkdir()
-        (folder / firm / "relay.toml").write_text(filled(text))
+    def fill(self, line):
+        return re.sub(r"\b(SHIPPER|CARRIER)\w*", lambda found: self[found[0]], line)
 
-    def start(firm):
-        line = f"luxrelay node run --config {firm}/relay.toml"
-        relays[firm] = terminal.run_node(line, folder / firm, eventually)
+
+def is_linked(said):
+    return re.search(r"(?m)^carrier +\w+ +live ", said)
+
+
+def test_on_one_machine(terminal, eventually):  # noqa: F811
+    names, relays, said = Names(), {}, ""
 
     def client_of(firm):
-        return Client(relays[firm].gateway, (folder / firm / "app.token").read_text().strip())
+        token = (terminal.folder / firm / "app.token").read_text().strip()
+        return Client(relays[firm].gateway, token)
 
-    write_config("carrier", carriers)
-    for line in typed(PAGE):
-        firm = "shipper" if relays else "carrier"
+    for line in STEPS:
         if " node run " in line:
-            start(firm)
-            continue
-        if " node id " in line and relays:
-            write_config(firm, shippers)
-        if " sub " in line:
-            with client_of("shipper") as other_key:
-                other_key.publish(TOPIC, "not an order")
-        said = terminal.type(filled(line))
-        if " node id " in line:
-            names[f"{firm.upper()}_RELAY"] = said.strip()
-        elif " keys new " in line:
-            names["SHIPPER"] = re.search(r"address +(\w+)", said)[1]
-        elif " pub " in line:
-            publish = line
+            config = terminal.folder / line.split()[-1]
+            config.write_text(terminal.moved(config.read_text()))
+            relays[config.parts[-3]] = terminal.run_node(line, config.parent, eventually)
+        elif " status " in line:
+            eventually(lambda line=line: is_linked(terminal.type(line)), 120)
+        else:
+            if " sub " in line:
+                with client_of("shipper") as other_key:
+                    other_key.publish(TOPIC, "not an order")
+            names.learn(line, said := terminal.type(names.fill(line)))
     assert said == f"{ORDER}\n"
 
-    for firm in relays:
+    for firm in FIRMS:  # a group of one name at each firm runs every job
         with client_of(firm) as client, client.subscribe(TOPIC, group="workers") as worker:
-            jobs = [worker.receive(120) for _ in range(2)]
-            assert ORDER in [each.text for each in jobs]
+            assert ORDER in [worker.receive(120).text for _ in range(2)]
             worker.ack()
 
-    (program,) = blocks(PAGE, "python")
-    (folder / "read.py").write_text(filled(program))
-    carriers_relay = terminal.running[0]
-    for _ in ("with its relay", "without"):
-        assert terminal.python("read.py", output="read").wait(120) == 0
-        carriers_relay.terminate()
-        carriers_relay.wait(120)
-    assert (folder / "read").read_text() == f"{ORDER}\n" * 2
-    assert ORDER in terminal.type(filled("luxrelay verify received.json --sender SHIPPER"))
 
-    start("carrier")  # only the shipper's relay dials, so it has to do that again
-    terminal.type(filled(publish.replace("order.json", "second.json")))
+class Machine:
+    """A network namespace and a folder of its own."""
+
+    def __init__(self, folder, stack, unshare):
+        self.folder, self._stack = folder, stack
+        folder.mkdir()
+        holder = self._start([*unshare, "sh", "-c", "echo; exec cat"], subprocess.PIPE)
+        if not holder.stdout.readline():
+            pytest.skip("a network namespace cannot be made")
+        self.pid = holder.pid
+        self.enter = ["nsenter", "-t", str(self.pid), "-U", "-n", "--preserve-credentials"]
+        self.exports = f"export XDG_CONFIG_HOME={folder}/config XDG_STATE_HOME={folder}/state"
+
+    def _start(self, words, output):
+        process = subprocess.Popen(words, cwd=self.folder, stdin=subprocess.PIPE, stdout=output)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def begin(self, line):
+        self._start([*self.enter, sys.executable, "-m", *shlex.split(line)], subprocess.DEVNULL)
+
+    def type(self, line):
+        script = f"{self.exports}; {re.sub('^luxrelay', LUXRELAY, line)}"
+        done = subprocess.run(
+            [*self.enter, "sh", "-c", script],
+            cwd=self.folder,
+            capture_output=True,
+            text=True,
+            timeout=600,
+            check=False,
+        )
+        assert done.returncode == 0, f"{line}\n{done.stdout}\n{done.stderr}"
+        return done.stdout
+
+
+@pytest.fixture
+def machines(tmp_path):
+    if not all(map(shutil.which, ("unshare", "nsenter", "ip"))):
+        pytest.skip("needs unshare, nsenter and ip")
+    with ExitStack() as stack:
+        shipper = Machine(tmp_path / "one", stack, ["unshare", "-Urn"])
+        carrier = Machine(tmp_path / "two", stack, [*shipper.enter, "unshare", "-n"])
+        shipper.type(f"ip link add name one type veth peer name two netns {carrier.pid}")
+        for number, each in enumerate((shipper, carrier), 1):
+            device = each.folder.name
+            each.type(f"ip address add 192.0.2.{number}/24 dev {device}")
+            each.type(f"ip link set {device} up && ip link set lo up")
+        yield shipper, carrier
+
+
+def test_on_two_machines(machines, eventually):
+    (shipper, carrier), names, said = machines, Names(), ""
+    export = re.search(r"export LUXRELAY_CA_FILE.*", (ROOT / PAGE).read_text())[0]
+    for line in (INIT_SHIPPER, INIT_CARRIER, *STEPS[2:]):
+        is_carriers = re.search(r"(--out|--config|--context|context add) carrier", line)
+        firm, machine = ("carrier", carrier) if is_carriers else ("shipper", shipper)
+        home = machine.folder / firm / "relay-1"
+        if " node run " in line:
+            shutil.copy(shipper.folder / "freight.roster", home)
+            machine.begin(line)
+            eventually(lambda home=home: read_runtime(home / "data"), 120)
+        elif " status " in line:
+            eventually(lambda line=line: is_linked(shipper.type(line)), 120)
+        elif " context add " in line:
+            machine.exports += f"; {export.replace('shipper', firm)}"
+            own = CONTEXT.replace("shipper", firm)
+            machine.type(own.replace("2.1:", "2.2:") if is_carriers else own)
+        else:
+            names.learn(line, said := machine.type(names.fill(line)))
+    assert said == f"{ORDER}\n"
