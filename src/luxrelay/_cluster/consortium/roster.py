@@ -92,8 +92,9 @@ class Roster:
             proof = from_hex(content.pop("signature"))
         except ConfigError:  # a `ValueError` too
             raise
-        except (ValueError, LookupError, TypeError, AttributeError):
-            what = "this is no roster, or only a part of one"
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            why = error if isinstance(error, ValueError) else "it lacks a format or a signature"
+            what = f"this is no roster, or a damaged one: {clean(why, 160)}"
             raise ConfigError(what, where=where, hint=_FRESH_COPY) from None
         if not vouches(proof, _TAG, _canonical(content), {who_vouches(proof)}):
             what = "the roster was changed after it was signed"
