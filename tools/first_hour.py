@@ -65,7 +65,7 @@ def main(words: Sequence[str]) -> int:
         faults += demonstrate(folder / "archive", python, "archive", busy=0)
     for version in sorted(found.keys() - there.keys()):
         print(f"PYTHON {version} NOT TRIED: no python{version} on PATH or in pyenv")
-        if version in NODE_PYTHONS:
+        if version in NODE_PYTHONS or arguments.python is not PYTHONS:
             faults.append(f"Python {version} is missing; --python names those to try")
     for fault in faults:
         print(f"FAULT {fault}", flush=True)
