@@ -15,9 +15,9 @@ from luxrelay.archive.source import (
     LuxRelaySource,
     _arrivals,
     _reading,
+    _stream_reader,
     _survey,
     _verifier,
-    data_source,
 )
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
@@ -42,7 +42,7 @@ class World:
         self.honest, self.behind = self.relays
         self.liar = stack.enter_context(LyingSyncPort(self.behind.address))
         now = SimpleNamespace(time_ns=lambda: self.honest.now_ms * 10**6, monotonic=lambda: 0.0)
-        monkeypatch.setattr(data_source, "time", now)
+        monkeypatch.setattr(_stream_reader, "time", now)
         monkeypatch.setattr(_survey, "time", now)
 
     def publish(self, topic, *seqs, at=None):

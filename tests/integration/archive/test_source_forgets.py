@@ -12,7 +12,7 @@ from planned_stream import PlannedStream, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source import LuxRelaySource, _forgetting, _survey, data_source
+from luxrelay.archive.source import LuxRelaySource, _forgetting, _stream_reader, _survey
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
@@ -43,7 +43,7 @@ def relay(tmp_path):
 @pytest.fixture
 def holes_are_due(relay, monkeypatch):
     clock = SimpleNamespace(time_ns=lambda: (relay.now_ms + 10) * 10**6, monotonic=lambda: 0.0)
-    monkeypatch.setattr(data_source, "time", clock)
+    monkeypatch.setattr(_stream_reader, "time", clock)
 
 
 def options_of(*relays, **more):

@@ -4,16 +4,10 @@ It is also the entry of the sink (`luxrelay.archive._sink`), since Spark has one
 It yields raw, unverified rows (``schema.RAW``), verified messages (`_messages`), or descriptions of
 what to read (`task_source`). `offsets` plans the reads and `_partitions` performs them.
 
-Spark runs the planner (`RelayStreamReader`) in its own Python process and the tasks (`read`) on
-executors, so a reader pickles as its options and `read` is stateless and repeatable. The planner
-asks every relay for its heads and splits them into ranges, with at most ``maxRowsPerTrigger`` rows
-per micro-batch, the oldest first, unless Spark asks for ``ReadAllAvailable``. An empty range gets
-no partition. A task keeps one page of one relay and one Arrow batch in memory.
-
-A lane of a stream waits at a missing message or payload, for ``holePatienceMs``, while the others
-go on (`_batch_end`). A batch read waits as long for payloads that are on their way, reads all that
-the relays have then, and warns of the rest. `_agreement` decides which of the relays'
-statements count.
+Spark runs the planner (`_batch_reader` or `_stream_reader`) in its own Python process and the tasks
+(`read`) on executors, so a reader pickles as its options and `read` is stateless and repeatable. A
+task keeps one page of one relay and one Arrow batch in memory. `_agreement` decides which of the
+relays' statements count.
 
 Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
 """
@@ -22,108 +16,51 @@ from __future__ import annotations
 
 import json
 import logging
-import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import MutableMapping
+from typing import Final
 
-import pyarrow as pa
 from pyspark.sql.datasource import (
     DataSource,
     DataSourceReader,
     DataSourceStreamReader,
     DataSourceStreamWriter,
     DataSourceWriter,
-    InputPartition,
 )
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from luxrelay._deprecated import behaves_as
-from luxrelay.archive.jvm_errors import carried, carry
-from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._agreement import deleted_by_carriers
-from luxrelay.archive.source._arrivals import ArrivalFinder, await_payloads
-from luxrelay.archive.source._batch_end import BatchEnd
-from luxrelay.archive.source._bounds import LATEST, first_offsets, last_offsets, require_known
-from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.source._batch_reader import FilteringBatchReader, RelayBatchReader
 from luxrelay.archive.source._columns import UNWRAPPED, chosen_columns, offered_columns
-from luxrelay.archive.source._contests import Contests, Offer
-from luxrelay.archive.source._filters import narrowed_by
-from luxrelay.archive.source._forgetting import (
-    complete_ms,
-    dated,
-    expected,
-    forgotten_unread_ms,
-    is_stale,
-    missed_since,
-    pruned,
-    with_gone,
-    with_missed,
-)
-from luxrelay.archive.source._late_contents import (
-    offers_of,
-    with_contests,
-    within,
-)
-from luxrelay.archive.source._losses import held_back
 from luxrelay.archive.source._older_stream import OlderStreamReader
-from luxrelay.archive.source._outage import Outage, ResultT
-from luxrelay.archive.source._partitions import (
-    partitions_of,
-    read_partition,
-    windows_of,
-    with_offers,
-)
-from luxrelay.archive.source._position import OWED_MAX, Newness, Position, Restart
 from luxrelay.archive.source._pyspark import (
     FILTERS,
     READ_LIMITS,
-    ReadLimit,
-    ReadMaxRows,
-    SupportsTriggerAvailableNow,
     has_pyspark,
     require_pyspark,
 )
-from luxrelay.archive.source._ranges import refuse_unconfirmed
-from luxrelay.archive.source._reading import Window
-from luxrelay.archive.source._restarts import as_planned, current, view_of
-from luxrelay.archive.source._standings import standings_by_heads
-from luxrelay.archive.source._survey import Survey, Surveyor
-from luxrelay.archive.source.offsets import (
-    Span,
-    Wanted,
-    described,
-    end_offsets,
-    lost_spans,
-    spans_between,
+from luxrelay.archive.source._stream_reader import (
+    REST_MAX_S,
+    REST_TIMES,
+    SLOW_S,
+    WATCH_S,
+    RelayStreamReader,
 )
-from luxrelay.archive.source.options import OUTAGE_MS, SourceOptions, table_options
-from luxrelay.archive.source.relays import Copies
+from luxrelay.archive.source.options import SourceOptions, table_options
 from luxrelay.archive.source.task_source import TASKS_DDL
-from luxrelay.errors import ArchiveArgumentError, SyncUnreachableError
 
-if TYPE_CHECKING:
-    from pyspark.sql.datasource import Filter
+__all__ = [
+    "REST_MAX_S",
+    "REST_TIMES",
+    "SLOW_S",
+    "WATCH_S",
+    "FilteringBatchReader",
+    "LuxRelaySource",
+    "RelayBatchReader",
+    "RelayStreamReader",
+]
 
-SLOW_S: Final = 1.0
-"""A survey that takes longer than this and misses relays has waited for them."""
-REST_TIMES: Final = 5
-REST_MAX_S: Final = 60.0
-"""Such relays are left out of surveys for so many times the wait, and so long at most."""
-_QUICK_S: Final = 0.05
-_RETRY_MAX_S: Final = 5.0
-"""After a planning that took longer than the first, lanes that wait and ranges that are owed are
-left alone for ``REST_TIMES`` as long, up to the second: Spark plans a hundred times a second."""
-WATCH_S: Final = 60.0
-"""Seconds between a stream's checks whether relays are behind its checkpoint."""
-
-_FORGOTTEN_BY_SOME: Final = (
-    "messages may have been missed: not all relays confirm it, but one reports that it has deleted"
-    " lanes which this query has not seen"
-)
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _KEPT: Final = "luxrelay.options"
 """Key of a table's options in the metadata of its first column."""
@@ -218,498 +155,3 @@ class LuxRelaySource(DataSource):
         """Return the options of a read: those of its table, unless it names relays itself."""
         kept = schema[0].metadata.get(_KEPT) if schema and "relays" not in self._given else None
         return {**json.loads(kept or "{}"), **self._given}
-
-
-class RelayBatchReader(DataSourceReader):
-    """Reads once, from the starting offsets to the heads of now."""
-
-    def __init__(
-        self, options: SourceOptions, columns: pa.Schema, clock: Clock | None = None
-    ) -> None:
-        self._options = options
-        self._clock = clock or Clock()
-        self._columns = columns
-        self._wanted = Wanted()
-
-    def partitions(self) -> list[InputPartition]:
-        """Return the tasks; none when there is nothing to read."""
-        options = self._options
-        with carried():
-            surveyor = Surveyor(options)
-            survey = surveyor.survey()
-            if not survey.reach:
-                surveyor.refuse_stalled(survey.down, {})
-            require_known(options, survey.stated)
-            begin, survey = view_of(options, _first_position(options, survey), survey)
-            start = dict(begin.lasts)
-            end = last_offsets(options, survey.reach, start, survey.doubted)
-            refuse_unconfirmed(options, survey, begin)
-            spans = self._wanted.cut(spans_between(start, end))
-            if not spans and options.ending is None:
-                surveyor.refuse_stalled(survey.down, start)
-            if warning := _doubts(survey, start):
-                _LOG.warning("source luxrelay: %s", warning)
-            if options.heads == "contiguous":
-                await_payloads(options, survey.heads, spans, self._clock)
-            newness, contests = _at_first(options, start, survey), Contests(options)
-            tasks = partitions_of(options, survey, spans, newness, windows=windows_of(begin))
-        if options.deliver == "rows":
-            contests.poll(survey.heads)
-        offers = [x for each in within(contests, spans) for x in each.offers.values()]
-        return with_offers(tasks, survey, offers, [offer.content for offer in offers])
-
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Yield the raw rows of one task as Arrow batches."""
-        return read_partition(self._options, partition, self._columns)
-
-
-class FilteringBatchReader(RelayBatchReader):
-    """A reader with filter pushdown; Spark refuses it unless pushdown is enabled."""
-
-    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:  # noqa: N802  # PySpark's name
-        """Push down the filters on namespaces and sequences; yield the others."""
-        for each in filters:
-            narrowed = narrowed_by(self._wanted, each)
-            if narrowed is None:
-                yield each
-            else:
-                self._wanted = narrowed
-
-
-class _Idle(NamedTuple):
-    """A planning that found every lane at its end."""
-
-    start: Position
-    listed: Survey
-    survey: Survey
-    """The heads of ``listed`` that count."""
-
-
-class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
-    """Reads from offset to offset; an offset is ``{namespace hex: last sequence read}``.
-
-    It has further keys for the lanes' dates and for what the stream is owed (`_position`).
-    """
-
-    def __init__(self, options: SourceOptions, columns: pa.Schema | None = None) -> None:
-        if options.ending is not None:
-            what, hint = "a stream has no endingOffsets", "use trigger(availableNow=True) to end it"
-            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
-        if (
-            options.fail_on_unknown is None
-        ):  # such a stream may wait for a namespace's first message
-            options = replace(options, fail_on_unknown=False)
-        if options.outage_ms is None:
-            options = replace(options, outage_ms=OUTAGE_MS)
-        self._options = options
-        # Until a relay has answered, an outage cannot be told from a wrong address.
-        self._outage = Outage(0)
-        self._columns = offered_columns(options) if columns is None else columns
-        self._end: Survey | None = None
-        self._available: dict[str, int] | None = None
-        self._resting: dict[str, float] = {}  # relays, and until when they are not asked
-        self._watch_at = float("-inf")
-        self._warned: dict[str, str] = {}
-        self._surveyor = Surveyor(options)
-        self._contests = Contests(options)
-        # The last planning, if it found every lane at its end: only a change needs another.
-        self._idle: _Idle | None = None
-        self._parsed: tuple[dict[str, int], Position] = {}, Position()
-        self._proposed = self._parsed
-        # Of the last planning, for its tasks: the verified copies, and the parents of their lanes.
-        self._copies: Copies = {}
-        self._parents: dict[str, str] = {}
-        # The offset has this only as of the last batch.
-        self._complete_ms = 0
-        # Until the query's first micro-batch is planned: the relays that were down at its start.
-        self._first: set[str] | None = None
-        self._planned = False
-        self._waiting: set[str] = set()
-        self._retry_at = float("-inf")
-        self._left_out: list[str] = []  # the relays that the last planning has gone without
-        self._has_read = False
-
-    def initialOffset(self) -> dict[str, int]:  # noqa: N802  # PySpark's name
-        """Return where the first run begins; Spark asks several times and keeps no answer.
-
-        It does keep where a batch ends. So ``latest`` begins with an empty batch, from a mark to
-        the heads of the first planning.
-        """
-        self._first, self._planned = set(), False
-        if self._options.starting == "latest":
-            return dict(LATEST)
-        return self._outlast(self._first_offsets)
-
-    def _first_offsets(self) -> dict[str, int]:
-        survey = self._take_survey()
-        if not survey.reach and (self._end or self._options.fail_on_unknown):
-            self._surveyor.refuse_stalled(survey.down, {})
-        require_known(self._options, survey.stated)
-        self._first = set(survey.down)
-        first, horizon = _first_position(self._options, survey), self._surveyor.horizon
-        if survey.doubted and isinstance(self._options.starting, str):
-            # Should the other relays confirm these deletions, they were before the query began.
-            now_ms = horizon.now_ms if horizon else time.time_ns() // 1_000_000
-            first = replace(first, horizon_ms=now_ms)
-        return first.offset()
-
-    def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
-        """Return the limit of a micro-batch, which counts the rows of all relays."""
-        return ReadMaxRows(self._options.rows_max)
-
-    def latestOffset(self, start: dict[str, int], limit: ReadLimit | None) -> dict[str, int]:  # noqa: N802
-        """Return the end of the next micro-batch: ``start`` itself when nothing is new."""
-        if self._planned:
-            self._first = None
-        if start == LATEST:
-            survey = self._await_survey()
-            with carried():
-                require_known(self._options, survey.stated)
-            scope, patterns = self._options.scope, self._options.pattern_texts
-            survey, horizon = current(Position(), survey), self._surveyor.horizon
-            newest = Position(end_offsets(survey.reach), scope=scope, patterns=patterns)
-            newest = dated(newest, newest, survey)
-            if horizon is not None:  # what relays have deleted by now is not a loss
-                newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
-            return self._with_contests(newest, newest, survey).offset()
-        if start != self._parsed[0]:
-            self._parsed = dict(start), self._position(start)
-        begin = self._parsed[1]
-        if self._end:  # "nothing is new" would end such a run as a success
-            end = self._outlast(lambda: self._next_of_run(begin, limit))
-        else:
-            try:
-                end = self._next(begin, limit)
-            except SyncUnreachableError as error:
-                # Spark asks again; meanwhile the query can be stopped, and other sources go on.
-                with carried():
-                    self._outage.pause(error)
-                return start
-            self._outage.end()
-        if end == begin:
-            return start
-        self._proposed = end.offset(), end
-        return dict(self._proposed[0])
-
-    def _position(self, offset: dict[str, int]) -> Position:
-        """Return an offset's position; Spark hands the last two back several times."""
-        known = (position for each, position in (self._parsed, self._proposed) if each == offset)
-        return next(known, None) or Position.parse(offset)
-
-    def _next_of_run(self, start: Position, limit: ReadLimit | None) -> Position:
-        """Return `_next` in a run that is to end, which a slow relay must not leave empty."""
-        if self._left_out and not self._has_read:  # an earlier attempt has failed
-            self._resting.clear()
-            self._end = self._take_survey()
-        end = self._next(start, limit)
-        if not (self._has_read or _has_rows(start, end)):
-            self._surveyor.refuse_stalled(self._left_out, end.lasts)
-        self._left_out = []
-        return end
-
-    def _next(self, start: Position, limit: ReadLimit | None) -> Position:
-        options, idle = (
-            self._options,
-            self._idle if self._idle and self._idle.start is start else None,
-        )
-        if not idle and self._surveyor.keep(start.matching(options.pattern_texts)) and self._end:
-            self._end = self._take_survey()  # it was fixed before Spark named the start
-        listed = self._end or self._take_survey()
-        self._watch(listed, start)
-        if idle and idle.listed is listed:
-            end, survey = start, idle.survey
-        else:
-            end, survey = self._advance(start, listed, limit)
-        return self._kept_up(start, self._with_contests(start, end, survey), survey)
-
-    def _advance(
-        self, start: Position, listed: Survey, limit: ReadLimit | None
-    ) -> tuple[Position, Survey]:
-        """Return how far the lanes go in the next batch, and the heads that count for it."""
-        options, began = self._options, time.monotonic()
-        with carried():
-            begin, survey = view_of(options, start, self._take_survey() if self._end else listed)
-        target = end_offsets(survey.reach, begin.lasts)
-        if self._end:  # what came later, or is only at a relay that is down, waits for a later run
-            fixed = self._end.reach
-            target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
-        self._available = target
-        copies = len(options.relays) if options.read_mode == "all" else 1
-        room = max(1, limit.max_rows // copies) if isinstance(limit, ReadMaxRows) else None
-        retry = bool(self._end) or began >= self._retry_at
-        waiting = set() if retry else self._waiting
-        # `ingest` needs no proof of each message: its account finds what a batch has lacked.
-        verifies = len(options.relays) > 1 and options.deliver == "rows"
-        finder = ArrivalFinder(options, survey.heads, self._surveyor.verifier if verifies else None)
-        horizon = self._surveyor.horizon
-        horizon_ms = horizon.horizon_ms if horizon and survey.tell_horizons else 0
-        now_ms, horizon_ms = time.time_ns() // 1_000_000, 0 if survey.down else horizon_ms
-        batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting)
-        with carried():
-            newness, deleted = self._newness(start, survey), self._deleted(begin, survey)
-            end = batch.position(begin, target, newness, retry=retry, deleted=deleted)
-        self._copies, self._parents = finder.copies, survey.parents
-        self._left_out = [*finder.faults, *survey.down]
-        self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
-        end = dated(begin, end, survey)
-        if options.deliver == "rows":  # `ingest` has its audit
-            end = with_gone(end, survey)
-        settled = end == start and not start.owed and not spans_between(start.lasts, target)
-        self._idle = (
-            _Idle(start, listed, survey) if settled and survey.down == listed.down else None
-        )
-        self._waiting, took_s = batch.waiting, time.monotonic() - began
-        if retry and took_s > _QUICK_S:
-            self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
-        return end, survey
-
-    def _deleted(self, start: Position, survey: Survey) -> list[Span]:
-        """Return the losses in topics that not every relay carries."""
-        if survey.down or survey.listed == 1 or self._first is not None:
-            return []
-        if not survey.doubted and all(len(x.said) == survey.listed for x in survey.reach.values()):
-            return []
-        forgotten = {relay: each.forgotten_ms for relay, each in self._surveyor.horizons.items()}
-        stated = current(start, survey.as_stated())
-        newness = self._newness(start, stated)
-        lasts = {x: last for x, last in start.lasts.items() if newness.get(x) is Newness.KNOWN}
-        return deleted_by_carriers(stated.heads, lasts, start.dates, forgotten)
-
-    def _kept_up(self, start: Position, end: Position, survey: Survey) -> Position:
-        """Return the end of a batch, updated for the lanes that the relays have forgotten."""
-        options, horizon = self._options, self._surveyor.horizon
-        if horizon is None:
-            return (
-                end if end is start or end == start else pruned(options, start, end, survey, None)
-            )
-        known_ms = max(start.complete_ms, self._complete_ms)
-        idle = self._idle is not None and self._idle.start is start
-        now_ms = max(known_ms, horizon.now_ms if idle else complete_ms(end, survey, horizon))
-        by_any = (forgotten_unread_ms(options, x) for x in self._surveyor.horizons.values())
-        if max(by_any, default=0) > known_ms > 0 and (
-            survey.down or forgotten_unread_ms(options, horizon) <= known_ms
-        ):
-            self._warn_once("forgotten", _FORGOTTEN_BY_SOME)
-        if survey.down and known_ms and forgotten_unread_ms(options, horizon) > known_ms:
-            now_ms = known_ms  # that time is judged when all relays answer
-        elif missed := self._missed(start, known_ms, survey):
-            end, now_ms = with_missed(end, *missed), max(now_ms, missed[1])
-        elif start.complete_ms:
-            self._complete_ms = now_ms
-        # A run that is to end makes no second empty batch, however slow the first one was.
-        if end == start and ((self._end and self._planned) or not is_stale(start, now_ms, horizon)):
-            return start
-        return pruned(options, start, replace(end, complete_ms=now_ms), survey, horizon)
-
-    def _missed(self, start: Position, known_ms: int, survey: Survey) -> tuple[int, int] | None:
-        horizon = self._surveyor.horizon
-        begins_now = self._first is not None and not known_ms
-        if horizon is None or begins_now or survey.down:
-            return None
-        with carried():
-            return missed_since(self._options, start, known_ms, survey, horizon)
-
-    def _with_contests(self, start: Position, end: Position, survey: Survey) -> Position:
-        if self._options.deliver == "tasks":  # `ingest` knows which contents it has
-            return end
-        began = time.monotonic()
-        self._contests.poll(survey.heads)
-        self._rest(self._contests.faults, began)
-        return with_contests(
-            start,
-            end,
-            self._contests,
-            survey.down,
-            now_ms=time.time_ns() // 1_000_000,
-            patience_ms=self._options.hole_patience_ms,
-            first=self._first is not None,
-        )
-
-    def _newness(self, start: Position, survey: Survey) -> dict[str, Newness]:
-        # A relay that has gone since the start is waited for: it may have the first messages.
-        if self._first is not None and self._first.issuperset(survey.down):
-            return _at_first(self._options, start.lasts, survey)
-        scoped = bool(self._options.scope or self._options.patterns)
-        return start.newness(survey.parents, survey.topics, scoped=scoped)
-
-    def reportLatestOffset(self) -> dict[str, int] | None:  # noqa: N802  # PySpark's name
-        """Return how far the relays reach, for ``latestOffset`` in the query's progress."""
-        return self._available
-
-    def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
-        """Fix the end of this run at the current heads."""
-        self._end = self._await_survey()
-
-    def partitions(self, start: dict[str, int], end: dict[str, int]) -> list[InputPartition]:
-        """Return the tasks of a micro-batch; the same sequences each time it is planned."""
-        self._planned = True
-        if start == LATEST:
-            return []
-        before, after = self._position(start), self._position(end)
-        if not _has_rows(before, after):
-            return []
-        self._has_read = True
-        return self._outlast(lambda: self._tasks(before, after))
-
-    def with_restarts(self, start: dict[str, int], end: dict[str, int]) -> dict[str, int]:
-        """Return an end that was planned without its start, with the restarts between them.
-
-        It also looks for losses, as the planning would have: the next one begins at this end.
-        """
-        before, after = Position.parse(start), Position.parse(end)
-
-        def looked() -> tuple[Position, Survey, tuple[int, int] | None]:
-            begin, survey = view_of(self._options, before, self._take_survey())
-            return begin, survey, self._missed(before, before.complete_ms, survey)
-
-        begin, survey, missed = self._outlast(looked)
-        after = with_missed(after, *missed) if missed else after
-        found = {x: y for x, y in begin.restarts.items() if after.dates.get(x, 0) > y.since_ms}
-        for name in after.lasts.keys() - before.lasts.keys() - survey.reach.keys():
-            if after.dates.get(name, MAX_I64) <= before.horizon_ms:  # read and dropped
-                found[name] = Restart(after.lasts[name])
-        return replace(after, restarts={**after.restarts, **found}).offset()
-
-    def _tasks(self, start: Position, end: Position) -> list[InputPartition]:
-        # The batch's end is fixed; only which relays hold its messages can still change.
-        options, begin = self._options, start.restarted(end.restarts)
-        spans, windows = end.new_since(begin), windows_of(begin)
-        self._surveyor.keep(end.matching(options.pattern_texts))
-        survey = self._take_survey()
-        if self._resting and lost_spans(spans, survey.reach):
-            self._resting.clear()
-            survey = self._take_survey()
-        newness, survey = self._newness(start, survey), current(begin, survey)
-        if (
-            end is not self._proposed[1]
-        ):  # planned before a restart: lanes may have begun again since
-            survey, later = as_planned(options, end, survey)
-            for lane, until_ms in later.items():
-                windows[lane] = windows.get(lane, Window())._replace(until_ms=until_ms)
-        exact = options.heads == "contiguous" and options.deliver == "rows"
-        # Beyond this limit a lane passes holes that it does not record.
-        exact &= max(Counter(x.namespace for x in end.owed).values(), default=0) < OWED_MAX
-        copies = self._copies if end is self._proposed[1] else {}
-        if copies:
-            survey = survey._replace(parents=self._parents | survey.parents)
-        kept = {name for name, _ in copies}
-        late = [
-            x
-            for x in end.late_since(begin)
-            if survey.down or x.namespace.hex() in survey.reach or x.namespace in kept
-        ]
-        tasks_of = partial(partitions_of, exact=exact, windows=windows, copies=copies)
-        tasks = tasks_of(options, survey, spans, newness)
-        if tasks and options.deliver == "tasks":
-            lanes = (span.namespace.hex() for span in spans)
-            dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)
-            tasks[0].planned = tasks[0].planned._replace(dates=tuple(dates))
-        tasks += tasks_of(options, survey, late, None)
-        offers = self._offers(start, end, survey)
-        # A content that relays no longer list as contested may still be in its slot.
-        apart = [*start.late, *end.read, *(offer.content for offer in offers)]
-        return with_offers(tasks, survey, offers, apart)
-
-    def _offers(self, start: Position, end: Position, survey: Survey) -> list[Offer]:
-        """Return the contested messages that a batch delivers."""
-        contents = end.late.keys() - start.late.keys() - start.read.keys()
-        if not contents:
-            return []
-        self._contests.poll(survey.heads)  # after a restart nothing is known of them
-        offers = offers_of(self._contests, contents)
-        if gone := sorted(contents - {offer.content for offer in offers}):
-            spans = [Span(name, seq, seq) for name, seq, _ in gone]
-            if survey.down and self._options.fail_on_data_loss:
-                raise held_back(spans, survey.down)
-            _LOG.warning("source luxrelay: contested messages have expired: %s", described(spans))
-        return offers
-
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Yield the raw rows of one task as Arrow batches."""
-        return read_partition(self._options, partition, self._columns)
-
-    def _outlast(self, call: Callable[[], ResultT]) -> ResultT:
-        with carried():
-            return self._outage.outlast(call)
-
-    def _await_survey(self) -> Survey:
-        return self._outlast(self._take_survey)
-
-    def _take_survey(self) -> Survey:
-        """Return a survey; a relay that hung in one is left out for a while, if another answers."""
-        options, began = self._options, time.monotonic()
-        self._resting = {relay: end for relay, end in self._resting.items() if end > began}
-        awake = tuple(relay for relay in options.relays if relay not in self._resting)
-        try:
-            with carried():
-                survey = self._surveyor.survey(awake)
-        except SyncUnreachableError:
-            if not self._resting:
-                raise
-            self._resting.clear()
-            return self._take_survey()
-        self._outage.allow(options.outage_ms)
-        self._rest(self._surveyor.faults, began)
-        return survey
-
-    def _rest(self, failed: Iterable[str], began: float) -> None:
-        """Leave relays out for a while that have failed in a slow step."""
-        waited_s = time.monotonic() - began
-        if waited_s > SLOW_S:
-            end = began + waited_s + min(REST_TIMES * waited_s, REST_MAX_S)
-            self._resting |= dict.fromkeys(failed, end)
-
-    def _watch(self, survey: Survey, start: Position) -> None:
-        """Warn of relays that are behind the offsets; again only when the numbers change."""
-        # Only a warning: heads do not tell a lost store from one that is catching up.
-        if time.monotonic() < self._watch_at:
-            return
-        self._watch_at = time.monotonic() + (float("inf") if self._end else WATCH_S)
-        offsets = expected(self._options, start, survey, self._surveyor.horizon)
-        for relay, stands in standings_by_heads(self._options, survey.stated, offsets).items():
-            self._warn_once(relay, stands.warning(relay))
-        self._warn_once("doubts", _doubts(survey, start.lasts))
-
-    def _warn_once(self, subject: str, warning: str) -> None:
-        if warning and warning != self._warned.get(subject):
-            _LOG.warning("source luxrelay: %s", warning)
-        self._warned[subject] = warning
-
-
-def _has_rows(start: Position, end: Position) -> bool:
-    """Return whether a micro-batch has anything to read."""
-    begin = start.restarted(end.restarts)
-    return bool(
-        end.new_since(begin) or end.late_since(begin) or end.late.keys() - start.late.keys()
-    )
-
-
-def _doubts(survey: Survey, lasts: Mapping[str, int]) -> str:
-    """Return the warning of sequences that only some relays state; it cannot say who is right."""
-    known = {
-        x: max(survey.reach[x].last if x in survey.reach else 0, lasts.get(x, 0))
-        for x in survey.doubted
-    }
-    if survey.down or not (spans := spans_between(known, survey.doubted)):
-        return ""
-    return (
-        f"no relay shows a signed message for {described(spans, survey.names_of(spans))}, and only"
-        " some say that they exist. They may have been deleted; they are read if they come"
-    )
-
-
-def _first_position(options: SourceOptions, survey: Survey) -> Position:
-    """Return where a first read begins."""
-    given = options.starting_position
-    survey = current(given, survey)
-    lasts = first_offsets(options, survey.reach, survey.heads)
-    named = lasts.keys() if not isinstance(options.starting, str) else set()
-    return replace(given.without((given.dates.keys() | given.restarts.keys()) - named), lasts=lasts)
-
-
-def _at_first(
-    options: SourceOptions, start: Mapping[str, int], survey: Survey
-) -> dict[str, Newness]:
-    """Return how namespaces stand to a first read: only an offset that was given can be too old."""
-    given = () if options.starting == "earliest" else start
-    return {name: Newness.KNOWN if name in given else Newness.ADDED for name in survey.reach}

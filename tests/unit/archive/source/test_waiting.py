@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive.source import _batch_end, data_source
+from luxrelay.archive.source import _batch_end, _stream_reader
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.archive.source.task_source import read_tasks
 from luxrelay.bus import topic_namespace
@@ -25,7 +25,7 @@ class Query:
         self.relays, self._forge, self.now_ms, self.offset = relays, forge, 10**6, None
         self.options = {"relays": "a:1", "rows": "messages", "holePatienceMs": str(PATIENCE_MS)}
         clock = SimpleNamespace(time_ns=lambda: self.now_ms * 10**6, monotonic=lambda: 0.0)
-        monkeypatch.setattr(data_source, "time", clock)
+        monkeypatch.setattr(_stream_reader, "time", clock)
 
     def put(self, name, *seqs, relay="a:1", bare=False, ttl_ms=10**6):
         """Let messages arrive, or their payloads."""

@@ -1,0 +1,103 @@
+"""The planner of a batch read.
+
+It waits ``holePatienceMs`` for payloads that are on their way, reads all that the relays have
+then, and warns of the rest.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+from pyspark.sql.datasource import (
+    DataSourceReader,
+    InputPartition,
+)
+
+from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.source._arrivals import await_payloads
+from luxrelay.archive.source._bounds import last_offsets, require_known
+from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.source._contests import Contests
+from luxrelay.archive.source._filters import narrowed_by
+from luxrelay.archive.source._late_contents import (
+    within,
+)
+from luxrelay.archive.source._partitions import (
+    partitions_of,
+    read_partition,
+    windows_of,
+    with_offers,
+)
+from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
+from luxrelay.archive.source._ranges import refuse_unconfirmed
+from luxrelay.archive.source._restarts import view_of
+from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source.offsets import (
+    Wanted,
+    spans_between,
+)
+from luxrelay.archive.source.options import SourceOptions
+
+if TYPE_CHECKING:
+    from pyspark.sql.datasource import Filter
+
+_LOG: Final = logging.getLogger("luxrelay.archive")
+
+
+class RelayBatchReader(DataSourceReader):
+    """Reads once, from the starting offsets to the heads of now."""
+
+    def __init__(
+        self, options: SourceOptions, columns: pa.Schema, clock: Clock | None = None
+    ) -> None:
+        self._options = options
+        self._clock = clock or Clock()
+        self._columns = columns
+        self._wanted = Wanted()
+
+    def partitions(self) -> list[InputPartition]:
+        """Return the tasks; none when there is nothing to read."""
+        options = self._options
+        with carried():
+            surveyor = Surveyor(options)
+            survey = surveyor.survey()
+            if not survey.reach:
+                surveyor.refuse_stalled(survey.down, {})
+            require_known(options, survey.stated)
+            begin, survey = view_of(options, first_position(options, survey), survey)
+            start = dict(begin.lasts)
+            end = last_offsets(options, survey.reach, start, survey.doubted)
+            refuse_unconfirmed(options, survey, begin)
+            spans = self._wanted.cut(spans_between(start, end))
+            if not spans and options.ending is None:
+                surveyor.refuse_stalled(survey.down, start)
+            if warning := warning_of_doubts(survey, start):
+                _LOG.warning("source luxrelay: %s", warning)
+            if options.heads == "contiguous":
+                await_payloads(options, survey.heads, spans, self._clock)
+            newness, contests = newness_at_first(options, start, survey), Contests(options)
+            tasks = partitions_of(options, survey, spans, newness, windows=windows_of(begin))
+        if options.deliver == "rows":
+            contests.poll(survey.heads)
+        offers = [x for each in within(contests, spans) for x in each.offers.values()]
+        return with_offers(tasks, survey, offers, [offer.content for offer in offers])
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield the raw rows of one task as Arrow batches."""
+        return read_partition(self._options, partition, self._columns)
+
+
+class FilteringBatchReader(RelayBatchReader):
+    """A reader with filter pushdown; Spark refuses it unless pushdown is enabled."""
+
+    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:  # noqa: N802  # PySpark's name
+        """Push down the filters on namespaces and sequences; yield the others."""
+        for each in filters:
+            narrowed = narrowed_by(self._wanted, each)
+            if narrowed is None:
+                yield each
+            else:
+                self._wanted = narrowed

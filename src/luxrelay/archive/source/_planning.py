@@ -1,0 +1,47 @@
+"""What batch reads and streams plan alike: where they begin, and what they say of doubted heads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from luxrelay.archive.source._bounds import first_offsets
+from luxrelay.archive.source._position import Newness, Position
+from luxrelay.archive.source._restarts import current
+from luxrelay.archive.source._survey import Survey
+from luxrelay.archive.source.offsets import (
+    described,
+    spans_between,
+)
+from luxrelay.archive.source.options import SourceOptions
+
+
+def warning_of_doubts(survey: Survey, lasts: Mapping[str, int]) -> str:
+    """Return the warning of sequences that only some relays state; it cannot say who is right."""
+    known = {
+        x: max(survey.reach[x].last if x in survey.reach else 0, lasts.get(x, 0))
+        for x in survey.doubted
+    }
+    if survey.down or not (spans := spans_between(known, survey.doubted)):
+        return ""
+    return (
+        f"no relay shows a signed message for {described(spans, survey.names_of(spans))}, and only"
+        " some say that they exist. They may have been deleted; they are read if they come"
+    )
+
+
+def first_position(options: SourceOptions, survey: Survey) -> Position:
+    """Return where a first read begins."""
+    given = options.starting_position
+    survey = current(given, survey)
+    lasts = first_offsets(options, survey.reach, survey.heads)
+    named = lasts.keys() if not isinstance(options.starting, str) else set()
+    return replace(given.without((given.dates.keys() | given.restarts.keys()) - named), lasts=lasts)
+
+
+def newness_at_first(
+    options: SourceOptions, start: Mapping[str, int], survey: Survey
+) -> dict[str, Newness]:
+    """Return how namespaces stand to a first read: only an offset that was given can be too old."""
+    given = () if options.starting == "earliest" else start
+    return {name: Newness.KNOWN if name in given else Newness.ADDED for name in survey.reach}
