@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import product, zip_longest
+from itertools import product, starmap
 
 from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._observers import Observers
-from luxrelay.bus._patterns import Part, PatternIndex, TopicPattern, Wildcard
+from luxrelay.bus._patterns import PatternIndex, TopicPattern
 
 
 class Role(Enum):
@@ -73,7 +73,7 @@ class Membership:
         """Take a version of the roster; on the loop."""
         self.members, self.shared, self.steward = tuple(members), tuple(shared), steward
         pairs = product(map(TopicPattern.parse, self.offered), map(TopicPattern.parse, shared))
-        common, index = {_common(a, b) for a, b in pairs if a.overlaps(b)}, PatternIndex[bool]()
+        common, index = set(filter(None, starmap(TopicPattern.common, pairs))), PatternIndex[bool]()
         for each in common:
             index.add(each, True)
         self.crossing, self._index = tuple(sorted(each.text for each in common)), index
@@ -114,13 +114,3 @@ class Membership:
     def is_partner(self, peer: bytes) -> bool:
         """Return whether a peer gets the shared topics and nothing else."""
         return peer in self.partners
-
-
-def _common(one: TopicPattern, other: TopicPattern) -> TopicPattern:
-    """Return the pattern of the names that two overlapping patterns both match."""
-    pairs = zip_longest(one.parts, other.parts, fillvalue=Wildcard.REST)
-    return TopicPattern(tuple(min(pair, key=_breadth) for pair in pairs))
-
-
-def _breadth(part: Part) -> int:
-    return 0 if isinstance(part, str) else len(part.value)

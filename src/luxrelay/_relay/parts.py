@@ -103,6 +103,8 @@ class RelayParts:
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
     load: PublishLoad = field(default_factory=PublishLoad)
+    is_shared: Callable[[str], bool] = lambda _: False
+    """Whether a topic crosses to the partners of a consortium."""
 
     @property
     def fitness(self) -> FitnessMonitor:

@@ -10,6 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import zip_longest
 from typing import Final, Generic, TypeVar
 
 from luxrelay._parsing.text import clean, is_text
@@ -111,6 +112,13 @@ class TopicPattern:
         pairs = zip(own, parts, strict=False)
         return len(parts) >= len(own) and all(a == b or not isinstance(a, str) for a, b in pairs)
 
+    def common(self, other: TopicPattern) -> TopicPattern | None:
+        """Return the pattern of the names that match both; None if there are none."""
+        if not self.overlaps(other):
+            return None
+        pairs = zip_longest(self.parts, other.parts, fillvalue=Wildcard.REST)
+        return TopicPattern(tuple(min(pair, key=_breadth) for pair in pairs))
+
     def under(self, prefix: str) -> TopicPattern | None:
         """Return it narrowed by the whole parts of a prefix; None if no name matches both."""
         *whole, begun = prefix.split("/")
@@ -125,6 +133,10 @@ class TopicPattern:
         if isinstance(following, str) and not following.startswith(begun):
             return None
         return TopicPattern((*whole, *own[len(whole) :]))
+
+
+def _breadth(part: Part) -> int:
+    return 0 if isinstance(part, str) else len(part.value)
 
 
 EVERY_NAME: Final = TopicPattern((Wildcard.REST,))

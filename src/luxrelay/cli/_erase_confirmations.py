@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from luxrelay._cluster.erasure.order_file import OrderFile
@@ -21,9 +23,11 @@ class Confirmations(NamedTuple):
     relays: list[dict[str, Any]]
     """This one first, as ``--json`` prints them."""
     not_asked: list[str]
-    """The peer ids of connected relays outside ``gossip.peers``."""
+    """The peer ids of partners, and of connected relays outside ``gossip.peers``."""
     refused: list[str]
     """Of the orders of peers."""
+    members: Mapping[str, str] = MappingProxyType({})
+    """The roster's members by peer id."""
 
     @property
     def are_complete(self) -> bool:
@@ -43,8 +47,13 @@ class Confirmations(NamedTuple):
             else:
                 why = "0.4.0 does not notice a failed compaction; upgrade it, and look again"
                 lines.append(f"{name}: confirmed, but not checked: {why}")
-        why = "it is connected, but not in gossip.peers, and may keep the messages"
-        lines += [f"{peer}: not asked: {why}" for peer in self.not_asked]
+        for peer in self.not_asked:
+            if member := self.members.get(peer):
+                why = "a partner keeps what is shared until its own operator erases it"
+                lines.append(f"{member} ({peer}): not asked: {why}")
+            else:
+                why = "it is connected, but not in gossip.peers, and may keep the messages"
+                lines.append(f"{peer}: not asked: {why}")
         if not self.are_complete:
             lines.append("the erasure does not hold until all have confirmed; the order is kept")
             lines.append(f"to look again: luxrelay node erase --config {path}")
@@ -73,8 +82,10 @@ def wait_for_confirmations(
         refused = view.get("refused", [])
         if also_new and refused and relays[0]["confirmed"]:
             relays[0] |= {"confirmed": False, "obstacle": refused[0]}
-        others = sorted(status.get("peers", {}).keys() - view["relays"].keys())
-        found = Confirmations(relays, others, [] if also_new else refused)
+        roster = (status.get("consortium") or {}).get("relays", ())
+        members = {each["peer_id"]: each["member"] for each in roster}
+        others = sorted({*status.get("peers", {}), *members} - view["relays"].keys())
+        found = Confirmations(relays, others, [] if also_new else refused, members)
         if found.are_complete or not deadline.pause(_LOOK_S):
             return found
     return Confirmations([_row("", {"confirmed": -1, "obstacle": _STOPPED}, None)], [], [])

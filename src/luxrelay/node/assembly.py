@@ -46,6 +46,7 @@ from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.load import PublishLoad
+from luxrelay._relay.membership import Membership
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.rounds import Rounds
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -134,6 +135,7 @@ class Parts:
     erasure_streams: ErasureStreams
     hosted: HostedNamespaces
     names: TopicDirectory
+    membership: Membership
     links: PeerLinks
     consortium: MemberTable | None
     onward: OnwardGossip
@@ -186,7 +188,7 @@ def assemble(
         base, guards, progress, wanted=blobs.wanted, fitness=checks.fitness, traces=traces
     )
     receipts, peer_heads = ReceiptIssuer(store, base.clock.now_ms), PeerHeads(store, ingest.history)
-    barrier = startup_barrier_of(config, base.known, peer_heads)
+    barrier = startup_barrier_of(config, base.known, peer_heads, store_is_new=store_is_new)
 
     # Gossip, and the streams to peers.
     gossip_ingest = gossip_ingest_of(base, ingest, blobs.topics)
@@ -284,6 +286,7 @@ def assemble(
         blame=blame,
         replicas=replicas,
         policy_streams=policy_streams,
+        membership=base.membership,
         revocations=revocations,
         revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         links=links,

@@ -9,6 +9,10 @@ Eviction takes the oldest messages of the account's largest namespace. One that 
 shrinks to the size of the others before any of them loses a message. Among many namespaces of which
 none stands out, as with a topic for each order, size is chance: the longest unchanged one loses.
 
+A partner has any number of keys, so the lanes of an account are grouped by `LaneHolder`, and all of
+that applies within the largest group. A firm that floods shrinks to the size of the others first.
+Holders are in memory only: after a restart a lane is the relay's own until a partner pushes to it.
+
 There is one entry per namespace. An account has a heap only from an eviction until that has twice
 as many entries as members. Changes here also concern `writing.eviction` and
 docs/explanation/store.md.
@@ -19,9 +23,10 @@ Source: LP-6421 §1.1, "Why Per-Namespace Quotas?"; 21-31; decisions P13, P27, J
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from enum import IntEnum
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
@@ -68,6 +73,19 @@ class Shortage(NamedTuple):
     """The account the message belongs to."""
 
 
+class LaneHolder(NamedTuple):
+    """Whom a lane counts against in a consortium."""
+
+    member: str = ""
+    """The firm of the partner that has brought it; empty for this relay's own firm."""
+    pushed: bool = True
+    """False if it was only passed on. It may then be any firm's, and must not crowd out what that
+    member has published itself."""
+
+
+OWN_LANES: Final = LaneHolder()
+
+
 class Payment(NamedTuple):
     """One eviction step: a namespace loses its oldest messages."""
 
@@ -93,6 +111,22 @@ class _StorageAccount:
     """Their sizes, the longest unchanged first."""
     heap: list[tuple[int, NamespaceId]] = field(default_factory=list)
     """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
+
+    groups: dict[LaneHolder, _StorageAccount] = field(default_factory=dict)
+    """The same members by their holder; empty while the relay has held them all."""
+
+    def group(self, holder: LaneHolder, namespace: NamespaceId, size_bytes: int) -> None:
+        """Record a size within a holder's group; call it before `resize`."""
+        groups = self.groups
+        if not groups:
+            groups[OWN_LANES] = _StorageAccount(0, False, self.size_bytes, self.members.copy())
+        groups.setdefault(holder, _StorageAccount(0, False)).resize(namespace, size_bytes)
+        if not groups[holder].members and holder != OWN_LANES:
+            del groups[holder]
+
+    def largest_group(self) -> _StorageAccount:
+        """Return the members that are evicted from first."""
+        return max(self.groups.values(), key=attrgetter("size_bytes"), default=self)
 
     def resize(self, namespace: NamespaceId, size_bytes: int) -> None:
         self.size_bytes += size_bytes - self.members.pop(namespace, 0)
@@ -122,7 +156,16 @@ class _StorageAccount:
 class QuotaAccounts:
     """Sizes by account, kept in step with the namespaces."""
 
-    __slots__ = ("_accounts", "_config", "_default", "_full", "_homes", "_patterns")
+    __slots__ = (
+        "_accounts",
+        "_config",
+        "_default",
+        "_full",
+        "_held",
+        "_homes",
+        "_patterns",
+        "holders",
+    )
 
     def __init__(self, config: RelayStoreConfig) -> None:
         self._config = config
@@ -131,6 +174,9 @@ class QuotaAccounts:
         self._accounts: dict[NamespaceId, _StorageAccount] = {}
         self._homes: dict[NamespaceId, NamespaceId] = {}
         self._full: set[NamespaceId] = set()
+        self._held = Counter[LaneHolder]()
+        self.holders: dict[NamespaceId, LaneHolder] = {}
+        """Of the lanes that have messages or are being written, and are not `OWN_LANES`."""
 
     def account_of(self, namespace: NamespaceId, parent: NamespaceId) -> NamespaceId:
         """Return the account whose quota ``namespace`` uses."""
@@ -172,6 +218,30 @@ class QuotaAccounts:
         else:
             self._homes.pop(namespace, None)
         self._resize(account, namespace, size_bytes)
+        if home is not None and not size_bytes:
+            self.holders.pop(namespace, None)
+
+    def has_messages(self, namespace: NamespaceId) -> bool:
+        """Return whether a namespace takes one of the store's lanes."""
+        return namespace in self._homes
+
+    def hold(self, namespace: NamespaceId, holder: LaneHolder) -> None:
+        """Count a lane against a holder from now on."""
+        if self.holders.get(namespace, OWN_LANES) == holder:
+            return
+        home = self._homes.get(namespace)
+        size_bytes = 0 if home is None else self._accounts[home].members[namespace]
+        if home is not None:
+            self._resize(home, namespace, 0)
+        self.holders[namespace] = holder
+        if holder == OWN_LANES:
+            del self.holders[namespace]
+        if home is not None:
+            self._resize(home, namespace, size_bytes)
+
+    def lanes_of(self, holder: LaneHolder) -> int:
+        """Return how many lanes with messages a partner holds."""
+        return self._held[holder]
 
     def over(self) -> NamespaceId | None:
         """Return an account above its quota that is no queue, None without one.
@@ -195,14 +265,15 @@ class QuotaAccounts:
         if known is None:
             return None
         excess = known.size_bytes - low_water(known.quota)
-        largest = known.largest()
+        group = known.largest_group()
+        largest = group.largest()
         if excess <= 0 or not largest:
             return None
         size, payer = largest[0]
         next_size = largest[1][0] if len(largest) > 1 else 0
-        count = len(known.members)
-        if count >= _MANY and size * count <= _STANDS_OUT * known.size_bytes:
-            payer, size = next(iter(known.members.items()))
+        count = len(group.members)
+        if count >= _MANY and size * count <= _STANDS_OUT * group.size_bytes:
+            payer, size = next(iter(group.members.items()))
             next_size = size
         step = (known.quota - low_water(known.quota)) // _SHARES
         if known.of_pattern:  # a step would be all that one of many small topics has
@@ -213,7 +284,7 @@ class QuotaAccounts:
     def largest(self, account: NamespaceId) -> NamespaceId | None:
         """Return the account's largest namespace, which is evicted from first; None if empty."""
         known = self._accounts.get(account)
-        found = known.largest() if known is not None else []
+        found = known.largest_group().largest() if known is not None else []
         return found[0][1] if found else None
 
     def _resize(self, account: NamespaceId, namespace: NamespaceId, size_bytes: int) -> None:
@@ -221,6 +292,11 @@ class QuotaAccounts:
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
             self._accounts[account] = known
+        if known.groups or namespace in self.holders:
+            holder = self.holders.get(namespace, OWN_LANES)
+            if holder != OWN_LANES:
+                self._held[holder] += bool(size_bytes) - (namespace in known.members)
+            known.group(holder, namespace, size_bytes)
         known.resize(namespace, size_bytes)
         if known.size_bytes > known.quota:
             self._full.add(account)

@@ -204,7 +204,7 @@ class PeerBacklog:
             pushed, offered = (
                 [x for x in rows if is_whole(batch, x)] for rows in (pushed, offered)
             )
-        has_room = pushed and not batch.member and self.attached and self._pushes.has_room
+        has_room = pushed and not batch.holder.member and self.attached and self._pushes.has_room
         frames = pushes_of(batch, pushed, terms, now) if has_room else []
         with self._lock:
             if not self.attached:

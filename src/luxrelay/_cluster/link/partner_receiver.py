@@ -16,10 +16,10 @@ from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.pushes import is_whole
 from luxrelay._cluster.link.receiver import Receiver
 from luxrelay._cluster.link.selection import Selection, Share
-from luxrelay._cluster.link.wire import Entry, Kind
+from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
-from luxrelay.bus import Code, topic_namespace
+from luxrelay.bus import Code, NamespaceId, topic_namespace
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import PolicyError
 
@@ -54,16 +54,24 @@ class PartnerReceiver(Receiver):
         else:
             parts.declined_policies.note(self._peer.member, name)
 
-    def _kept(self, batch: Batch, rows: list[int | None]) -> tuple[Batch, list[int | None]]:
-        # A header alone could withhold its payload for good, or name that of a private message.
-        whole = [row for row in range(len(batch)) if is_whole(batch, row)]
-        if len(whole) == len(batch):
-            return batch, rows
-        places: dict[int | None, int] = {row: at for at, row in enumerate(whole)}
-        return batch.select(whole), list(map(places.get, rows))
+    def _left_out(self, batch: Batch) -> dict[int, Disposition]:
+        store, holders = self._parts.store, 2 * len(self._parts.membership.members)
+        spare = store._spare_lanes_of(batch.holder, holders)  # noqa: SLF001  no user needs it
+        left_out, lanes = dict[int, Disposition](), set[NamespaceId]()
+        for row, header in enumerate(batch.headers):
+            # A header alone could withhold its payload for good, or name a private message's.
+            if not is_whole(batch, row):
+                left_out[row] = Disposition.SETTLED
+            elif spare >= len(batch) or (lane := header.namespace_id) in lanes:
+                continue
+            elif (is_open := store.head(lane).messages > 0) or spare > 0:
+                spare -= not is_open
+                lanes.add(lane)
+            else:
+                left_out[row] = Disposition.AGAIN
+        return left_out
 
     def _commit(self, batch: Batch) -> Commit:
-        batch.unlisted, batch.member = True, self._peer.member
         commit = super()._commit(batch)
         # Other threads verify the signatures of a large batch, so their time is not measured.
         failed = sum(not (x.accepted or x.code is Code.DUPLICATE) for x in commit.verdicts)
@@ -74,7 +82,7 @@ class PartnerReceiver(Receiver):
         parts, store = self._parts, self._parts.store
         if not parts.membership.shares(parts.names.name_of(entry.parent)):
             return True  # as for a topic that is new here; the name comes with the message
-        if (topic := store.topic_of(entry.content_id)) is not None:
+        if (topic := store._topic_of(entry.content_id)) is not None:  # noqa: SLF001
             return topic != entry.parent or parts.ingest.wanted.lists((entry.content_id, False))
         head = store.head(entry.lane)
         return (head.latest_seq > 0 and head.parent != entry.parent) or self._lacks(entry, now_ms)

@@ -32,6 +32,7 @@ from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import LuxRelayError
 from luxrelay.net.addresses import peer_text
+from luxrelay.store._quotas import LaneHolder
 from luxrelay.store.config import WhenFull
 from luxrelay.sync import WireMessage
 
@@ -124,7 +125,8 @@ class Receiver:
         if not (self._linked and all(frames)):
             raise wire.malformed()
         messages = [wire.messages_of(each[1:]) for each in frames]
-        taken = self._take([message for each in messages for message in each], fresh=True)
+        joined = [message for each in messages for message in each]
+        taken = self._take(joined, fresh=True, pushed=True)
         answers, end = [], 0
         for (claims, *_), own in zip(frames, messages, strict=True):
             part, signed = slice(end, end := end + len(own)), _UNSIGNED
@@ -165,7 +167,9 @@ class Receiver:
             return _fates(fates)
         return min(batch.headers[row].timestamp for row in rows).to_bytes(8, "big")
 
-    def _take(self, messages: Sequence[tuple[bytes, WireMessage]], *, fresh: bool) -> _Taken:
+    def _take(
+        self, messages: Sequence[tuple[bytes, WireMessage]], *, fresh: bool, pushed: bool = False
+    ) -> _Taken:
         parts, selection = self._parts, self._selection()
         topics, names = dict[bytes, NamespaceId](), list[str]()
         for field in {field for field, _ in messages}:
@@ -177,13 +181,19 @@ class Receiver:
             ):
                 topics[field] = topic
                 names.append(name)
-        batch, rows = Batch(fresh=fresh), list[int | None]()
+        batch, rows = Batch(fresh=fresh, unlisted=bool(self._peer.member)), list[int | None]()
+        if self._peer.member or (parts.membership.closed and not pushed):
+            batch.holder = LaneHolder(self._peer.member, pushed)
         for field, message in messages:
             row = len(batch.headers)
             if field in topics:
                 batch.add_served(topics[field], message, source=self._peer.id)
             rows.append(row if len(batch.headers) > row else None)
-        batch, rows = self._kept(batch, rows)
+        if left_out := self._left_out(batch):
+            kept = [row for row in range(len(batch)) if row not in left_out]
+            places: dict[int | None, int] = {row: at for at, row in enumerate(kept)}
+            early = [0 if x is None else left_out.get(x, 0) for x in rows]
+            batch, rows = batch.select(kept), list(map(places.get, rows))
         with parts.names.giving(names):
             commit = self._commit(batch)
         parts.metrics.received += len(messages)
@@ -194,12 +204,14 @@ class Receiver:
         fates = bytearray(len(rows))
         if crowded or commit.stored is not batch:
             fates[:] = [0 if x is None else self._fate(commit, x, crowded=crowded) for x in rows]
+        if left_out:
+            fates[:] = map(max, fates, early)
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
 
-    def _kept(self, batch: Batch, rows: list[int | None]) -> tuple[Batch, list[int | None]]:
-        """Return the messages that may be stored, and the row of each input."""
-        return batch, rows
+    def _left_out(self, batch: Batch) -> dict[int, Disposition]:  # noqa: ARG002  for partners
+        """Return the rows that are not even validated, each with its answer."""
+        return {}
 
     def _commit(self, batch: Batch) -> Commit:
         return self._parts.ingest.served(batch)

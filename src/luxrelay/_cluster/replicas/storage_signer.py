@@ -281,9 +281,8 @@ class StorageSigner:
             return ask
 
         def allowed() -> list[ContentId]:
-            topics = (
-                self._store.topic_of(x) or y for x, y in zip(ask.ids, ask.parents, strict=True)
-            )
+            stored = map(self._store._topic_of, ask.ids)  # noqa: SLF001  no user needs it
+            topics = (x or y for x, y in zip(stored, ask.parents, strict=True))
             return [
                 x if may_have(peer, y) else _NO_ID for x, y in zip(ask.ids, topics, strict=True)
             ]

@@ -18,6 +18,7 @@ from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.verdict import reject
 from luxrelay.errors import HeaderError
+from luxrelay.store._quotas import OWN_LANES, LaneHolder
 
 
 class Origin(StrEnum):
@@ -80,8 +81,8 @@ class Batch:
     """A client's header may come without its sidecar if that is stored with another message."""
     unlisted: bool = False
     """History from a peer that the configuration does not list; it must be admitted too."""
-    member: str = ""
-    """The firm of the partner that has brought it; empty for any other source."""
+    holder: LaneHolder = OWN_LANES
+    """Who has brought it, in a consortium."""
     own: bool = False
     """The relay has signed the messages itself, and pays itself no fee."""
     fresh: bool = False
@@ -213,7 +214,7 @@ class Batch:
             proofs_checked=self.proofs_checked,
             borrows_sidecars=self.borrows_sidecars,
             unlisted=self.unlisted,
-            member=self.member,
+            holder=self.holder,
             own=self.own,
             fresh=self.fresh,
             claims=self.claims,

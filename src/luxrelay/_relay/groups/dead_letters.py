@@ -18,6 +18,7 @@ from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import NamespacePolicy, WritersMode, default_policy_hash
 from luxrelay.sync import PublishItem
 
+SHARED: Final = "the topic is shared with other firms, and dead letters stay within this one"
 _BATCH_MAX: Final = 64
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 
@@ -35,6 +36,8 @@ class DeadLetters:
         parent = topic_namespace(name)
         if parts.ingest.barrier.left_ms():  # its own lane may be longer at its peers
             return ["the relay is catching up"] * len(jobs)
+        if parts.is_shared(name):  # the roster may have shared it after the join
+            return [SHARED] * len(jobs)
         policies = parts.ingest.policies(parent)
         # The relay's key pays no fees, may take reserved lanes, and may be a policy's writer. A
         # restricted token profits from that only in a topic that is named for dead letters.

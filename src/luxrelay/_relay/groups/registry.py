@@ -13,12 +13,12 @@ from typing import Final, TypeVar
 import trio
 
 from luxrelay._model.fitness import Service
-from luxrelay._model.groups import JoinRequest
+from luxrelay._model.groups import DEAD_LETTERS, JoinRequest
 from luxrelay._relay.access.auth import Caller, Scope, authorize
 from luxrelay._relay.fitness.rules import REFILL
 from luxrelay._relay.groups import access
 from luxrelay._relay.groups.coordination.driver import Coordination
-from luxrelay._relay.groups.dead_letters import DeadLetters
+from luxrelay._relay.groups.dead_letters import SHARED, DeadLetters
 from luxrelay._relay.groups.exchange import GroupOffer
 from luxrelay._relay.groups.file import (
     DELETED_FILE,
@@ -251,6 +251,9 @@ class Groups:
                 raise busy_refusal("group_members_max", f"the group has {most} members")
         caller = self._with_topics(caller, access.topics_named(request, record))
         before = GroupSettings() if record is None else record.settings
+        if request.dead_letters and self._parts.is_shared(request.dead_letters):
+            hint = f"choose a private topic, or one whose name ends in {DEAD_LETTERS}"
+            raise GatewayError(SHARED, where="join.deadLetters", hint=hint)
         hosts = partial(self._parts.hosted.asked, trusted=caller.trusted)
         return await self._work.run(partial(access.settings_for, caller, request, before, hosts))
 

@@ -52,13 +52,16 @@ def configured_peers(config: NodeConfig) -> frozenset[str]:
     return frozenset(address.rpartition("/")[2] for address in config.gossip_peers)
 
 
-def startup_barrier_of(config: NodeConfig, known: KnownPeers, heads: PeerHeads) -> StartupBarrier:
+def startup_barrier_of(
+    config: NodeConfig, known: KnownPeers, heads: PeerHeads, *, store_is_new: bool = False
+) -> StartupBarrier:
     """Return a gate that is shut if the relay has or had a peer to catch up from."""
     limits = config.sync_limits
     had_peers = config.gossip_peers or known.earlier or known.unknown
     waits = config.sync_peers or (had_peers and limits.reconcile_interval_ms)
+    has_partners = store_is_new and config.consortium.roster is not None
     return StartupBarrier(
-        limits.start_wait_ms / 1000 if waits else 0.0,
+        limits.start_wait_ms / 1000 if waits or has_partners else 0.0,
         hold_s=limits.start_hold_ms / 1000,
         held_max=limits.start_held_max,
         before_head=heads.prove,

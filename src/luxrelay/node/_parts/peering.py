@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from luxrelay import __version__
+from luxrelay._cluster.consortium.roster import ADDRESSES_MAX
 from luxrelay._settings.field import arguments_for, values_in
 from luxrelay.bus import kzg_available
 from luxrelay.gossip import DiversityParams, GossipParams, NodeRole, ScoreParams
@@ -32,11 +33,13 @@ def net_config_of(config: NodeConfig) -> NetConfig:
 
     """
     outbound, peering = outbound_max(config), config.peering
+    # The roster changes while the relay runs, and nobody else can take these slots.
+    partners = ADDRESSES_MAX if config.consortium.roster else 0
     return NetConfig(
         listen=config.gossip_listen,
         peers=config.gossip_peers,
-        outbound_max=outbound,
-        inbound_max=config.connections_max - outbound,
+        outbound_max=outbound + partners,
+        inbound_max=config.connections_max - outbound + partners,
         inbox_max=config.inbox_max,
         network=config.network,
         roles=(peering.role,),

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 from luxrelay._settings.field import arguments_for, values_in
 from luxrelay.bus import verify_headers
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import ConfigError, StoreError
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore, RelayStoreConfig, TimeQuery
+from luxrelay.store._topic_rules import TopicRules
 from luxrelay.store.stats import DeclaredRate
 
 
@@ -25,7 +28,7 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
             if entry.quota_bytes
         },
         namespace_ttls=config.namespace_ttls,
-        topic_rules=config.topic_rules,
+        topic_rules=_with_shared_quotas(config),
         queues=frozenset(x.namespace_id for x in config.namespaces if x.queue_groups),
         thin_ratios={
             entry.namespace_id: entry.thin_ratio for entry in config.namespaces if entry.thin_ratio
@@ -35,6 +38,28 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
         lasting_heads_max=config.store_limits.namespaces_max if config.gateway.archive else None,
         **arguments_for(RelayStoreConfig, values_in(config, config.store_limits)),
     )
+
+
+def _with_shared_quotas(config: NodeConfig) -> TopicRules:
+    """Return the rules, in which the shared patterns without a quota divide half of the store.
+
+    Names are free, so with a quota for each topic a partner could evict the private ones.
+    """
+    rules = config.topic_rules
+    bounded = [TopicPattern.parse(each.text) for each in rules.patterns if each.quota_bytes]
+    unbounded = {
+        each.text
+        for each in rules.patterns
+        if each.text in config.consortium.share
+        and not any(other.covers(TopicPattern.parse(each.text)) for other in bounded)
+    }
+    if not unbounded:
+        return rules
+    quota_bytes = config.max_storage_bytes // (2 * len(unbounded))
+    patterns = (
+        x._replace(quota_bytes=quota_bytes) if x.text in unbounded else x for x in rules.patterns
+    )
+    return replace(rules, patterns=tuple(patterns))
 
 
 def require_ephemeral(config: NodeConfig, policies: CurrentPolicies, now_ms: int) -> None:

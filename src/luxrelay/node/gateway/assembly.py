@@ -51,6 +51,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         store=node.store,
         ingest=node.client_ingest,
         load=node.load,
+        is_shared=node.membership.shares,
         replicas=node.replicas,
         feed=node.feed,
         blocks=_block_calls(config, node),

@@ -21,7 +21,7 @@ from luxrelay.store._head_log import Changed
 from luxrelay.store._horizons import ForgottenLane
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
+from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT, LaneHolder
 from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.blobs import (
     header_lacking,
@@ -343,7 +343,7 @@ class StoreReading:
         with self._gate.passage():
             return self._ledger.slices.get(layout.CONTENTS, content_id) is not None
 
-    def topic_of(self, content_id: ContentId) -> NamespaceId | None:
+    def _topic_of(self, content_id: ContentId) -> NamespaceId | None:
         """Return the parent of a stored message; None if it is not stored. It reads no header."""
         with self._gate.passage():
             if (entry := self._ledger.slices.get(layout.CONTENTS, content_id)) is None:
@@ -539,6 +539,16 @@ class StoreReading:
         """Return the namespaces of an account that have messages."""
         with self._ledger.lock:
             return self._ledger.quotas.namespaces(account)
+
+    def _spare_lanes_of(self, holder: LaneHolder, holders: int) -> int:
+        """Return how many more lanes one of so many holders may open.
+
+        Any may up to half of the limit. The next quarter is divided among them, so that a flood of
+        keys keeps no other firm out, and the last stays for this relay's own clients.
+        """
+        quotas, most = self._ledger.quotas, self.config.namespaces_max
+        own = min(most // 4 // holders - quotas.lanes_of(holder), 3 * most // 4 - quotas.lanes)
+        return max(most // 2 - quotas.lanes, own, 0)
 
     def has_spare_lanes(self, more: int) -> bool:
         """Return whether a quarter of the lane limit stays free after ``more`` new lanes."""

@@ -19,6 +19,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, compress, islice
 from typing import Final, NamedTuple
 
@@ -30,7 +31,7 @@ from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store._locks import FairLock
 from luxrelay.store._queues import QueueReleases
-from luxrelay.store._quotas import Lack, Shortage
+from luxrelay.store._quotas import OWN_LANES, Lack, LaneHolder, Shortage
 from luxrelay.store._slots import Equivocation
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.durability.marks import HEADS_MAX, HighWaterMark
@@ -45,6 +46,7 @@ from luxrelay.store.writing._blob_cache import BlobCapacity, BlobGroup
 from luxrelay.store.writing._empty_heads import EmptyHeads
 from luxrelay.store.writing._erasing import EraseGroup
 from luxrelay.store.writing._finality import FinalGroup
+from luxrelay.store.writing._holders import put_held
 from luxrelay.store.writing._losers import LoserGroup
 from luxrelay.store.writing._releasing import ReleaseGroup, Releaser, Victims
 from luxrelay.store.writing._thinning import ThinGroup, Thinner
@@ -181,7 +183,9 @@ class StoreWriter:
         self.erasures, self.relay_keys = before.erasures, before.relay_keys
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
-    def put(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+    def put(
+        self, messages: Sequence[IncomingMessage], now_ms: int, holder: LaneHolder = OWN_LANES
+    ) -> list[PutOutcome]:
         """Write the messages and return their outcomes; not yet durable."""
         outcomes: list[PutOutcome] = []
         if self._bounds_blobs:
@@ -191,7 +195,12 @@ class StoreWriter:
         ):
             with self.lock:
                 put = self._put_unless_erased if self.erasures.count else self._put
-                outcomes += put(part, now_ms)
+                if holder is OWN_LANES and not self._ledger.quotas.holders:
+                    outcomes += put(part, now_ms)
+                else:
+                    outcomes += put_held(
+                        self._ledger.quotas, holder, part, partial(put, part, now_ms)
+                    )
         return outcomes
 
     def is_erased(self, header: MsgHeader, parent: NamespaceId, blob: bytes | None) -> bool:

@@ -1,0 +1,37 @@
+"""Decides whom the lanes of a write count against, where partners share the store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from luxrelay.store._quotas import OWN_LANES, LaneHolder, QuotaAccounts
+from luxrelay.store.messages import IncomingMessage, PutOutcome
+
+
+def put_held(
+    quotas: QuotaAccounts,
+    holder: LaneHolder,
+    messages: Sequence[IncomingMessage],
+    put: Callable[[], list[PutOutcome]],
+) -> list[PutOutcome]:
+    """Call ``put`` under the writer's lock, and return its outcomes.
+
+    A new lane is the holder's before the write, whose own evictions must see that. Another changes
+    its holder only for a pushed message that is new, because any partner can repeat an old one.
+    """
+    lanes = {each.header.namespace_id for each in messages}
+    new = {each for each in lanes if not quotas.has_messages(each)}
+    for lane in new:
+        quotas.hold(lane, holder)
+    try:
+        outcomes = put()
+        stored = zip(messages, outcomes, strict=True)
+        for lane in {x.header.namespace_id for x, y in stored if y is PutOutcome.STORED}:
+            # An eviction within the write may have emptied the lane, and so have freed it.
+            if holder.pushed or lane in new:
+                quotas.hold(lane, holder)
+        return outcomes
+    finally:
+        for lane in lanes:
+            if not quotas.has_messages(lane):
+                quotas.hold(lane, OWN_LANES)
