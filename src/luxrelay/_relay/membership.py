@@ -10,20 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
 from itertools import product, starmap
 
 from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._observers import Observers
 from luxrelay.bus._patterns import PatternIndex, TopicPattern
-
-
-class Role(Enum):
-    """What a peer is to this relay."""
-
-    CLUSTER = auto()
-    PARTNER = auto()
-    OTHER = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +44,9 @@ class Membership:
         self.cluster = frozenset(cluster)
         self.closed = offered is not None
         """Whether only the cluster and the partners are let in."""
-        self.offered = tuple(offered or ())
-        self.shared: tuple[str, ...] = ()
-        """The names and patterns that the roster shares."""
+        self._offered = [TopicPattern.parse(each) for each in offered or ()]
         self.crossing: tuple[str, ...] = ()
-        """The patterns of what both share. Partners see only these, never `offered`."""
+        """The patterns of what both the roster and the operator share; partners see only these."""
         self.steward = b""
         """The public key that signs the roster, with its scheme's byte."""
         self.members: tuple[Member, ...] = ()
@@ -71,8 +60,8 @@ class Membership:
         self, members: Sequence[Member], shared: Sequence[str], steward: bytes = b""
     ) -> None:
         """Take a version of the roster; on the loop."""
-        self.members, self.shared, self.steward = tuple(members), tuple(shared), steward
-        pairs = product(map(TopicPattern.parse, self.offered), map(TopicPattern.parse, shared))
+        self.members, self.steward = tuple(members), steward
+        pairs = product(self._offered, map(TopicPattern.parse, shared))
         common, index = set(filter(None, starmap(TopicPattern.common, pairs))), PatternIndex[bool]()
         for each in common:
             index.add(each, True)
@@ -81,12 +70,6 @@ class Membership:
         others = listed.keys() - self.cluster - {self._own} if self._own in listed else ()
         self.partners = {peer: listed[peer] for peer in sorted(others)}
         self.changed.notify()
-
-    def role(self, peer: bytes) -> Role:
-        """Return what a peer is now."""
-        if peer in self.cluster:
-            return Role.CLUSTER
-        return Role.PARTNER if peer in self.partners else Role.OTHER
 
     def member_of(self, peer: bytes) -> Member | None:
         """Return the firm that the roster lists a relay for, which may be this relay's own."""

@@ -16,8 +16,8 @@ from luxrelay.bus import topic_namespace
 
 MEMBER_TOPICS_MAX: Final = 16
 _REMEDY: Final = (
-    "if you trust its owner, get the file from that member and give it to this relay with "
-    "`luxrelay namespace follow --policy-file`; only the steward's policies are taken without that"
+    "if you trust its owner, get the file from that member and give it to this relay: as the "
+    "policy_file of a [[namespace]], or with `luxrelay namespace follow --policy-file`"
 )
 
 

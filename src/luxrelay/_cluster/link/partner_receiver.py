@@ -20,7 +20,7 @@ from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay.bus import Code, NamespaceId, topic_namespace
-from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.bus.signed_policy import SignedPolicy, check_first
 from luxrelay.errors import PolicyError
 
 
@@ -45,13 +45,15 @@ class PartnerReceiver(Receiver):
         if not self._shared.share(topic, name) or topic in parts.policies.chains:
             return
         try:
-            signer = SignedPolicy.decode(documents[0]).signer
+            first = SignedPolicy.decode(documents[0])
+            if of_steward := first.signer == parts.membership.steward:
+                check_first(first)
         except PolicyError:
             raise wire.malformed() from None
-        if signer == parts.membership.steward:
+        if of_steward and first.namespace_id == topic:
             # The exchange of policies brings the later versions, and judges them as a stranger's.
             super()._take_policy(name, documents[:1])
-        else:
+        if topic not in parts.policies.chains:  # also where the configuration names the topic
             parts.declined_policies.note(self._peer.member, name)
 
     def _left_out(self, batch: Batch) -> dict[int, Disposition]:

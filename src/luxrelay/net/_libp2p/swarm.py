@@ -109,7 +109,8 @@ class SwarmCounters(InboundCounters):
     """What happened to connections and streams of one host."""
 
     banned_refused: int = counter(
-        "luxrelay_net_banned_refused", "Connections closed because the peer is banned."
+        "luxrelay_net_banned_refused",
+        "Connections closed because the peer is banned, or is not in the roster.",
     )
     replaced: int = counter(
         "luxrelay_net_replaced", "Idle connections replaced by a newer connection of the same peer."

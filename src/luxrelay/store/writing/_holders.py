@@ -19,17 +19,18 @@ def put_held(
     A new lane is the holder's before the write, whose own evictions must see that. Another changes
     its holder only for a pushed message that is new, because any partner can repeat an old one.
     """
-    lanes = {each.header.namespace_id for each in messages}
-    new = {each for each in lanes if not quotas.has_messages(each)}
-    for lane in new:
-        quotas.hold(lane, holder)
+    lanes = {
+        lane: quotas.holders.get(lane, OWN_LANES) if quotas.has_messages(lane) else holder
+        for lane in {each.header.namespace_id for each in messages}
+    }
+    for lane, before in lanes.items():
+        quotas.hold(lane, before)
     try:
         outcomes = put()
         stored = zip(messages, outcomes, strict=True)
         for lane in {x.header.namespace_id for x, y in stored if y is PutOutcome.STORED}:
-            # An eviction within the write may have emptied the lane, and so have freed it.
-            if holder.pushed or lane in new:
-                quotas.hold(lane, holder)
+            # Also the same holder again: an eviction within the write may have emptied the lane.
+            quotas.hold(lane, holder if holder.pushed else lanes[lane])
         return outcomes
     finally:
         for lane in lanes:

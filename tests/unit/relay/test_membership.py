@@ -1,0 +1,77 @@
+"""Who a peer is to a relay, and which topics cross."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from luxrelay._limits.peer_meter import MEMBER_US_PER_S, PeerMeter, peer_payer
+from luxrelay._relay.membership import Member, Membership
+from luxrelay.bus._patterns import TopicPattern
+
+MEMBERS = [
+    Member("shipper", (), frozenset({b"own", b"twin"})),
+    Member("carrier", (), frozenset({b"one", b"two"})),
+    Member("port", (), frozenset({b"three"})),
+]
+PARTS = st.lists(st.sampled_from("ab*"), min_size=1, max_size=3)
+PATTERNS = st.builds(lambda x, end: "/".join(x) + end, PARTS, st.sampled_from(["", "/**"]))
+NAMES = st.lists(st.sampled_from("abc"), min_size=1, max_size=5).map("/".join)
+
+
+def joined(offered=("/freight/**",), shared=("/freight/**",), members=MEMBERS):
+    membership = Membership(b"own", [b"twin", b"unlisted twin"], offered)
+    membership.update(members, shared)
+    return membership
+
+
+@given(st.lists(PATTERNS, max_size=3), st.lists(PATTERNS, max_size=3), NAMES)
+def test_a_topic_crosses_if_and_only_if_both_share_it(offered, shared, name):
+    def matches(texts):
+        return any(TopicPattern.parse(each).matches(name) for each in texts)
+
+    membership = joined(offered, shared)
+
+    assert membership.shares(name) == (matches(offered) and matches(shared))
+    assert matches(membership.crossing) == membership.shares(name)
+
+
+def test_partners_do_not_see_what_only_the_configuration_shares():
+    membership = joined(offered=["/freight/*/orders", "/merger/acme"], shared=["/freight/1/**"])
+
+    assert membership.crossing == ("/freight/1/orders",)
+
+
+def test_each_kind_of_peer_gets_its_own():
+    membership = joined()
+    names = "/freight/orders", "/freight/orders/dead-letters", "/payroll", ""
+
+    def reach(peer):
+        return membership.admits(peer), [x for x in names if membership.may_have(peer, x)]
+
+    assert reach(b"twin") == reach(b"unlisted twin") == (True, list(names))
+    assert reach(b"one") == (True, ["/freight/orders"])
+    assert reach(b"stranger") == (False, [])
+    membership.update(MEMBERS[::2], ["/freight/**"])
+    assert reach(b"one") == (False, [])
+
+
+def test_a_relay_that_the_roster_does_not_list_has_no_partners():
+    assert not joined(members=MEMBERS[1:]).admits(b"one")
+
+
+def test_without_a_roster_everybody_is_let_in():
+    membership = Membership(b"own", [])
+
+    assert membership.admits(b"stranger")
+    assert membership.may_have(b"stranger", "/payroll")
+
+
+def test_the_relays_of_one_firm_share_a_budget_that_costs_no_other_firm():
+    now = [0.0]
+    meter = PeerMeter(clock=lambda: now[0], member_of=joined().firm_of)
+
+    meter.settle(peer_payer(b"one", "192.0.2.1"), 3 * MEMBER_US_PER_S)
+
+    assert meter.take(peer_payer(b"two", "192.0.2.2"), 0.0) == 2.0
+    assert meter.take(peer_payer(b"three", "192.0.2.1"), 0.0) == 0.0
+    now[0] = 2.0
+    assert meter.take(peer_payer(b"one", "192.0.2.1"), 0.0) == 0.0
