@@ -8,6 +8,7 @@ pages are then written from that file, at these marks:
 
     <!-- figures: PART --> … <!-- /figures -->       a table of the part's rows
     <!-- figure: PART/ROW --> … <!-- /figure -->     the value of one row
+    <!-- ratio: PART/ROW --> … <!-- /ratio -->       its ratio alone
     <!-- row: PART/ROW --> …                         its cells, to the end of the line
     <!-- plan --> … <!-- /plan -->                   the machines for a fleet of devices
     <!-- source --> … <!-- /source -->               where the page's rows were measured
@@ -34,10 +35,12 @@ PAGES: Final = (
     ROOT / "docs" / "how-to" / "sizing.md",
 )
 BLOCK: Final = re.compile(r"<!-- figures: ([\w-]+) -->\n.*?<!-- /figures -->", re.DOTALL)
-VALUE: Final = re.compile(r"<!-- figure: ([\w-]+)/(.+?) -->.*?<!-- /figure -->")
+VALUE: Final = re.compile(r"<!-- (figure|ratio): ([\w-]+)/(.+?) -->.*?<!-- /\1 -->")
 ROW: Final = re.compile(r"<!-- row: ([\w-]+)/(.+?) -->.*")
 PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
+RELEASES: Final = {"5c3ce7e3": "0.3.0", "72fc6e31": "0.4.0"}
+"""A run names the release that it compares with by its commit, and a page by its version."""
 
 # The assumptions of the plan; the performance page states them.
 FLEETS: Final = (10_000, 100_000)
@@ -94,6 +97,8 @@ def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
 
 def _cells(row: dict[str, Any]) -> list[str]:
     peer, colon, figure = row["against"].rpartition(": ")
+    for commit, version in RELEASES.items():
+        peer = peer.replace(commit, version)
     against = f"{peer}{colon}{_all_rounded(figure)}" if colon else figure
     return [f"{_rounded(row['value'])} {row['unit']}", against, _rounded(row["ratio"])]
 
@@ -133,10 +138,11 @@ def filled(page: str, runs: Runs) -> str:
         return f"<!-- figures: {part} -->\n\n{text}\n\n<!-- /figures -->"
 
     def value(found: re.Match[str]) -> str:
-        part, name = found.groups()
+        mark, part, name = found.groups()
         if (row := _find(runs, part, name)) is None:
             sys.exit(f"a page needs the row {name!r} of {part}; measure that part again")
-        return f"<!-- figure: {part}/{name} -->{_rounded(row['value'])}<!-- /figure -->"
+        number = _rounded(row["value" if mark == "figure" else "ratio"])
+        return f"<!-- {mark}: {part}/{name} -->{number}<!-- /{mark} -->"
 
     def cells(found: re.Match[str]) -> str:
         row = _find(runs, *found.groups())

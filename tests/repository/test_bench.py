@@ -153,6 +153,7 @@ def test_a_users_row_has_two_digits_and_a_unit_on_both_sides():
     text = tool.filled("<!-- row: a/x -->", runs)
 
     assert text == "<!-- row: a/x -->16 ms at 343/s | NATS: 1.9 ms | 0.12 |"
+    assert "-->0.12<!--" in tool.filled("<!-- ratio: a/x --><!-- /ratio -->", runs)
 
 
 def test_a_row_shows_the_figures_and_the_ratio_of_one_round() -> None:
