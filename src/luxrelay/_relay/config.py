@@ -294,8 +294,8 @@ class GatewayConfig:
     subscription_lanes_max: int = setting(
         4096, key="gateway.subscription_lanes_max", unit="namespaces", low=1, high=100_000
     )
-    """No longer limits a subscription, which follows every lane of the store. A value above 4096
-    lets one request name so many positions."""
+    """Positions that one request may name; a value below 4096 counts as 4096. A subscription
+    follows every lane of the store, whatever this says."""
     pattern_positions_max: int = setting(
         2_000_000, key="gateway.pattern_positions_max", unit="lanes", low=1024, high=1_000_000_000
     )

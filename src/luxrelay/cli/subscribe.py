@@ -69,7 +69,8 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "subscribe",
-        "low-level sub: by namespace id, from any sequence, with filters",
+        "low-level sub: by namespace id, from any sequence, with filters;\n"
+        "unlike sub, it does not notice a relay that withholds messages",
         "luxrelay subscribe --topic /chat/1/room --after latest",
         _run,
     )

@@ -10,7 +10,7 @@ An honest relay sometimes has none: the message has expired, the token may not r
 process with the key has signed the very same bytes. The two functions decide those cases so that no
 message is lost. There is no I/O here.
 
-Source: docs/reference/publishing.md.
+Source: docs/reference/publishing.md, docs/development/rare-cases.md.
 """
 
 from __future__ import annotations
