@@ -22,9 +22,11 @@ import pytest
 from ports import held_port  # in tests/support
 
 from luxrelay import Client, Group, Subscriber, connect
+from luxrelay._cluster.consortium.roster import Roster
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.folder import DataFolder, peer_id_of
 
 from .conftest import Browser
 
@@ -365,6 +367,26 @@ def test_what_needs_a_look_is_said_first(node: Any, browser: Browser) -> None:
         client.publish([first])
 
         browser.until("!document.getElementById('alarm-list').textContent.includes('missing')")
+    assert browser.errors == []
+
+
+def test_the_members_of_a_consortium_are_listed(node: Any, browser: Browser) -> None:
+    """A relay that is away has its row too."""
+    keys = {
+        "carrier": SigningKey.generate(),
+        "harbour": DataFolder(node.folder / "data").identity(),
+    }
+    members = {
+        name: [f"/ip4/127.0.0.1/tcp/{held_port()}/p2p/{peer_id_of(key)}"]
+        for name, key in keys.items()
+    }
+    roster = Roster.signed(SigningKey.generate(), "freight", 7, TOPICS, members)
+    (node.folder / "freight.roster").write_bytes(roster.encoded)
+    node.sections["consortium"] = {"roster": "freight.roster", "share": list(TOPICS)}
+    browser.open(f"http://{node.start().gateway}/", dark=False)
+    browser.until(says("consortium-title", "freight"))
+    cells = browser.evaluate(texts("#consortium-rows td:not(.mono)"))
+    assert cells == ["carrier", "away", "0", "–", "–", "harbour", "self", "0", "–", "7"]
     assert browser.errors == []
 
 

@@ -164,6 +164,7 @@ def _add(arguments: argparse.Namespace) -> int:
         f"Wrote {added.path.parent}, with the peer id {added.peer_id}. {copy}",
         f"  luxrelay node run --config {shlex.quote(str(added.path))}",
     ]
+    first += _for_the_steward(added, f"add MEMBER {added.gossip}")
     _report(arguments, added, others, [*others, added], first)
     return 0
 
@@ -183,8 +184,15 @@ def _remove(arguments: argparse.Namespace) -> int:
     with writing(arguments.dir):
         remove_member(gone, others)
     first = [f"Removed {gone.name}. Delete {gone.path.parent} and its copies: they hold its keys."]
+    first += _for_the_steward(gone, f"remove MEMBER {gone.peer_id}")
     _report(arguments, gone, others, others, first)
     return 0
+
+
+def _for_the_steward(relay: ClusterMember, action: str) -> list[str]:
+    if relay.config.consortium.roster is None:
+        return []
+    return ["Ask the consortium's steward to run:", f"  luxrelay consortium {action}"]
 
 
 @contextmanager

@@ -100,7 +100,7 @@ def test_relays_on_other_hosts_get_a_copy(run):
     hosts = "--host 192.0.2.1 --host b.example"
     said = run(f"cluster init {hosts} --roster freight.roster --share /freight/** --json")
     run(f"consortium add carrier {' '.join(json.loads(said)['addresses'])}")
-    run("cluster add --host 192.0.2.3")
+    assert "consortium add MEMBER /ip4/192.0.2.3/" in run("cluster add --host 192.0.2.3")
     for number in (1, 2, 3):
         config = load_config(Path(f"cluster/relay-{number}/relay.toml"))
         assert config.consortium.roster.parent.name == f"relay-{number}"

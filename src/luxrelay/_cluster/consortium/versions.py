@@ -28,7 +28,7 @@ from luxrelay.net.addresses import peer_id_from_text
 from luxrelay.net.peer_streams import BROKEN, InboundStreams, OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
-log = field_log(logging.getLogger("luxrelay.node.consortium"))
+log = field_log(logging.getLogger(__name__))
 
 ROSTER: Final = "/lux/relay/roster/1.0.0"
 LOOK_S: Final = 1.0

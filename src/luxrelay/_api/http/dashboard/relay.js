@@ -5,6 +5,7 @@ import { amount, at, counted, make, one, say, shape, size, span, update, whole }
 const SAMPLES_MAX = 180;
 const LATENCY_SAMPLES = 60;
 const LATE_MS = 500;
+const LINKED = ["live", "comparing"];
 const DOORS = ["gossip", "publish", "sync"];
 
 let samples = [];
@@ -139,7 +140,10 @@ export function showRelay(state) {
   if (samples.length > SAMPLES_MAX) samples.shift();
   showSamples();
   const { store, net } = state;
-  say("peers", whole.format(net.connected));
+  const relays = state.consortium?.relays ?? [];
+  // Partners do not gossip, so the router does not count them.
+  const partners = relays.filter((relay) => LINKED.includes(relay.link) && !net.peers.some((peer) => peer.peerId === relay.peer_id));
+  say("peers", whole.format(net.connected + partners.length));
   const meshes = Object.values(net.mesh);
   const meshed = meshes.length ? Math.max(...meshes) : 0;
   say("mesh-sum", net.connected ? `(${whole.format(meshed)} in the mesh)` : "");
@@ -158,7 +162,7 @@ export function showRelay(state) {
   meter.hidden = false;
   showCare(state);
   showConsortium(state.consortium);
-  showPeers(net, new Map(state.consortium?.relays.map((relay) => [relay.peer_id, relay.member])));
+  showPeers(net, new Map(relays.map((relay) => [relay.peer_id, relay.member])));
 }
 
 function clockText(clock) {
@@ -202,7 +206,7 @@ function showConsortium(consortium) {
   update(at("consortium-rows"), consortium.relays.map((relay) => make("tr", "",
     make("td", "", relay.member),
     peerCell(relay.peer_id),
-    make("td", ["self", "live", "comparing"].includes(relay.link) ? "" : "warn", relay.link),
+    make("td", relay.link === "self" || LINKED.includes(relay.link) ? "" : "warn", relay.link),
     make("td", "n", whole.format(relay.lag_messages)),
     make("td", "n", relay.lag_messages ? span(relay.lag_s) : "–"),
     make("td", relay.version === consortium.version ? "n" : "n warn", relay.version ? whole.format(relay.version) : "–"),
