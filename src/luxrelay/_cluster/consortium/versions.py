@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import math
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -20,6 +21,7 @@ from luxrelay._cluster.consortium.files import RosterFiles
 from luxrelay._cluster.consortium.roster import BYTES_MAX, Roster, peer_of
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import Member, Membership
+from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.errors import ConfigError
 from luxrelay.gossip import PeerId
@@ -110,18 +112,17 @@ class RosterVersions:
 
     async def _save(self, roster: Roster) -> None:
         with suppress(OSError):  # `_watch_file` tries again, and reports it
-            await trio.to_thread.run_sync(self._files.save, roster, abandon_on_cancel=True)
+            await abandoned_on_cancel(partial(self._files.save, roster))
 
     async def _watch_file(self) -> None:
         while True:
             fault = None
             try:
-                self._offer(await trio.to_thread.run_sync(self._read, abandon_on_cancel=True))
+                self._offer(await abandoned_on_cancel(self._read))
             except ConfigError as error:
                 fault = error
             try:
-                save = self._files.save
-                await trio.to_thread.run_sync(save, self._newest, abandon_on_cancel=True)
+                await abandoned_on_cancel(partial(self._files.save, self._newest))
             except OSError as error:
                 what = f"the newest roster is not saved: {error.strerror}"
                 fault = ConfigError(what, hint="check the data folder's disk")
