@@ -22,6 +22,8 @@ from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import ClientRemoteError, HeaderError
 
 _VERSION: Final = 1
+REFUSED_JOB: Final = "refused by owners: "
+"""Begins the error of a job whose sender the topic's owner does not admit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

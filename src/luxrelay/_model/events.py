@@ -100,7 +100,10 @@ class Beyond:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A message that an ordered view rejects; another message may still take its sequence."""
+    """A message that is not delivered, because its topic's owner does not admit the sender.
+
+    In an ordered view it is one that the relay rejects; another may still take its sequence.
+    """
 
     namespace_id: NamespaceId
     seq: int
@@ -109,6 +112,10 @@ class Refused:
     code: int
     """The verdict code."""
     reason: str
+    topic: str | None = None
+    """Set by a client with ``owners``."""
+    sender: bytes = b""
+    """Likewise the sender's address, 20 bytes."""
 
     __repr__ = hex_repr
 

@@ -31,6 +31,7 @@ from luxrelay._relay.topics.listing import Listed, TopicListing
 from luxrelay.bus import Digest, MessageId, NamespaceId, topic_namespace
 from luxrelay.bus._closure import Closure
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus._policy_pages import PolicyPage, page_of
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
@@ -528,6 +529,11 @@ class Queries:
             return Policies.of(self._parts, new)
         hint = "GET /v1/policies lists those that it carries; for one of a pattern, name the topic"
         raise _absent("this node does not carry the namespace", namespace_id, hint)
+
+    def policy_page(self, namespace_id: NamespaceId, cursor: bytes) -> PolicyPage:
+        """Return the signed documents by which a reader checks a topic's writers."""
+        self.policy(namespace_id)  # raises for a topic that is not carried, which is not "none"
+        return page_of(self._parts.policies.chains.get(namespace_id), cursor)
 
     def peers(self) -> dict[str, Any]:
         """Return the connected peers with their counters and scores."""

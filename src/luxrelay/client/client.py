@@ -37,9 +37,10 @@ from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
+from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, checked_timeout
 from luxrelay.client._core.requests.envelopes import Reply, Request
-from luxrelay.client._core.senders import KnownSenders, addresses
+from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
@@ -168,6 +169,10 @@ class AsyncClient(_OpensOnUse):
             address or token then shows only in that call.
         pack: Have ``send`` put the records that are waiting into one signed message, for which
             readers use `TopicMessage.records`. ``stats`` then counts records.
+        owners: The address of the owner of each of some topics. There, subscribers, pages, workers
+            and requests take a message only if the newest version of the owner's signed policy
+            admits its sender, or the owner's closure lists it; others are reported as `Refused`.
+            They raise `PolicyError` if the policy needs a provider, or no relay is new enough.
 
     Raises:
         ClientUnreachableError: no relay can be reached on opening. Later outages are waited out.
@@ -190,9 +195,11 @@ class AsyncClient(_OpensOnUse):
         kzg: bool = False,
         lazy: bool = False,
         pack: bool = False,
+        owners: Mapping[str, bytes | str] | None = None,
     ) -> None:
         relay = _connection(relays, token)
         super().__init__("client", relay, SocketUse.ALWAYS)
+        self._core.name_owners(checked_owners(owners))
         sender = _sender(
             key,
             config,
@@ -323,8 +330,7 @@ class AsyncClient(_OpensOnUse):
             ClientRemoteError: a message fails verification, or the page is out of order.
         """
         self._require_open()
-        known = KnownSenders(addresses(senders, "senders"))
-        return await read_history(self._core, topic, limit, before, known)
+        return await read_history(self._core, topic, limit, before, addresses(senders, "senders"))
 
     async def request(
         self,
@@ -558,6 +564,7 @@ class Client(BlockingForm[AsyncClient]):
         kzg: bool = False,
         lazy: bool = False,
         pack: bool = False,
+        owners: Mapping[str, bytes | str] | None = None,
     ) -> None:
         make = partial(
             AsyncClient,
@@ -567,6 +574,7 @@ class Client(BlockingForm[AsyncClient]):
             trusted_relays=trusted_relays,
             kzg=kzg,
             pack=pack,
+            owners=owners,
         )
         self._parts: dict[BlockingForm[Any], None] = {}
         super().__init__(make(key=key, config=config, lazy=lazy))

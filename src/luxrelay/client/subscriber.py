@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
@@ -26,6 +26,8 @@ from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import EventLog, describe
 from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.message import TopicMessage as TopicMessage  # noqa: PLC0414  its public path
+from luxrelay.client._core.owners.check import OwnerCheck
+from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.senders import KnownSenders, addresses
@@ -85,7 +87,7 @@ def _reader(
             topics,
             latest=latest,
             start=start,
-            senders=KnownSenders(senders),
+            senders=KnownSenders(senders, OwnerCheck(core) if core.owners else None),
             on_event=on_event,
             config=config,
             log=log,
@@ -93,7 +95,7 @@ def _reader(
     if start is not None:
         raise ClientArgumentError('a group starts at "earliest" or "latest"', where="start")
     if senders:
-        hint = "give the topic a policy that lists its writers"
+        hint = "give the topic a policy that lists its writers, and name its owner in `owners`"
         raise ClientArgumentError("a group takes every sender's jobs", where="senders", hint=hint)
     if position:
         raise ClientArgumentError("a group keeps its position at the relay", where="position")
@@ -139,8 +141,8 @@ class AsyncSubscriber(AsyncForm):
             of each topic, or a `datetime` with a time zone. After the last two, the stored messages
             come in the order of `AsyncClient.history`.
         on_event: Called in order with each event that is not a message: `Gap`, `Missed`,
-            `Withheld`, `Live`, `Beyond`, `Waiting`, `Displaced`, `Dropped`, `Reconnected`. It must
-            not call the subscriber.
+            `Withheld`, `Live`, `Beyond`, `Waiting`, `Displaced`, `Dropped`, `Reconnected`,
+            `Refused`. It must not call the subscriber.
         config: Limits.
         group: A consumer group, or its name: each message then goes to one of its members. The
             relay keeps the position, and ``start`` counts only for a new group. It needs a token.
@@ -150,6 +152,7 @@ class AsyncSubscriber(AsyncForm):
             unsettled, 256 at most. Closing gives them back to the group.
         senders: Deliver only the messages of these addresses, as bytes or hex digits; not in a
             group. Those of others are still read, and count as handled.
+        owners: The owner of each of some topics, as for `AsyncClient`.
 
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
@@ -173,6 +176,7 @@ class AsyncSubscriber(AsyncForm):
         ack: Literal["next", "explicit"] = "next",
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
+        owners: Mapping[str, bytes | str] | None = None,
     ) -> None:
         stored = stored_start(start)
         if ack not in ({"next"} if group is None else {"next", "explicit"}):
@@ -187,6 +191,7 @@ class AsyncSubscriber(AsyncForm):
         self.topics = names
         """The content topics, or the patterns; ``topic`` is the first."""
         super().__init__(self.topic, relay)
+        self._core.name_owners(checked_owners(owners))
         self._reader = _reader(
             self._core,
             topics,
@@ -355,6 +360,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         ack: Literal["next", "explicit"] = "next",
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
+        owners: Mapping[str, bytes | str] | None = None,
     ) -> None:
         super().__init__(
             AsyncSubscriber(
@@ -369,6 +375,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
                 ack=ack,
                 max_in_flight=max_in_flight,
                 senders=senders,
+                owners=owners,
             )
         )
 

@@ -21,7 +21,6 @@ from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.client import LaneSigner, Message, SubscriberConfig, Withheld
 from luxrelay.client._core.history import read_history
-from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began, HeadsReported, Receipts
@@ -347,8 +346,8 @@ async def test_other_senders_give_neither_messages_nor_alarms():
     async with reading(core, senders=[address]) as reader:
         assert await reader.gets(2 * TURN_S) == [1, 2]
     assert (reader.of(Gap | Withheld), names([b]).count("subscribe")) == ([], 0)
-    page = await read_history(core, TOPIC, 1, None, KnownSenders([address]))
-    older = await read_history(core, TOPIC, 5, page.cursor, KnownSenders([address]))
+    page = await read_history(core, TOPIC, 1, None, [address])
+    older = await read_history(core, TOPIC, 5, page.cursor, [address])
     assert [x.header for x in (*older, *page)] == [each.header for each in known]
 
 

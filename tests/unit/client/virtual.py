@@ -259,6 +259,7 @@ class _Membership(_Stream):
 
     def news(self):
         done = {each for frame in self.relay.frames for each in frame.get("ack", ())}
+        done |= {each for frame in self.relay.frames for each in frame.get("reject", ())}
         self.given -= done
         waiting = [x for x in self.relay.log if x.header.content_id.hex() not in done | self.given]
         due = waiting[: max(0, self.window - len(self.given))]

@@ -271,6 +271,13 @@ class Handlers:
         """Return the policies of one namespace."""
         return as_json(policies_json(self._queries(request).policy(request.values["namespace"])))
 
+    async def policy_documents(self, request: HttpRequest) -> Response:
+        """Return a page of a namespace's signed documents."""
+        values = request.values
+        page = self._queries(request).policy_page(values["namespace"], values["cursor"])
+        documents, cursor = list(map(to_hex, page.documents)), page.cursor.hex()
+        return as_json({"documents": documents, "nextCursor": cursor, "hasMore": page.has_more})
+
     async def publish_policy(self, request: HttpRequest) -> Response:
         """Take later versions of a namespace's policy."""
         body = NewPolicy.parse(request.body)

@@ -374,6 +374,18 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             statuses=(404,),
             by_topic=True,
         ),
+        read(
+            "/v1/namespaces/{namespace}/policy/documents",
+            handlers.policy_documents,
+            "The signed documents that say who may write",
+            "PolicyDocuments",
+            NAMESPACE,
+            replace(_CURSOR, sentence="nextCursor of the last answer, also of a last page."),
+            sentence="The changes of owner, the newest version and the closures, in hex; with a "
+            "cursor, only what is new.",
+            statuses=(404,),
+            by_topic=True,
+        ),
     ]
 
 

@@ -338,6 +338,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "closures": list_of(_object({"policyHash": bytes_in_hex(32), "messages": _COUNT})),
         }
     ),
+    "PolicyDocuments": _object(
+        {"documents": list_of(_TEXT), "nextCursor": _TEXT, "hasMore": {"type": "boolean"}}
+    ),
     "Policies": _object(
         {"policies": list_of(ref("Policy")), "patterns": list_of({"type": "string"})}
     ),

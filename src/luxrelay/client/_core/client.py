@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from luxrelay._model.fitness import Service
 from luxrelay.bus._topic_warning import carried_summary, carry_hint
@@ -43,6 +43,10 @@ from luxrelay.errors import (
     ClientUnreachableError,
     LuxRelayError,
 )
+
+if TYPE_CHECKING:
+    from luxrelay.bus import NamespaceId
+    from luxrelay.client._core.owners.watch import PolicyWatch
 
 Port = TypeVar("Port", bound=LaneRelay)
 _LIMITS_FRESH_S: Final = 5.0
@@ -109,6 +113,8 @@ class ClientCore(Generic[Port]):
         self.address = SharedAddress(runtime)
         """It stays empty if several relays are listed."""
         self.senders_check = BackgroundCheck(runtime)
+        self.owners: dict[NamespaceId, PolicyWatch] = {}
+        """Of the topics whose owner the application has named."""
         self.witnesses = Witnesses(runtime, relays)
         self.uplinks: list[Uplink] = [
             getattr(each, "uplink", None) or Uplink(runtime, measured=False)

@@ -7,7 +7,16 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
-from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Missed, Waiting, Withheld
+from luxrelay._model.events import (
+    Beyond,
+    Displaced,
+    Dropped,
+    Live,
+    Missed,
+    Refused,
+    Waiting,
+    Withheld,
+)
 from luxrelay._model.groups import Blocked
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import LOG
@@ -48,6 +57,8 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
         case Withheld(relay, witness, lane, first, last):
             words = f"relay {relay} has not delivered {first} to {last} of lane {_short(lane)},"
             words += f" which {witness} has"
+        case Refused(_, seq, _, _, reason, _, sender) if sender:
+            words = f"refused message {seq} of {sender.hex()}: {reason}"
         case Beyond():
             words = _beyond(event)
         case Displaced(lane, seq, _, digest):
@@ -57,7 +68,7 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
             words = f"message {seq} is blocked: {detail}"
         case Dropped(lanes, late, blobs):
             words = f"the relay left out {lanes} lanes, {late} late messages, {blobs} payloads"
-    if isinstance(event, Gap | Withheld) and event.topic:
+    if isinstance(event, Gap | Withheld | Refused) and event.topic:
         topic = _escaped(event.topic)
     return f"{words} ({topic})" if words and topic else words
 
@@ -96,12 +107,15 @@ class EventLogLimiter:
 
     def admits(self, event: Event) -> bool:
         """Return whether an event gets a line of its own."""
+        key: tuple[object, str]
         if isinstance(event, Gap):
             known = event.expired or event.reason in {"missing", "coming", "unverifiable"}
             key = event.topic or event.parent_id, f"gaps ({event.reason})" if known else "gaps"
         elif isinstance(event, Beyond):
             kind = "restarted lanes" if event.anew else "lanes in which the relay is behind"
             key = event.namespace_id, kind
+        elif isinstance(event, Refused):
+            key = event.sender, "refused messages"
         elif isinstance(event, Waiting):
             key = event.namespace_id, "lanes that wait for messages"
         else:

@@ -8,12 +8,13 @@ its page, which is used only if no other relay can do better. `PageHoles` checks
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from typing import Final
 
+from luxrelay._model.events import Refused
 from luxrelay._model.fitness import Service
 from luxrelay._model.history import CURSOR_BYTES, cursor_of
 from luxrelay._model.requests import LAST_MAX
@@ -22,10 +23,10 @@ from luxrelay.bus.answers import Gap
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
+from luxrelay.client._core.owners.page import PageFilter
 from luxrelay.client._core.page_holes import PageHoles
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import NotCarriedError, OlderRelayError, RelayChoice
-from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.subscriptions.fetcher import with_payload
 from luxrelay.client._core.topics import Topics, checked_topic
 from luxrelay.client.values import Message, Page
@@ -54,6 +55,8 @@ class HistoryPage:
     gaps: list[Gap] = field(default_factory=list)
     """The sequences between two messages of a sender that no relay has given. The reason is
     ``missing`` unless the relays agree that they are deleted."""
+    refused: list[Refused] = field(default_factory=list)
+    """What is left out because the topic's owner does not admit its sender."""
 
     def __iter__(self) -> Iterator[TopicMessage]:
         return iter(self.messages)
@@ -67,7 +70,7 @@ async def read_history(
     topic: str,
     limit: int,
     before: str | None,
-    senders: KnownSenders | None = None,
+    senders: Iterable[bytes] = (),
 ) -> HistoryPage:
     """Return a page; arguments and errors are those of `AsyncClient.history`."""
     if type(limit) is not int or not 1 <= limit <= LAST_MAX:
@@ -77,11 +80,10 @@ async def read_history(
         raise ClientArgumentError("the cursor of a page or a message is expected", where="before")
     topics, relays = Topics(checked_topic(topic)), core.relays_for([topic], Service.HISTORY)
     await core.open([topic])
-    found, before, incomplete = await _pages(
-        core, relays, topics, limit, before, senders=senders or KnownSenders()
-    )
+    wanted = PageFilter(core, topics, senders)
+    found, before, incomplete = await _pages(core, relays, topics, limit, before, wanted=wanted)
     holes = PageHoles(core.runtime, relays, topics, found)
-    found = await holes.filled(limit)
+    found = await wanted.of(await holes.filled(limit))
     if len(found) > limit:
         found = found[-limit:]
         before = cursor_of(found[0].header)
@@ -103,6 +105,7 @@ async def read_history(
         [each.header for each in whole if each.payload is None],
         incomplete,
         gaps,
+        wanted.refused(before),
     )
 
 
@@ -113,18 +116,18 @@ async def _pages(
     limit: int,
     before: str | None,
     *,
-    senders: KnownSenders,
+    wanted: PageFilter,
 ) -> tuple[list[Message], str | None, str]:
     """Return the messages, the oldest first, the next cursor, and why the relay is impaired."""
     found: list[Message] = []
     empty, read, impaired = 0, 0, ""
     while len(found) < limit and empty < _EMPTY_PAGES_MAX and read < LAST_MAX:
-        count = max(limit - len(found), _FILTERED_PAGE if senders.listed else 0)
+        count = max(limit - len(found), _FILTERED_PAGE if wanted.is_selective else 0)
         try:
             page = await _best_page(core, relays, partial(_page, relays, topics, count, before))
         except NotCarriedError:
             raise await core.not_carried(topics.named[0]) from None
-        found += filter(senders.wants, reversed(page.messages))
+        found += await wanted.of(page.messages[::-1])
         empty, read = empty + (not page.messages), read + len(page.messages)
         impaired = impaired or page.impaired
         if (before := page.next_cursor if page.has_more else None) is None:

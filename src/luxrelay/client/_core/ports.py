@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar, runtime_checkable
 
 from luxrelay._model.topics import ChangedLanes
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._policy_pages import PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._wire.events import StreamEvent
@@ -293,6 +294,9 @@ class ReadRelay(LaneRelay, Probe, Protocol):
 
     async def history(self, topic: NamespaceId, limit: int, before: str) -> Page:
         """Return a topic's newest messages, each verified, the oldest first."""
+
+    async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
+        """Return signed versions and closures of a topic's policy, not verified."""
 
     async def blob(self, commitment: bytes) -> bytes:
         """Return a payload, not verified."""

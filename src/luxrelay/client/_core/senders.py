@@ -8,13 +8,17 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from luxrelay._model.events import Refused
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus.constants import ADDRESS_BYTES
-from luxrelay.client.values import Message
+from luxrelay.client.values import Event, Message
 from luxrelay.errors import ClientArgumentError
+
+if TYPE_CHECKING:
+    from luxrelay.client._core.owners.check import OwnerCheck
 
 _LANES_MAX: Final = 65_536
 """Lanes whose owner is remembered; that of any other is looked up when a gap needs it."""
@@ -39,14 +43,26 @@ def addresses(given: Any, where: str) -> list[bytes]:
 
 
 class KnownSenders:
-    """Without ``listed`` addresses, every sender is wanted."""
+    """Without ``listed`` addresses, every sender is wanted whom the ``owners`` admit."""
 
-    def __init__(self, listed: Iterable[bytes] = ()) -> None:
-        self.listed = frozenset(listed)
+    def __init__(self, listed: Iterable[bytes] = (), owners: OwnerCheck | None = None) -> None:
+        self.listed, self.owners = frozenset(listed), owners
         self._lanes: OrderedDict[NamespaceId | None, bool] = OrderedDict()
 
     def wants(self, message: Message) -> bool:
-        """Return whether a verified message is of a listed sender, and remember its lane."""
+        """Return whether a verified message is wanted, and remember its lane."""
+        return self._is_listed(message) and (self.owners is None or self.owners.counts(message))
+
+    def refusal(self, message: Message) -> Refused | None:
+        """Return the event for a message that is not wanted, if that is for its topic's owner."""
+        return self.owners.refusal(message) if self.owners and self._is_listed(message) else None
+
+    def reports(self, event: Event) -> bool:
+        """Return whether an event may concern messages that are wanted."""
+        is_hidden = self.owners is not None and self.owners.hides(event)
+        return not is_hidden and self.wants_lane(getattr(event, "namespace_id", None)) is not False
+
+    def _is_listed(self, message: Message) -> bool:
         if not self.listed:
             return True
         header = message.header

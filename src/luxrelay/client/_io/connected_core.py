@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 
 from luxrelay.client._core.client import ClientCore
+from luxrelay.client._core.owners.watch import PolicyWatch
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._io.failover import relays_of
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay, SocketUse, WitnessRelay
@@ -34,6 +36,11 @@ class ConnectedCore(ClientCore[ReadRelay]):
         explain = partial(explain_token, source=relay.token_source)
         super().__init__(runtime, choice.map(port), relay.connect_s, relay.failover_s, explain)
 
+    def name_owners(self, owners: Mapping[str, bytes]) -> None:
+        """Have the readers that are made from now on check the writers of some topics."""
+        watches = (PolicyWatch(self, topic, owner) for topic, owner in owners.items())
+        self.owners |= {each.policy.topic: each for each in watches}
+
     async def aclose(self) -> None:
         """End its background check, then close the connections."""
         async with AsyncExitStack() as stack:  # each is closed, whatever another one raises
@@ -42,5 +49,7 @@ class ConnectedCore(ClientCore[ReadRelay]):
                 stack.push_async_callback(each.aclose)
             for witness in self._witnesses:
                 stack.push_async_callback(witness.aclose)
+            for watch in self.owners.values():
+                stack.push_async_callback(watch.stop)
             stack.push_async_callback(self.witnesses.aclose)
             stack.push_async_callback(self.senders_check.aclose)

@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 import anyio
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._policy_pages import PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
@@ -174,6 +175,10 @@ class HttpRelay(HttpProbe):
         if not (page := await ask()).impaired:
             return page
         return await self._elsewhere(ask, lambda other: not other.impaired) or page
+
+    async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
+        """Get signed documents."""
+        return await self._call(lanes.policy_page(topic, cursor))
 
     async def blob(self, commitment: bytes) -> bytes:
         """Get a blob."""

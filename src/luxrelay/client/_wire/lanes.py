@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._policy_pages import DOCUMENTS_MAX, PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.policy import default_policy_hash
@@ -19,6 +20,7 @@ from luxrelay.client.calls import Call, GatewayResponse
 
 Rules = tuple[bytes, tuple[int, int] | None]
 """The hash of the policy in force, and a signed policy's rate and burst."""
+_CURSOR_BYTES_MAX: Final = 256
 _TIME: Final = re.compile(r"[0-9]{1,15}")
 
 
@@ -43,6 +45,20 @@ def relay_head(lane: NamespaceId) -> Call[RelayHead]:
         return RelayHead(Head.of(parsed), ready, peer_id_of(parsed))
 
     return Call(target=calls.head(lane).target, read=read)
+
+
+def policy_page(topic: NamespaceId, cursor: bytes) -> Call[PolicyPage]:
+    """Return the call for the signed documents of a topic's policy."""
+
+    def read(answer: GatewayResponse) -> PolicyPage:
+        parsed = json.loads(answer.body)
+        documents, following = parsed["documents"], from_hex(parsed["nextCursor"])
+        if len(documents) > DOCUMENTS_MAX or len(following) > _CURSOR_BYTES_MAX:
+            raise ValueError("the page is too large")
+        return PolicyPage(list(map(from_hex, documents)), following, bool(parsed["hasMore"]))
+
+    query = f"?cursor={cursor.hex()}" if cursor else ""
+    return Call(target=f"/v1/namespaces/{topic.hex()}/policy/documents{query}", read=read)
 
 
 def rules(parent: NamespaceId) -> Call[Rules]:

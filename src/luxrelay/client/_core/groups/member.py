@@ -31,6 +31,7 @@ from functools import partial
 from typing import Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
+from luxrelay._model.dead_letter import REFUSED_JOB
 from luxrelay._model.groups import WINDOW_MAX, JoinRequest, member_name
 from luxrelay.bus import ContentId
 from luxrelay.bus._kzg_blob import unverifiable
@@ -45,6 +46,7 @@ from luxrelay.client._core.groups.prefetch import Prefetch
 from luxrelay.client._core.groups.reports import FailedJob, Reports, drain
 from luxrelay.client._core.groups.state import MemberPhase, MemberState
 from luxrelay.client._core.message import TopicMessage
+from luxrelay.client._core.owners.check import OwnerCheck
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import StreamEvent
@@ -104,7 +106,7 @@ class GroupMember(Activity):
         )
         self._core, self._connector = core, GroupConnector(core, request, self._holding)
         self._name, self._topics, self._on_event = group.name, Topics(topic), on_event
-        self._in_flight_max = in_flight_max
+        self._in_flight_max, self._owners = in_flight_max, OwnerCheck(core)
         self._link: JoinedStream | None = None
         self._queue: deque[JobDelivered] = deque()
         self._held: dict[ContentId, Held] = {}
@@ -132,6 +134,7 @@ class GroupMember(Activity):
         self._spawn(partial(summarize, self._on_event, self._runtime))
         while self._link is None:
             await self._change()
+        await self._owners.open(self._topics.names)
 
     # The application's calls.
 
@@ -383,11 +386,30 @@ class GroupMember(Activity):
     async def _read(self, link: JoinedStream) -> NoReturn:
         events = link.first
         while True:
+            arrived_at = self._runtime.now()
             for event in events:
-                self._apply(event)
+                if not (self._core.owners and await self._refuses(event, arrived_at)):
+                    self._apply(event)
             self._changes.notify()
             self._due.notify()  # for what has come during a pause
             events = await link.stream.receive()
+
+    async def _refuses(self, job: StreamEvent, arrived_at: float) -> bool:
+        """Make a job a dead letter if the topic's owner does not admit its sender."""
+        if not isinstance(job, JobDelivered):
+            return False
+        message = self._topics.checked(job.message)
+        await self._owners.settle([message], arrived_at)
+        # One that the application has from an earlier delivery is the application's to settle.
+        refused = self._owners.refusal(message)
+        if refused is None or refused.content_id in self._held:
+            return False
+        if len(self._reports.failures) > 2 * WINDOW_MAX:
+            raise ClientRemoteError("more messages than were asked for", where=self._name)
+        error = f"{REFUSED_JOB}{refused.reason}"
+        self._reports.failures.append(FailedJob(refused.content_id, None, error))
+        self._on_event(refused)
+        return True
 
     def _apply(self, event: StreamEvent) -> None:
         if isinstance(event, JobDelivered):

@@ -226,6 +226,8 @@ class LaneTable:
                 return False
             lane.cursor, lane.is_probed = seq if seq < lane.seq else None, False
         is_wanted = self.senders.wants(message) and is_new
+        if is_new and not is_wanted and (refused := self.senders.refusal(message)):
+            self.emit(refused)
         if is_wanted and message.blob is None and not unverifiable(header):
             if is_next and not message.contested:
                 self.settle(GapVerdict(Gap(name, seq, seq, "coming"), False, 0, True))

@@ -9,6 +9,8 @@ from dataclasses import replace
 from luxrelay._model.events import Live
 from luxrelay.client._core.backoff import RETRY, WAIT_S
 from luxrelay.client._core.client import ClientCore
+from luxrelay.client._core.event_log import EventLog
+from luxrelay.client._core.owners.check import OwnerCheck
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import NotCarriedError
 from luxrelay.client._core.requests.envelopes import reply_prefix
@@ -29,6 +31,7 @@ class ReplyTopic:
             what = f"str is expected, not {type(name).__name__}"
             raise ClientArgumentError(what, where="reply_topic", hint="give one topic as text")
         self._core, self._topic, self._topics = core, topic, Topics(self.name)
+        self._owners, self._log = OwnerCheck(core), EventLog(self.name)
         self._away = False
 
     async def open(
@@ -63,7 +66,7 @@ class ReplyTopic:
         )
         retry = replace(RETRY, first_contact_s=self._core.connect_s or RETRY.first_s)
         relays = self._core.relays_for([self.name])
-        core, place = self._core, Place()
+        core, place, is_open = self._core, Place(), False
         check = LagCheck(core.runtime, relays, core.witnesses, wanted, place)
         events = follow(
             core.runtime, relays, wanted, place, retry=retry, lost=self._lost, check=check
@@ -75,12 +78,16 @@ class ReplyTopic:
                         if event.not_carried:
                             raise NotCarriedError.of(event.not_carried)
                         self._away = False
+                        if not is_open:
+                            await self._owners.open(self._topics.names)
+                        is_open = True
                         yield None
                     # The relay's filters only save traffic; they are not trusted.
                     elif (
                         isinstance(event, Message)
                         and wanted.wants(event)
                         and self._topics.find(event) is not None
+                        and await self._counts(self._topics.checked(event))
                     ):
                         yield event
         except NotCarriedError:
@@ -88,6 +95,12 @@ class ReplyTopic:
         except ClientRefusedError as error:
             error.where = f"{self.name}, the topic of the replies; {error.where}"
             raise
+
+    async def _counts(self, reply: Message) -> bool:
+        await self._owners.settle([reply], self._core.runtime.now())
+        if (refused := self._owners.refusal(reply)) is not None:
+            self._log(refused)
+        return refused is None
 
     def _lost(self, error: ClientUnreachableError | ClientRefusedError) -> None:
         if not self._away:

@@ -21,6 +21,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import Signal
 from luxrelay.client._core.backoff import RETRY
 from luxrelay.client._core.client import ClientCore
+from luxrelay.client._core.owners.check import OwnerCheck
 from luxrelay.client._core.ports import Job, ReadRelay, Result, Stream
 from luxrelay.client._core.reader.actions import (
     FetchRanges,
@@ -163,11 +164,14 @@ class StreamFeed:
         while True:
             events = await stream.receive()
             self._set_time()
+            owners, arrived_at = reader.table.senders.owners, self._runtime.now()
             for received in events:
                 again.received(relay, received, self._opening.wanted)
                 if into.is_full and self._opening.is_done:  # until then nobody makes room
                     await into.room(is_new=isinstance(received, Message) and not received.late)
                     self._set_time()
+                if owners and isinstance(received, Message):
+                    await self._settle(owners, self._topics.checked(received), arrived_at)
                 event: Event | Began | Progress | None
                 if isinstance(received, Message) and received.blob is not None:
                     event = self._topics.checked(received)
@@ -177,6 +181,10 @@ class StreamFeed:
                     await self._pause(self._drive(steps, request))
                 if reader.table.is_rewound:
                     return
+
+    async def _settle(self, owners: OwnerCheck, message: Message, arrived_at: float) -> None:
+        if owners.is_unsettled(message, arrived_at):
+            await self._pause(owners.settle([message], arrived_at))
 
     async def _prepared(self, event: StreamEvent) -> Event | Began | Progress | None:
         """Return what the reader is to take of an event."""
@@ -267,6 +275,8 @@ class StreamFeed:
             request = next(steps) if request is None else request
             while True:
                 reply = await self._reply(request)
+                if isinstance(reply, RangeAnswer) and (owners := self._reader.table.senders.owners):
+                    await owners.settle(reply.messages, self._runtime.now())
                 self._set_time()
                 request = steps.send(reply)
         except StopIteration:

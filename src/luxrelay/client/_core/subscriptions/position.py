@@ -31,6 +31,7 @@ from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, without
+from luxrelay.client._core.owners.values import SavedPolicies, saved_of_json, saved_to_json
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
 from luxrelay.client._core.reader.saved import RetiredLanes, SavedLane
 from luxrelay.client.values import Message
@@ -85,6 +86,8 @@ class SubscriberPosition:
         self.progress: dict[NamespaceId, TopicProgress] = {}
         self.topics = topics
         """The topics or patterns that it has positions of, also from earlier runs."""
+        self.policies: SavedPolicies = {}
+        """Kept also by a run without ``owners``, so that no relay can lead a later one back."""
 
     def set(self, lane: SavedLane) -> None:
         """Replace the record of a lane."""
@@ -181,7 +184,7 @@ class SubscriberPosition:
             "retired": self.retired.snapshot(),
             "progress": {topic.hex(): astuple(each) for topic, each in self.progress.items()},
             "lanes": by_topic,
-        }
+        } | ({"policies": saved_to_json(self.policies)} if self.policies else {})
 
     def restore(self, snapshot: Any, records: Iterable[Any]) -> None:
         """Load a snapshot and the records after it; raises what a wrong form raises."""
@@ -204,6 +207,7 @@ class SubscriberPosition:
             parent = _lane(topic)
             for name in names:
                 self._get(_lane(name)).parent = parent
+        self.policies |= saved_of_json(snapshot.get("policies", {}))
         if "handled" in snapshot:
             self.ids.restore(snapshot["handled"])
         for each in records:

@@ -114,7 +114,7 @@ class ClientSubscription(Activity):
         self._on_event, self._config = on_event, config
         self._log = log(self._snapshot)
         self.position = SubscriberPosition(self._log.topics)
-        self._sweeps = Sweeps()
+        self._sweeps, self._is_open = Sweeps(), False
         self._relay_lanes_max = LANES_MAX
         self._feeds: list[StreamFeed] = []
         self._forgotten_ms = 0
@@ -140,6 +140,8 @@ class ClientSubscription(Activity):
     async def open(self) -> None:
         """Return once a relay has taken the subscription."""
         position, self._relay_lanes_max = self.position, lanes_max(self._core)
+        if owners := self._senders.owners:
+            owners.resume(position.policies, self._save_policies)
         memory = ReaderMemory(deepcopy(position.ids), deepcopy(position.retired), self._senders)
         openings = [
             FeedOpening(self._core, topics, position, latest=self._latest, start=start)
@@ -155,10 +157,17 @@ class ClientSubscription(Activity):
             self._spawn(partial(feed.run, self._config.refill_s, self._spawn))
         while not all(each.is_done for each in openings):
             await self._change()
+        if owners:
+            await owners.open(self._topics.names)
+        self._is_open = True
         await self._log.compact()
         self._spawn(self._log.sync_periodically)
         self._spawn(self._core.identify_all)
         self._spawn(partial(summarize, self._on_event, self._runtime))
+
+    async def _save_policies(self) -> None:
+        if self._is_open:  # before that the position lacks its start, and nothing is delivered
+            await self._log.compact()
 
     async def _prepare(self, opening: FeedOpening) -> None:
         await opening.prepare()
@@ -318,8 +327,7 @@ class ClientSubscription(Activity):
                 return taken
             report = self._note(event)
             self._dequeue()
-            lane = getattr(report, "namespace_id", None)
-            if report is not None and self._senders.wants_lane(lane) is not False:
+            if report is not None and self._senders.reports(report):
                 self._on_event(report)
         return None
 

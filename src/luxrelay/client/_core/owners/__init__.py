@@ -1,0 +1,1 @@
+"""Who may write to a topic, for a reader that names its owner."""

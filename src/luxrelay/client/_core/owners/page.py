@@ -1,0 +1,57 @@
+"""`PageFilter`: the messages that one page of history may have, by ``senders`` and ``owners``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from luxrelay._model.events import Refused
+from luxrelay._model.history import cursor_of
+from luxrelay.client._core.client import ClientCore
+from luxrelay.client._core.event_log import EventLog
+from luxrelay.client._core.owners.check import OwnerCheck
+from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client._core.topics import Topics
+from luxrelay.client.values import Message
+
+
+class PageFilter:
+    """Of one call, about one topic."""
+
+    def __init__(
+        self, core: ClientCore[ReadRelay], topics: Topics, listed: Iterable[bytes]
+    ) -> None:
+        self._core, self._topics, self._owners = core, topics, OwnerCheck(core)
+        self._senders = KnownSenders(listed, self._owners)
+        self._refused: dict[str, Refused] = {}
+        """By cursor."""
+
+    @property
+    def is_selective(self) -> bool:
+        """Whether many messages may have to be read for a few."""
+        return bool(self._senders.listed or self._refused)
+
+    async def of(self, verified: Sequence[Message]) -> list[Message]:
+        """Return the messages that count, in their order."""
+        messages, arrived_at = list(map(self._topics.checked, verified)), self._core.runtime.now()
+        found = []
+        for each in messages:
+            if self._owners.is_unsettled(each, arrived_at):
+                await self._core.first(
+                    partial(self._owners.settle, [each], arrived_at, waits=False)
+                )
+            if self._senders.wants(each):
+                found.append(each)
+            elif refused := self._senders.refusal(each):
+                self._refused[cursor_of(each.header)] = refused
+        return found
+
+    def refused(self, cursor: str | None) -> list[Refused]:
+        """Log and return what was refused, but not what the page before a cursor will have."""
+        found = [each for at, each in sorted(self._refused.items()) if at >= (cursor or "")]
+        log = EventLog(self._topics.named[0])
+        for each in found:
+            log(each)
+        log.flush()
+        return found

@@ -1,0 +1,204 @@
+"""`PolicyWatch`: keeps one topic's `OwnerPolicy` up to date, for all readers of a client.
+
+A *round* asks all relays at once, and its documents take effect together at its end. So a relay
+that is quick to serve an old version decides nothing. A round needs one answer, and waits a period
+(``failover_s``) for the others. A relay that has missed that is *late*: it is still asked, and
+waited for only briefly. Rounds begin when messages arrive, so an idle topic costs no request.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from luxrelay.bus import topic_namespace
+from luxrelay.bus._owner_policy import OwnerPolicy
+from luxrelay.bus._policy_chain import Version
+from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage
+from luxrelay.client._core.activity import Activity
+from luxrelay.client._core.backoff import WAIT_S, patiently
+from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.relay_choice import may_retry
+from luxrelay.errors import (
+    ClientRefusedError,
+    ClientRemoteError,
+    ClientUnreachableError,
+    PolicyError,
+)
+
+if TYPE_CHECKING:
+    from luxrelay.client._core.client import ClientCore
+
+FRESH_PERIODS: Final = 3
+"""No message is judged by a round that began longer ago."""
+_REST_S: Final = 0.2
+"""Between two rounds."""
+_LATE_SHARE: Final = 0.1
+"""Of a period: how long a round waits for a relay that is late."""
+
+
+@dataclass(slots=True)
+class _Source:
+    """One relay; times are those at which rounds began."""
+
+    index: int
+    cursor: bytes = b""
+    is_asking: bool = False
+    is_late: bool = False
+    done_for: float = -math.inf
+    """The last round for which it has answered or failed."""
+    fault: Exception | None = None
+    progress_at: float = -math.inf
+    """When it last gave a page that was news, and had more."""
+
+
+class PolicyWatch(Activity):
+    """Asks nothing until `refresh` is called."""
+
+    def __init__(self, core: ClientCore[ReadRelay], name: str, owner: bytes) -> None:
+        super().__init__(core)
+        self.name, self._core, self._relays = name, core, core.relays_for([name])
+        self.policy = self._merged = OwnerPolicy(topic_namespace(name), owner)
+        """As of the end of the last round, and with all that has come since."""
+        self.began_at = self.fresh_until = -math.inf
+        """Of the last round that a relay has answered."""
+        self._sources = [_Source(index) for index in range(len(self._relays.clients))]
+        self._asked_at = self._ended_at = -math.inf
+        self._is_running = False
+        self._fault: Exception | None = None
+        """Why the last round has failed."""
+
+    def resume(self, saved: Version) -> None:
+        """Take a version that an earlier run has verified."""
+        self.policy, self._merged = self.policy.with_newest(saved), self._merged.with_newest(saved)
+
+    def is_fresh(self) -> bool:
+        """Return whether `policy` may be used; a round begins early, so that nobody has to wait."""
+        now = self._runtime.now()
+        if now >= self._asked_at + self._core.failover_s:
+            self._start()
+        return now < self.fresh_until
+
+    async def refresh(self, since: float) -> None:
+        """Return after a round that began at a time or later, if `policy` is then fresh.
+
+        Raises:
+            PolicyError: no relay is new enough, or the policy cannot be judged.
+            LuxRelayError: no relay has answered; the error is that of a call.
+        """
+        called_at = self._runtime.now()
+        while self.began_at < since or self._runtime.now() >= self.fresh_until:
+            if self._fault is not None and not self._is_running and self._ended_at > called_at:
+                raise self._fault
+            if self.closed:
+                raise ClientUnreachableError("the client is closed", where=self.name)
+            self._start()
+            await self._change()
+        newest, network = self.policy.newest, self._core.network.name
+        if newest is not None and newest.document.network != network:
+            what = f"the owner's policy is for the network {newest.document.network!r}"
+            hint = "list relays of that network, or start without the saved position"
+            raise PolicyError(f"{what}, not for {network[:100]!r}", where=self.name, hint=hint)
+        if obstacle := self.policy.obstacle:
+            hint = "have the owner list keys or addresses, or read the topic without `owners`"
+            what = f"{obstacle}, which a client cannot check"
+            raise PolicyError(what, where=self.name, hint=hint)
+
+    def _start(self) -> None:
+        if not self._is_running:
+            self._is_running = True
+            self._spawn(self._round)
+
+    async def _round(self) -> None:
+        runtime, period_s, sources = self._runtime, self._core.failover_s, self._sources
+        try:
+            await runtime.sleep(max(0.0, self._ended_at + _REST_S - runtime.now()))
+            began = self._asked_at = runtime.now()
+            for source in sources:
+                if not source.is_asking:
+                    source.is_asking = True
+                    self._spawn(partial(self._ask, source))
+            while waiting := [each for each in sources if each.done_for < began]:
+                has_answer = any(x.done_for == began and x.fault is None for x in sources)
+                until = max(self._deadline(x, began) for x in waiting) if has_answer else math.inf
+                if runtime.now() >= until:
+                    break
+                await self._change(until - runtime.now())
+            for source in waiting:
+                source.is_late = True
+            faults = [x.fault for x in sources if x.done_for == began and x.fault is not None]
+            if len(faults) == len(sources):
+                self._fault = max(faults, key=_weight)
+            else:
+                self.policy, self.began_at, self._fault = self._merged, began, None
+                self.fresh_until = max(began + FRESH_PERIODS * period_s, runtime.now() + period_s)
+        finally:
+            self._is_running, self._ended_at = False, runtime.now()
+            self._changes.notify()
+
+    def _deadline(self, source: _Source, began: float) -> float:
+        # The relay in use has accepted the messages, so it is the first to have their version.
+        is_current = source.index == self._relays.index(self._relays.current)
+        share = _LATE_SHARE if source.is_late and not is_current else 1
+        return max(began, source.progress_at) + share * self._core.failover_s
+
+    async def _ask(self, source: _Source) -> None:
+        """Read a relay's documents, and again if another round has begun meanwhile."""
+        try:
+            while source.done_for < (asked_at := self._asked_at):
+                started_at = self._runtime.now()
+                try:
+                    await self._read(source)
+                except Exception as fault:  # noqa: BLE001  also a token callback's; `refresh` raises it
+                    source.fault = fault
+                else:
+                    source.fault = None
+                    source.is_late = self._runtime.now() - started_at >= self._core.failover_s
+                source.done_for = asked_at
+                self._changes.notify()
+        finally:
+            source.is_asking = False
+
+    async def _read(self, source: _Source) -> None:
+        relays, core = self._relays, self._core
+        relay = (relays.probes or relays.clients)[source.index]
+        for _ in range(PAGES_MAX):
+            page = await self._page(relay, source.cursor)
+            if not core.network.name:  # the first relay to answer has not said it
+                await core.limits(relays, relay)
+            before, self._merged = (
+                self._merged,
+                self._merged.merged(page.documents, core.network.name),
+            )
+            source.cursor = page.cursor
+            if not page.has_more:
+                return
+            if self._merged is not before:  # only the owner's signatures buy a relay more time
+                source.progress_at = self._runtime.now()
+        raise ClientRemoteError("the policy's documents have no end", where=relays.place(relay))
+
+    async def _page(self, relay: ReadRelay, cursor: bytes) -> PolicyPage:
+        place, ask = (
+            self._relays.place(relay),
+            partial(relay.policy_page, self.policy.topic, cursor),
+        )
+        try:
+            with self._runtime.timeout(WAIT_S):
+                return await patiently(self._runtime, ask)
+        except ClientRefusedError as error:
+            if error.status == 404 and error.where.startswith("/"):  # it does not know the path
+                raise PolicyError(
+                    "`owners` needs signed policies, which the relay's release does not serve",
+                    where=place,
+                    hint="upgrade it, or list a relay of 0.5.0 or later as well",
+                ) from error
+            error.where = f"{self.name} at {place}"
+            raise
+        raise ClientUnreachableError("no answer in time", where=place)
+
+
+def _weight(fault: Exception) -> tuple[bool, bool]:
+    """Order the faults of a round: it has failed for good only if it has at every relay."""
+    return may_retry(fault, known=True), isinstance(fault, PolicyError)
