@@ -566,8 +566,13 @@ class GossipDriver:
             if was_slow != link.writer.slow:
                 self._log.slow(link, slow=link.writer.slow)
                 self._host.narrow(link.peer, slow=link.writer.slow)
-                if was_slow:
-                    self._state.peer_missed.notify(link.peer)
+            # Steady traffic can keep a peer slow for ever, so its repair must not wait for that to
+            # end. While frames are queued, its link has no room for a repair.
+            accepted = self._host.charges.accepted
+            has_room = not link.writer.queued_frames and link.told_of != accepted
+            if was_slow and (has_room or not link.writer.slow):
+                link.told_of = accepted
+                self._state.peer_missed.notify(link.peer)
         pulling = (link.peer for link in self._links.values() if link.pulls)
         self._state.pulling_hosts = frozenset(map(self._host.remote_host, pulling))
 

@@ -41,6 +41,8 @@ class GossipLink:
     """The CPU account of its inbound connection; None if that is not charged."""
     pulls: bool = False
     """It fetches messages by catch-up, so its queue was trimmed."""
+    told_of: int = 0
+    """The node's count of accepted messages when the peer was last told that it has missed some."""
     closed: bool = False
     """The peer is gone or speaks no gossip; all waits return."""
     met_at: float | None = None

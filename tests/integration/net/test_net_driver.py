@@ -334,6 +334,29 @@ async def test_a_peer_that_does_not_keep_up_is_spared_before_it_is_cut(world: An
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
+async def test_a_peer_that_stays_slow_is_told_of_what_it_misses(world: Any) -> None:
+    """Its repair starts once its queue has room, and again only after further messages."""
+    async with trio.open_nursery() as nursery:
+        one = await world.relay(nursery, "one", slow_hold_s=600.0)
+        two = await world.relay(nursery, "two", peers=(one.address,))
+        await world.meshed(one, two)
+        told: list[bytes] = []
+        one.driver._state.peer_missed.subscribe(told.append)
+        writer = one.driver._links[two.host.peer_id].writer
+        assert not writer.offer(bytes(one.host.config.queue_bytes_max))
+        await world.until(lambda: one.router.stats().slow == 1)
+
+        for seq in (1, 2):
+            await publish(one, world.envelope(seq))
+            await world.until(lambda seq=seq: len(told) >= seq)
+            await trio.sleep(3 * GossipParams().heartbeat_interval_s)
+            assert told == [two.host.peer_id] * seq
+
+        assert one.router.stats().slow == 1
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_node_whose_own_link_is_slow_says_so_and_takes_part_again(
     world: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

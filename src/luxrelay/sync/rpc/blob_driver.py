@@ -37,6 +37,8 @@ from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.workers import Workers
 
 _LOG: Final = logging.getLogger("luxrelay.sync")
+_TIMERS_S: Final = 0.05
+"""The most by which a timer is late."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,10 +316,12 @@ class BlobFetcher:
                 wake_at, now = self._fetch.wake_at(), time.monotonic()
                 if wake_at is None or wake_at > now:
                     self._changed.wait(None if wake_at is None else wake_at - now)
-                    continue
-                self._fetch.wake(now)
-                self._act()
+                else:
+                    self._fetch.wake(now)
+                    self._act()
             self._run_callbacks()
+            # Every piece of every answer is a change, and finding the next timer visits all blobs.
+            time.sleep(_TIMERS_S)
 
     def _act(self) -> None:
         for action in [] if self._closed else self._fetch.drain():
