@@ -617,14 +617,15 @@ class BlobFetch:
         full = len(blob.requests) >= config.parallel_max
         if full or not blob.peers or len(self._requests) >= config.requests_max:
             return
-        if blob.requests and self._hedge_at(blob) > now:
+        if self._waited.issuperset(blob.peers) or (blob.requests and self._hedge_at(blob) > now):
             return
         peers = self._candidates(blob, now)
         peer = next((peer for peer in reversed(peers) if self._takes(peer, blob, now)), "")
         if not peer or not (blob.begun or self._fit_in_budget(blob.parts.bound)):
             waits_at = [x for x in map(self._link_name, peers) if blob.later.get(x, now) <= now]
-            if waits_at and not blob.requests:
-                self._waited.add(waits_at[-1])  # newer blobs must not overtake it on that link
+            if not blob.requests:
+                # Newer blobs must not overtake it, and a burst need not try each full link again.
+                self._waited.update(waits_at[-1:] if peer else waits_at)
             return
         self._begin(commitment, blob, peer, now)
 

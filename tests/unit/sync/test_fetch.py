@@ -52,6 +52,19 @@ def test_ask_one_and_deliver() -> None:
     assert (machine.wanted, machine.wake_at()) == (0, None)
 
 
+def test_a_burst_does_not_try_full_links_for_each_blob(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every answer causes a pass over the waiting blobs."""
+    machine, tried = fetcher(), []
+    for number in range(200):
+        machine.want(number.to_bytes(32), 100_000, PEERS, 0.0)
+    takes = machine._takes
+    monkeypatch.setattr(machine, "_takes", lambda *given: tried.append(given) or takes(*given))
+
+    machine.wake(0.01)
+
+    assert len(tried) == len(PEERS)
+
+
 def test_ask_others_beside_a_silent_one_and_no_more_than_three() -> None:
     """21-37: one more peer each hedge_s before the first byte; the first byte ends the others."""
     machine = fetcher(hedge_s=0.25)
