@@ -185,7 +185,7 @@ bench-short:  ## six parts at a small size, to show that they still run; their f
 	  $(MAKE) --no-print-directory bench PART="defaults shapes crowd growth bus sync"
 
 .PHONY: bench
-bench: setup $(if $(filter archive-spark,$(PART)),s3) $(if $(filter crowd-clients,$(or $(PART),crowd-clients)),npm) $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
+bench: setup $(if $(filter archive-spark,$(PART)),s3) $(if $(filter crowd-clients,$(or $(PART),crowd-clients)),npm) $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net mesh),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
 	$(BIN)/python -m bench.measure $(PART)
 
 # The other makes of gossipsub: what cannot be built here is named in its rows and stops nothing.

@@ -1,10 +1,6 @@
 """An open network: relays with default limits that know one address, each with a subscriber.
 
-One client writes records of 100 bytes at the second relay. `steady` publishes 20 a second, and
-measures the time to the other relays' subscribers and what a message costs each of those relays
-above its idle cost. The baseline is the publisher's own relay, which also gossips. `packed` offers
-records in packs at rising rates. A rate is complete if the publisher kept nine tenths of the pace
-and every subscriber had every record 3 s after the last receipt. All processes share the machine.
+One client writes at the second relay. bench/figures.md describes each row.
 
 Prints one JSON line a result.
 Usage: ``python -m bench.network.mesh [SHAPE ...] [--relays 8] [--seconds 10] [--rates 2000,8000]``
@@ -15,7 +11,7 @@ from __future__ import annotations
 import argparse
 import json
 import multiprocessing
-import re
+import random
 import tempfile
 import time
 import urllib.request
@@ -35,9 +31,9 @@ from luxrelay.node.folder import RuntimeInfo
 TOPIC = "/bench/1/mesh"
 RECORD_BYTES = 100
 STEADY_PER_S = 20
-RATES = (2_000, 8_000, 20_000, 50_000)
-PACKED_AIM = 20_000
-GRACE_S, WAIT_S = 3.0, 180.0
+RATES = (8_000, 20_000)
+BLOBS, BLOB_BYTES = 50, 100_000
+WAIT_S = 180.0
 DELAYS_MAX = 10_000
 
 
@@ -61,10 +57,6 @@ class Site:
         """Return the number of peers in the topic's mesh."""
         meshes = json.loads(self.page("status"))["mesh"]
         return max((size for name, size in meshes.items() if "/namespace/" in name), default=0)
-
-    def metric(self, name: str) -> float:
-        """Return the sum of a metric's series."""
-        return sum(map(float, re.findall(rf"(?m)^{name}(?:{{.*}})? (\S+)$", self.page("metrics"))))
 
 
 def cpu_s(pid: int) -> float:
@@ -98,7 +90,7 @@ def wait_for_mesh(nodes: Sequence[Site | GoNode]) -> None:
 
 
 @contextmanager
-def network(size: int, settings: str = "") -> Iterator[list[Site]]:
+def network(size: int) -> Iterator[list[Site]]:
     """Yield the sites once each relay has a mesh and a subscriber."""
     context, sites = multiprocessing.get_context("fork"), list[Site]()
     with ExitStack() as stack:
@@ -106,7 +98,7 @@ def network(size: int, settings: str = "") -> Iterator[list[Site]]:
 
         def start(number: int) -> tuple[RuntimeInfo, str]:
             known = json.dumps([each.at.gossip[0] for each in sites[:1]])
-            more = f"gossip.bootstrap = {known}\n{settings}"
+            more = f"gossip.bootstrap = {known}"
             return stack.enter_context(default_relay(folder / str(number), [TOPIC], more=more))
 
         with ThreadPoolExecutor(size) as threads:
@@ -215,34 +207,58 @@ def steady(sites: Sequence[Site], options: argparse.Namespace) -> None:
         report(name, ours, "ms", f"go-libp2p-pubsub: {theirs:.2f} ms", theirs / ours)
 
 
+def delivery(
+    sites: Sequence[Site], write: Callable[[Client], int], *, pack: bool
+) -> tuple[int, float, float, float]:
+    """Write at the second relay, and wait for all subscribers.
+
+    Returns:
+        The number of records, the seconds until the last receipt and until the last delivery, and
+        the mean CPU time of a relay in seconds.
+
+    """
+    source = sites[1]
+    with Client(source.at.gateway, source.token, pack=pack) as client:
+        first, before = source.records.value, sum(cpu_s(each.at.pid) for each in sites)
+        began, count = time.monotonic(), write(client)
+        client.flush()
+        written_s = time.monotonic() - began
+        wait_for(sites, first + count)
+        used_s = sum(cpu_s(each.at.pid) for each in sites) - before
+        return count, written_s, time.monotonic() - began, used_s / len(sites)
+
+
 def packed(sites: Sequence[Site], options: argparse.Namespace) -> None:
-    """Report the cost of packed records at each rate, and the highest rate that is complete."""
-    best, source = 0, sites[1]
-    with Client(source.at.gateway, source.token, pack=True) as client:
-        for rate in options.rates:
-            first, stored = source.records.value, source.metric("relay_store_messages")
-            before, began = [cpu_s(each.at.pid) for each in sites], time.monotonic()
-            count = offer(client.send, rate, options.seconds)
-            client.flush()
-            kept_pace = 0.9 * (time.monotonic() - began) <= options.seconds
-            ended = time.monotonic()
-            wait_for(sites, first + count)
-            lag_s = time.monotonic() - ended
-            used_s = mean(cpu_s(x.at.pid) - spent for x, spent in zip(sites, before, strict=True))
-            packs = source.metric("relay_store_messages") - stored
-            name = f"{len(sites)} relays: CPU for 1,000 packed records at {rate:,}/s"
-            against = f"{count / packs:,.0f} records a pack, all delivered after {lag_s:.1f} s"
-            report(name, 1e6 * used_s / count, "ms", against, None)
-            best = rate if kept_pace and lag_s <= GRACE_S else best
-    name = f"{len(sites)} relays: highest complete rate of packed records"
-    report(name, best, "records/s", f"the aim, {PACKED_AIM:,}", best / PACKED_AIM)
+    """Report the rate at which all subscribers get packed records, and what those cost."""
+    for rate in options.rates:
+        count, _, took_s, used_s = delivery(
+            sites, lambda client, rate=rate: offer(client.send, rate, options.seconds), pack=True
+        )
+        name, delivered = f"{rate:,} packed records a second", count / took_s
+        report(name, delivered, "records/s", f"offered: {rate:,}/s", delivered / rate)
+        report(f"CPU at {name}", 1e6 * used_s / count, "ms for 1,000", "", None)
 
 
-SHAPES = {"steady": steady, "packed": packed}
+def blobs(sites: Sequence[Site], _: argparse.Namespace) -> None:
+    """Report the same of a burst of payloads that are too large to travel with their headers."""
+    rng = random.Random(1)
+
+    def write(client: Client) -> int:
+        for _ in range(BLOBS):
+            client.send(TOPIC, record() + rng.randbytes(BLOB_BYTES - RECORD_BYTES))
+        return BLOBS
+
+    _, written_s, took_s, used_s = delivery(sites, write, pack=False)
+    name = f"{BLOBS} payloads of {BLOB_BYTES // 1000} KB at once"
+    report(name, took_s, "s", f"the last receipt: {written_s:.2f} s", written_s / took_s)
+    report(f"CPU for {name}", 1000 * used_s / BLOBS, "ms each", "", None)
+
+
+SHAPES = {"steady": steady, "packed": packed, "blobs": blobs}
 
 
 def main() -> None:
-    """Measure the shapes that are named, or both."""
+    """Measure the shapes that are named, or all."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("shapes", nargs="*", metavar="SHAPE")
     parser.add_argument("--relays", type=int, choices=range(2, 21), default=8)

@@ -29,7 +29,7 @@ from bench.network.mesh import holds_within
 from bench.storage.messages import percentile
 from bench.support.relays import default_relay
 from luxrelay import Client
-from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Query, RelayClient
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
@@ -39,8 +39,8 @@ SMALL = 1_000
 """Messages in the store that is the baseline of writes and queries."""
 TOPIC, PAYLOAD = "/bench/1/large", bytes(100)
 QUERIES, PAGE = 300, 100
-SENT, AWAITED = 30_000, 1_000
-WINDOW_S = 40.0
+SENT, AWAITED = 20_000, 1_000
+WINDOW_S = 30.0
 """The longest time for which catch-up and deletion are watched."""
 STORE = {
     "max_storage_bytes": 2**36,
@@ -98,8 +98,9 @@ def filled(stores: Path, size: int) -> Path:
             for start in range(0, size, SMALL):
                 now_ms = time.time_ns() // 1_000_000
                 signed = (signer.sign(PAYLOAD, now_ms) for _ in range(min(SMALL, size - start)))
+                headers = (MsgHeader.decode(each.header) for each in signed)
                 arrived = partial(IncomingMessage, blob=PAYLOAD, parent=parent, received_at=now_ms)
-                store.put_many([arrived(header=each.header) for each in signed], now_ms)
+                store.put_many([arrived(header=x) for x in headers], now_ms)
         unfinished.rename(folder)
     return folder
 
