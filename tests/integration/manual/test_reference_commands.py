@@ -32,6 +32,7 @@ ELSEWHERE = {
         "revoke-user",
     ),
     "node token bans": ("tests/unit/cli/test_node.py", 'token("bans"'),
+    "consortium": ("tests/unit/cli/test_consortium.py", "consortium share"),
     "node erase": ("tests/integration/cluster/test_erasure_spreads.py", '"node", "erase"'),
     "node repair": ("docs/how-to/backup.md", "luxrelay node repair"),  # that page is typed
     "demo": ("tests/integration/cli/test_demo.py", '"demo"'),
