@@ -18,6 +18,7 @@ PATHS = (
     "/v1/messages", "/v1/messages?limit=3", "/v1/namespaces", "/v1/peers", "/v1/policies",
     "/v1/status", "/v1/limits", "/v1/topics?content_topic=/chat/1/room", "/v1/openapi.json",
     "/v1/namespaces/{ns}", "/v1/namespaces/{ns}/messages", "/v1/namespaces/{ns}/gaps",
+    "/v1/namespaces/{ns}/policy/documents",
     "/v1/namespaces/{ns}/policy", "/v1/messages/{id}", "/v1/receipts/{id}", "/v1/blobs/{id}",
     "/admin/v1/tokens", "/admin/v1/bans", "/", "/dashboard/script.js", "/dashboard/live",
     "/v1/stream", "/healthz", "/metrics", "/v1/events", "/v1/events?namespace={ns}",

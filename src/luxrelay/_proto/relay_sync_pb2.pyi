@@ -1227,6 +1227,67 @@ class DisplacedLoss(_message.Message):
 Global___DisplacedLoss: _TypeAlias = DisplacedLoss  # noqa: Y015
 
 @_typing.final
+class PolicyDocumentsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_ID_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    namespace_id: _builtins.bytes
+    """20 bytes"""
+    cursor: _builtins.bytes
+    """next_cursor of the last answer; an unknown one lists everything"""
+    def __init__(
+        self,
+        *,
+        namespace_id: _builtins.bytes = ...,
+        cursor: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "namespace_id", b"namespace_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyDocumentsRequest: _TypeAlias = PolicyDocumentsRequest  # noqa: Y015
+
+@_typing.final
+class PolicyDocuments(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DOCUMENTS_FIELD_NUMBER: _builtins.int
+    NEXT_CURSOR_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    NETWORK_FIELD_NUMBER: _builtins.int
+    FOLLOWED_FIELD_NUMBER: _builtins.int
+    next_cursor: _builtins.bytes
+    """opaque; at the end of the list it asks for later documents"""
+    has_more: _builtins.bool
+    network: _builtins.str
+    """the name of the relay's network"""
+    followed: _builtins.bool
+    """the relay follows the topic"""
+    @_builtins.property
+    def documents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """as their owner signed them; none if the relay has no policy"""
+
+    def __init__(
+        self,
+        *,
+        documents: _abc.Iterable[_builtins.bytes] | None = ...,
+        next_cursor: _builtins.bytes = ...,
+        has_more: _builtins.bool = ...,
+        network: _builtins.str = ...,
+        followed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "followed", b"followed", "has_more", b"has_more", "network", b"network", "next_cursor", b"next_cursor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyDocuments: _TypeAlias = PolicyDocuments  # noqa: Y015
+
+@_typing.final
 class ListTopicsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -94,6 +94,11 @@ class RelaySyncStub:
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ListTopicsRequest.SerializeToString,
                 response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ListTopicsResponse.FromString,
                 _registered_method=True)
+        self.ListPolicyDocuments = channel.unary_unary(
+                '/lux.relay.v1.RelaySync/ListPolicyDocuments',
+                request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocumentsRequest.SerializeToString,
+                response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocuments.FromString,
+                _registered_method=True)
 
 
 class RelaySyncServicer:
@@ -185,6 +190,13 @@ class RelaySyncServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListPolicyDocuments(self, request, context):
+        """A topic's changes of owner, newest policy version and closures; one page a call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelaySyncServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -247,6 +259,11 @@ def add_RelaySyncServicer_to_server(servicer, server):
                     servicer.ListTopics,
                     request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ListTopicsRequest.FromString,
                     response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ListTopicsResponse.SerializeToString,
+            ),
+            'ListPolicyDocuments': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPolicyDocuments,
+                    request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocumentsRequest.FromString,
+                    response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocuments.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -573,6 +590,33 @@ class RelaySync:
             '/lux.relay.v1.RelaySync/ListTopics',
             luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ListTopicsRequest.SerializeToString,
             luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ListTopicsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPolicyDocuments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/lux.relay.v1.RelaySync/ListPolicyDocuments',
+            luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocumentsRequest.SerializeToString,
+            luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocuments.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,6 +63,8 @@ class RelaySyncStub:
     """The heads that have changed after a cursor, in order of change; one page a call."""
     ListTopics: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.ListTopicsRequest, _relay_sync_pb2.ListTopicsResponse]
     """The topics whose names the relay knows, in the order in which it learnt them; one page a call."""
+    ListPolicyDocuments: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.PolicyDocumentsRequest, _relay_sync_pb2.PolicyDocuments]
+    """A topic's changes of owner, newest policy version and closures; one page a call."""
 
 @_typing.type_check_only
 class RelaySyncAsyncStub(RelaySyncStub):
@@ -95,6 +97,8 @@ class RelaySyncAsyncStub(RelaySyncStub):
     """The heads that have changed after a cursor, in order of change; one page a call."""
     ListTopics: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.ListTopicsRequest, _relay_sync_pb2.ListTopicsResponse]  # type: ignore[assignment]
     """The topics whose names the relay knows, in the order in which it learnt them; one page a call."""
+    ListPolicyDocuments: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.PolicyDocumentsRequest, _relay_sync_pb2.PolicyDocuments]  # type: ignore[assignment]
+    """A topic's changes of owner, newest policy version and closures; one page a call."""
 
 class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -196,5 +200,13 @@ class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_relay_sync_pb2.ListTopicsResponse, _abc.Awaitable[_relay_sync_pb2.ListTopicsResponse]]:
         """The topics whose names the relay knows, in the order in which it learnt them; one page a call."""
+
+    @_abc_1.abstractmethod
+    def ListPolicyDocuments(
+        self,
+        request: _relay_sync_pb2.PolicyDocumentsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_relay_sync_pb2.PolicyDocuments, _abc.Awaitable[_relay_sync_pb2.PolicyDocuments]]:
+        """A topic's changes of owner, newest policy version and closures; one page a call."""
 
 def add_RelaySyncServicer_to_server(servicer: RelaySyncServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -120,7 +120,11 @@ class OwnerPolicy:
 
     def counts(self, header: MsgHeader) -> bool:
         """Return whether a message with a valid signature counts."""
-        return self.admits(header.sender_pub_key) or header.content_id in self._listed
+        return self.admits(header.sender_pub_key) or self.lists(header.content_id)
+
+    def lists(self, content_id: bytes) -> bool:
+        """Return whether a closure lists a message."""
+        return content_id in self._listed
 
     @property
     def refusal(self) -> str:

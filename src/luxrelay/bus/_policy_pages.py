@@ -8,11 +8,12 @@ below the cursor begins again, so a reader polls with its last cursor, and usual
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from luxrelay.bus._policy_chain import Document, PolicyChain
+from luxrelay.bus.header import NamespaceId
 
 _MARK_BYTES: Final = 18
 DOCUMENTS_MAX: Final = 256
@@ -28,6 +29,14 @@ class PolicyPage(NamedTuple):
     cursor: bytes
     """For the next page, and after the last one for what is added later."""
     has_more: bool
+
+
+class PolicySource(NamedTuple):
+    """What a server needs to serve pages."""
+
+    network: str
+    chains: Callable[[], Mapping[NamespaceId, PolicyChain]]
+    followed: Container[NamespaceId]
 
 
 def page_of(chain: PolicyChain | None, cursor: bytes) -> PolicyPage:

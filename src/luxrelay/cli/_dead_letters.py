@@ -9,12 +9,13 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from luxrelay._model.dead_letter import DeadLetter
+from luxrelay._model.dead_letter import REFUSED_JOB, DeadLetter
 from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus._pack import rows_of
 from luxrelay.cli._envelope import labelled
+from luxrelay.cli._owners import add_owner, admitted, chosen_owners
 from luxrelay.cli._retried import PublishedLetter, RetryRecord, signer_of
 from luxrelay.cli._retry_copies import RetryCopies
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
@@ -80,6 +81,7 @@ def register(actions: SubParsers) -> None:
         metavar="FILE",
         help="key file of the sender (default: sender.pem next to the contexts file)",
     )
+    add_owner(retry, "publish only jobs")
     add_passphrase_file(retry)
     add_fee(retry)
 
@@ -190,9 +192,27 @@ def _chosen(arguments: argparse.Namespace, record: RetryRecord) -> list[list[Pub
         newest = {each.letter.group: each for each in named}
         chosen += [each for each in named if not record.has(each)] or newest.values()
     jobs: dict[str, list[PublishedLetter]] = {}
-    for each in chosen:
+    for each in _without_refused(arguments, chosen):
         jobs.setdefault(each.id, []).append(each)
     return sorted(jobs.values(), key=lambda each: each[0].letter.header.timestamp)
+
+
+def _without_refused(
+    arguments: argparse.Namespace, letters: Sequence[PublishedLetter]
+) -> Sequence[PublishedLetter]:
+    """Leave out the jobs that would count only because the retry has another signer."""
+    if owners := chosen_owners(arguments, [arguments.topic]):
+        counting = admitted(chosen_relays(arguments), owners, [x.letter.header for x in letters])
+        kept = [each for each in letters if each.letter.header.content_id in counting]
+    elif arguments.all:
+        refused = {each.id for each in letters if each.letter.error.startswith(REFUSED_JOB)}
+        kept = [each for each in letters if each.id not in refused]
+    else:
+        return letters
+    if count := len(letters) - len(kept):
+        what = f"left out {count} dead letters whose senders the topic's owner has not admitted"
+        print(f"luxrelay: warning: {what}; to sign one, give its id alone", file=sys.stderr)
+    return kept
 
 
 def _retry(arguments: argparse.Namespace) -> int:

@@ -15,6 +15,7 @@ from typing import Final
 from luxrelay._model.groups import WAIT_MS_MAX, WINDOW_MAX
 from luxrelay._model.record import Record
 from luxrelay._parsing.wire import to_hex
+from luxrelay.cli._owners import add_owner, chosen_owners
 from luxrelay.cli._watchdog import Watchdog
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway
@@ -69,6 +70,7 @@ def register(actions: SubParsers) -> None:
         metavar="N",
         help="jobs that run at once (default %(default)s)",
     )
+    add_owner(parser, "make dead letters of all jobs but those")
     add_group_settings(parser.add_argument_group("settings", "The relay keeps them for the group."))
 
 
@@ -152,7 +154,7 @@ def _work(arguments: argparse.Namespace) -> int:
     group = chosen_group(arguments) or arguments.group
     with (
         relay_with_warnings(arguments) as relay,
-        Client(relay) as client,
+        Client(relay, owners=chosen_owners(arguments, [arguments.topic])) as client,
         closing(_Program(arguments.program, arguments.job_timeout_s, arguments.umask)) as program,
     ):
         LOG.warning("waiting for the jobs of the group %s of %s", arguments.group, arguments.topic)

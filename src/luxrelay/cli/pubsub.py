@@ -29,6 +29,7 @@ from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.cli._dates import moment_ms
 from luxrelay.cli._envelope import add_attributes, chosen_attributes
 from luxrelay.cli._input import add_raw, payload_batches
+from luxrelay.cli._owners import add_owner, chosen_owners
 from luxrelay.cli._stopping import READER_CHECK_S, reader_gone, sigterm_interrupts
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -202,6 +203,7 @@ def register(commands: SubParsers) -> None:
         metavar="ADDRESS",
         help="print only the messages that this key has signed; repeat it (default: any key)",
     )
+    add_owner(sub, "print only messages", several=True)
     _add_group(sub)
     _add_request(commands)
 
@@ -241,6 +243,7 @@ def _add_request(commands: SubParsers) -> None:
         metavar="ADDRESS",
         help="accept only a reply that this key has signed; repeat it (default: any key)",
     )
+    add_owner(parser, "in the topic of the replies, accept only one")
     parser.add_argument(
         "--reply-topic", metavar="TOPIC", help="where replies come (default: TOPIC/replies)"
     )
@@ -469,10 +472,13 @@ def _request(arguments: argparse.Namespace) -> int:
     payload = os.fsencode(arguments.text) if arguments.file is None else _read(arguments.file)
     ciphertext, attributes = chosen_ciphertext(arguments), chosen_attributes(arguments)
     key, config = chosen_key(arguments), PublisherConfig(remember=True)
+    owners = chosen_owners(arguments, [arguments.reply_topic or f"{arguments.topic}/replies"])
     with (
         sigterm_interrupts(),
         relay_with_warnings(arguments) as relay,
-        Client(relay, key=key, config=config, fee=chosen_payer(arguments, key)) as client,
+        Client(
+            relay, key=key, config=config, fee=chosen_payer(arguments, key), owners=owners
+        ) as client,
     ):
         wanted = {"responders": arguments.responder, "reply_topic": arguments.reply_topic}
         reply = client.request(
@@ -526,6 +532,7 @@ def _sub(arguments: argparse.Namespace) -> int:
             on_event=EventLog(topics, tell),
             group=chosen_group(arguments),
             senders=arguments.sender,
+            owners=chosen_owners(arguments, arguments.topic or (), arguments.pattern or ()),
         ) as subscriber,
     ):
         if arguments.group is not None:

@@ -1,15 +1,20 @@
 """Readers that name a topic's owner, at relays that enforce its policy or do not."""
 
+import json
+import pickle
 import threading
 
 import pytest
+from planned_stream import PlannedStream, rows
 from ports import held_port
 
 from luxrelay import Client, connect
 from luxrelay._relay.access.tokens import TokenFile
+from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import topic_namespace
+from luxrelay.cli.main import main
 from luxrelay.client import DeadLetter, Refused
-from luxrelay.errors import ClientRefusedError, RequestTimeoutError
+from luxrelay.errors import ClientRefusedError, LuxRelayError, RequestTimeoutError
 from luxrelay.testing.cases._owners import JOINS, OUTSIDER, OWNER, STAYS, address
 from luxrelay.testing.cases._validity import listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
@@ -108,3 +113,77 @@ def test_a_reply_counts_by_the_owner_of_its_topic(unguarded, responder, caplog):
         finally:
             stop.set()
             serving.join()
+
+
+def test_the_commands_check_and_a_retry_signs_no_refused_job(unguarded, tmp_path, capsys):
+    def run(*words):
+        code = main([*words, "--gateway", unguarded.url, "--token-file", str(tmp_path / "token")])
+        return code, *capsys.readouterr()
+
+    (tmp_path / "token").write_text(unguarded.token)
+    (tmp_path / "token").chmod(0o600)
+    owner = address(OWNER).hex()
+    publish(unguarded, OUTSIDER, OPEN, "pay 99")
+    publish(unguarded, OWNER, OPEN, "pay 10")
+    for words in ([OPEN, "--owner", owner], [OPEN, "--group", "g", "--owner", f"{OPEN}={owner}"]):
+        assert run("sub", *words, "--count", "1")[:2] == (0, "pay 10\n")
+    for words, why in (
+        (["--pattern", "/testing/**", "--owner", owner], "a pattern has no owner"),
+        ([OPEN, "--owner", f"/typo={owner}"], "does not read the topic"),
+        ([OPEN, "--owner", "12"], "--owner"),
+    ):
+        code, _, said = run("sub", *words)
+        assert code
+        assert why in said
+
+    with Client(unguarded) as client:
+        unchecked = client.subscribe(OPEN, group="h")
+        for _ in range(2):
+            unchecked.receive(120).reject()
+        letters = client.subscribe(f"{OPEN}/dead-letters")
+        assert all(letters.receive(120) for _ in range(3))
+        key = str(tmp_path / "key.pem")
+        assert main(["keys", "new", key]) == 0
+        retry = "group", "retry", OPEN, "--all", "--key", key
+        assert "left out 1 dead letters" in run(*retry, "--group", "g")[2]
+        assert "left out 1 dead letters" in run(*retry, "--group", "h", "--owner", owner)[2]
+        assert sorted(each.text for each in client.history(OPEN)) == ["pay 10", "pay 10", "pay 99"]
+
+
+def test_spark_leaves_out_what_a_relay_adds_and_never_goes_back(new_node, tmp_path, caplog):
+    first = listing(1, STAYS, OUTSIDER, start_ms=1)
+    home, liar = Relay(new_node("home"), first), Relay(new_node("liar"), first)
+    home.publish(listing(2, STAYS, start_ms=now_ms()))
+    publish(connect(home.at.gateway, home.token), STAYS, TOPIC, "pay 10")
+    publish(connect(liar.at.gateway, liar.token), OUTSIDER, TOPIC, "pay 99")
+    (token := tmp_path / "token").write_text(home.new_token(["read"], topics=[TOPIC]))
+    token.chmod(0o600)
+    options = {"relays": f"{liar.at.sync},{home.at.grpc}", "topics": TOPIC, "rows": "messages"}
+    options |= {"tokenFile": json.dumps({home.at.grpc: str(token)}), "outageTimeoutMs": "0"}
+    owners = {"owners": json.dumps({TOPIC: address(OWNER).hex()})}
+
+    def batch(**more):
+        reader = (source := LuxRelaySource(options | more)).reader(source.schema())
+        return [text for _, text in rows(reader, pickle.loads(pickle.dumps(reader.partitions())))]  # noqa: S301
+
+    assert batch() == ["pay 10", "pay 99"]
+    assert batch(**owners) == ["pay 10"]
+    assert (
+        f"refused 1 messages that the topic's owner does not admit: of {address(OUTSIDER).hex()}"
+        in caplog.text
+    )
+    for wrong in ({"rows": "raw"}, {"topics": "/other"}, {"owners": "12"}):
+        with pytest.raises(LuxRelayError, match="owners"):
+            batch(**owners | wrong)
+
+    stream = PlannedStream(options | owners)
+    assert stream.run() == [(1, "pay 10")]
+    assert list(stream.position.policies.values()) == [2]
+    publish(connect(liar.at.gateway, liar.token), OUTSIDER, TOPIC, "pay 98")
+    stream.options |= {"relays": liar.at.sync, "tokenFile": None}
+    with pytest.raises(LuxRelayError, match="no relay has version 2"):
+        stream.run()
+    home.publish(listing(3, JOINS, start_ms=now_ms()))
+    publish(connect(home.at.gateway, home.token), JOINS, TOPIC, "pay 20")
+    stream.options |= options
+    assert stream.run() == [(1, "pay 20")]

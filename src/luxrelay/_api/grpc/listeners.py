@@ -36,6 +36,7 @@ from luxrelay._relay.access.auth import Scope
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.limits.capacity import Capacity
 from luxrelay._relay.relay import Relay
+from luxrelay.bus._policy_pages import PolicySource
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.stats import SyncCounters
@@ -78,6 +79,9 @@ class _PublicServer(RelaySyncServer):
             tls=tls,
             counters=counters,
             directory=parts.names,
+            documents=PolicySource(
+                parts.info.get("network", ""), lambda: parts.policies.chains, parts.hosted
+            ),
         )
         self._gateway = GatewayServicer(relay, LoopBridge(), self._reading)
         self._inner_interceptors = [TopicInterceptor(relay)]

@@ -39,6 +39,7 @@ from luxrelay._limits.stream_limit import StreamLimiter
 from luxrelay._proto import relay_node_pb2, relay_sync_pb2
 from luxrelay._proto.relay_node_pb2_grpc import add_RelayNodeServicer_to_server
 from luxrelay._proto.relay_sync_pb2_grpc import add_RelaySyncServicer_to_server
+from luxrelay.bus._policy_pages import PolicySource
 from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import SyncUnreachableError, cannot_listen
 from luxrelay.sync.rpc._readiness import ReadinessServicer
@@ -128,6 +129,7 @@ class RelaySyncServer:
         policies: Answers a frame of ExchangePolicies from an address; None for UNIMPLEMENTED.
         network: ``NAME/ID`` of a network that has an id, which GetNamespaceHead then reports.
         directory: The names of topics; None answers ListTopics with UNIMPLEMENTED.
+        documents: Likewise the signed policies, for ListPolicyDocuments.
 
     """
 
@@ -161,6 +163,7 @@ class RelaySyncServer:
         policies: Callable[[bytes, str], bytes] | None = None,
         network: str = "",
         directory: Directory | None = None,
+        documents: PolicySource | None = None,
     ) -> None:
         self.config = config or SyncServerConfig()
         self.meter = meter
@@ -190,6 +193,7 @@ class RelaySyncServer:
             before_head=before_head,
             network=network,
             directory=directory,
+            documents=documents,
             uplink=uplink or BlobUplink(time.monotonic),
         )
         self._node = NodeServicer(

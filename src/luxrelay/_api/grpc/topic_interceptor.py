@@ -71,7 +71,9 @@ async def _scoped(queries: Queries, request: object) -> None:
     """Let a request pass whose answer the servicer limits by the `TopicScope`."""
 
 
-async def _namespace(queries: Queries, request: pb.DigestsRequest) -> None:
+async def _namespace(
+    queries: Queries, request: pb.DigestsRequest | pb.PolicyDocumentsRequest
+) -> None:
     await queries.require([request.namespace_id])
 
 
@@ -101,6 +103,7 @@ _CHECKS: Final[dict[str, Callable[[Queries, Any], Awaitable[Any]]]] = {
     "RelaySync/ListChangedHeads": _scoped,
     "RelaySync/ListTopics": _scoped,
     "RelaySync/GetDigests": _namespace,
+    "RelaySync/ListPolicyDocuments": _namespace,
     "RelaySync/GetNamespaceHead": _head,
     "RelaySync/GetBlob": partial(_blob, pb.GetBlobResponse),
     "RelaySync/GetBlobParts": partial(_blob, pb.BlobPart),

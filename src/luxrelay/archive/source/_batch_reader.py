@@ -25,11 +25,13 @@ from luxrelay.archive.source._filters import narrowed_by
 from luxrelay.archive.source._late_contents import (
     within,
 )
+from luxrelay.archive.source._owners import OwnerPolicies
 from luxrelay.archive.source._partitions import (
     partitions_of,
     read_partition,
     windows_of,
     with_offers,
+    with_policies,
 )
 from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
 from luxrelay.archive.source._ranges import refuse_unconfirmed
@@ -83,7 +85,12 @@ class RelayBatchReader(DataSourceReader):
         if options.deliver == "rows":
             contests.poll(survey.heads)
         offers = [x for each in within(contests, spans) for x in each.offers.values()]
-        return with_offers(tasks, survey, offers, [offer.content for offer in offers])
+        with carried():
+            (owners := OwnerPolicies(options)).refresh(
+                survey.down, options.starting_position.policies
+            )
+        whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
+        return with_policies(whole, owners.policies)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the raw rows of one task as Arrow batches."""

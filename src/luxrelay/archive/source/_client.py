@@ -95,6 +95,20 @@ class SourceClient(RelaySyncClient):
             return self.sync_lanes(lanes, *count, **more)
         return list(_with_empty(lanes, pages, self._denied))
 
+    def policy_documents(self, request: pb.PolicyDocumentsRequest) -> pb.PolicyDocuments | None:
+        """Return a page of signed documents; None for a topic that the token denies."""
+        timeout_s = self.config.call_s
+        try:
+            return self._unary(
+                lambda channel: RelaySyncStub(channel).ListPolicyDocuments(
+                    request, timeout=timeout_s
+                )
+            )
+        except SyncRemoteError as error:
+            if not self._is_denied(error):
+                raise
+            return None
+
     def _require_topics(self) -> None:
         """Raise as the planner would with this token; an executor may have been given another."""
         if not self._is_checked:

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.source._owners import RowScreen
 from luxrelay.archive.source._verifier import warn_of_bad_copy
 from luxrelay.archive.source.offsets import Span, joined
 from luxrelay.archive.source.options import SourceOptions
@@ -56,7 +57,10 @@ _Slot = tuple[bytes, int]
 
 
 def messages(
-    options: SourceOptions, raw: Iterable[pa.RecordBatch], reread: Reread
+    options: SourceOptions,
+    raw: Iterable[pa.RecordBatch],
+    reread: Reread,
+    screen: RowScreen | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Yield the messages among raw rows: of each the first valid copy that has its payload.
 
@@ -65,7 +69,7 @@ def messages(
             sequence.
 
     """
-    copies, asked = _Copies(options), set[tuple[_Slot, frozenset[str]]]()
+    copies, asked = _Copies(options, screen), set[tuple[_Slot, frozenset[str]]]()
     try:
         yield from copies.whole(raw)
         while again := copies.spoilt(len(options.relays)) - asked:
@@ -75,6 +79,8 @@ def messages(
                 yield from copies.whole(reread(spans, relays))
     finally:
         copies.name_relays()
+        if screen:
+            screen.report()
     yield from copies.bare()
     if lost := copies.invalid_everywhere():
         (name, seq), reason = min(lost.items())
@@ -92,7 +98,8 @@ def messages(
 class _Copies:
     """The verdicts on the copies that one call of `messages` has read."""
 
-    def __init__(self, options: SourceOptions) -> None:
+    def __init__(self, options: SourceOptions, screen: RowScreen | None) -> None:
+        self._screen = screen
         self._options, self._rules = options, ArchiveRules(network=options.bound_network or None)
         self._seen: set[bytes] = set()
         self._whole: set[_Slot] = set()
@@ -111,7 +118,8 @@ class _Copies:
                     *bad.filter(failed).to_pydict().values(), strict=True
                 ):
                     self._invalid.setdefault((name, seq), {})[relay] = reason
-            good = _decoded(checked.filter(pc.equal(checked["code"], 0)))
+            good = checked.filter(pc.equal(checked["code"], 0))
+            good = _decoded(self._screen(good) if self._screen else good)
             good = _opened(good, with_columns=options.include_attributes)
             if options.rows == "messages" and not self._has_warned and pc.any(good["pack"]).as_py():
                 self._has_warned = True

@@ -21,6 +21,7 @@ from luxrelay.archive.source._late_contents import (
     without,
 )
 from luxrelay.archive.source._messages import SEQUENCES_AT_ONCE, messages
+from luxrelay.archive.source._owners import Policies, RowScreen
 from luxrelay.archive.source._position import Content, Newness, Position
 from luxrelay.archive.source._ranges import readable
 from luxrelay.archive.source._raw_rows import raw_rows
@@ -70,6 +71,8 @@ class RelayPartition(InputPartition):
     """The window of each lane that has restarted its sequence."""
     copies: Copies = field(default_factory=dict)
     """Messages of its ranges that the planner has verified because not every relay had them."""
+    policies: Policies = field(default_factory=dict)
+    """Of the topics in ``owners``."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -157,6 +160,14 @@ def with_offers(
     return [*tasks, offering] if offers else [*tasks]
 
 
+def with_policies(tasks: list[InputPartition], policies: Policies) -> list[InputPartition]:
+    """Return the tasks, which now apply the owners' policies."""
+    for task in tasks:
+        assert isinstance(task, RelayPartition)
+        task.policies = dict(policies)
+    return tasks
+
+
 @dataclass(frozen=True, slots=True)
 class RelayTask:
     """The `ReadTask` of one partition of relays."""
@@ -219,11 +230,14 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
         part = replace(task.partition, spans=tuple(spans), offers=())
         return RelayTask(task.options, part, frozenset(relays)).rows()
 
-    spans = task.partition.spans
+    options, spans, screen = task.options, task.partition.spans, None
+    if options.owners:
+        assert len(task.partition.policies) == len(options.owners), "the planner has not set them"
+        screen = RowScreen(task.partition.policies, options.parents or task.partition.topics)
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
         with carried():
-            yield from messages(task.options, read_ahead(raw), reread)
+            yield from messages(options, read_ahead(raw), reread, screen)
 
 
 def _shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition) -> pa.RecordBatch:

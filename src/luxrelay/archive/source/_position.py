@@ -20,6 +20,7 @@ other keys are there only when needed:
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
     late:<namespace>:<seq>:<content>    expiry of a contested message, read when the key appears
     read:<namespace>:<seq>:<content>    expiry of one that was read with its sequence
+    policy:<topic>:<owner>              the highest version of that owner's policy (`_owners`)
     lost                                sequences that expired unread, in total
 """
 
@@ -102,6 +103,8 @@ class Position:
     gone: Mapping[str, int] = field(default_factory=dict)
     """Up to where all relays that know a lane have deleted it, if others do not know it. The lane
     stays at its entry; what it has not passed when it is dropped counts as lost."""
+    policies: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """A new version alone makes no batch."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -149,6 +152,7 @@ class Position:
             missed=missed,
             unconfirmed=tuple(sorted(ranges["open"])),
             gone=gone,
+            policies={x[len("policy:") :]: y for x, y in offset.items() if x.startswith("policy:")},
         )
 
     def offset(self) -> Offsets:
@@ -165,6 +169,7 @@ class Position:
             for (name, seq, content), expires_at in contents.items():
                 keys[f"{kind}:{name.hex()}:{seq}:{content.hex()}"] = expires_at
         keys |= {f"at:{name}": date for name, date in self.dates.items()}
+        keys |= {f"policy:{name}": number for name, number in self.policies.items()}
         keys |= {f"gone:{name}": last for name, last in self.gone.items()}
         keys |= {
             f"again:{name}:{x.after}:{x.upto}": x.since_ms for name, x in self.restarts.items()
@@ -227,6 +232,7 @@ class Position:
             read={**self.read, **other.read},
             lost=max(self.lost, other.lost),
             dates=_greater(mine.dates, theirs.dates),
+            policies=_greater(self.policies, other.policies),
             restarts={**mine.restarts, **theirs.restarts},
             horizon_ms=max(self.horizon_ms, other.horizon_ms),
             complete_ms=max(self.complete_ms, other.complete_ms),

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -47,11 +47,13 @@ from luxrelay.archive.source._late_contents import (
 )
 from luxrelay.archive.source._losses import held_back
 from luxrelay.archive.source._outage import Outage, ResultT
+from luxrelay.archive.source._owners import OwnerPolicies
 from luxrelay.archive.source._partitions import (
     partitions_of,
     read_partition,
     windows_of,
     with_offers,
+    with_policies,
 )
 from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position, Restart
@@ -121,7 +123,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             options = replace(options, outage_ms=OUTAGE_MS)
         self._options = options
         # Until a relay has answered, an outage cannot be told from a wrong address.
-        self._outage = Outage(0)
+        self._outage, self._owners = Outage(0), OwnerPolicies(options)
         self._columns = offered_columns(options) if columns is None else columns
         self._end: Survey | None = None
         self._available: dict[str, int] | None = None
@@ -238,7 +240,22 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             end, survey = start, idle.survey
         else:
             end, survey = self._advance(start, listed, limit)
-        return self._kept_up(start, self._with_contests(start, end, survey), survey)
+        end = self._kept_up(start, self._with_contests(start, end, survey), survey)
+        return end if end == start else replace(end, policies=self._policies(start, end, survey))
+
+    def _policies(self, start: Position, end: Position, survey: Survey) -> Mapping[str, int]:
+        """Learn the owners' policies for a batch with rows; return the versions for its end."""
+        saved = {
+            x: max(start.policies.get(x, 0), end.policies.get(x, 0))
+            for x in {*start.policies, *end.policies}
+        }
+        if not (self._options.owners and _has_rows(start, end)):
+            return saved
+        began = time.monotonic()
+        with carried():
+            versions = self._owners.refresh([*survey.down, *self._resting], saved)
+        self._rest(self._owners.faults, began)
+        return versions
 
     def _advance(
         self, start: Position, listed: Survey, limit: ReadLimit | None
@@ -426,7 +443,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
-        return with_offers(tasks, survey, offers, apart)
+        self._policies(start, end, survey)  # an earlier run may have planned it
+        return with_policies(with_offers(tasks, survey, offers, apart), self._owners.policies)
 
     def _offers(self, start: Position, end: Position, survey: Survey) -> list[Offer]:
         """Return the contested messages that a batch delivers."""

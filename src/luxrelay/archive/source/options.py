@@ -49,7 +49,7 @@ _EXCLUSIVE: Final = (
     ("startingTimestamp", "startingOffsets"),
 )
 _VERIFIED: Final = ("messages", "records")
-_OF_MESSAGES: Final = ("boundNetwork", "includeAttributes")
+_OF_MESSAGES: Final = ("boundNetwork", "includeAttributes", "owners")
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[^\s:,/]+):[0-9]{1,5}")
@@ -153,6 +153,8 @@ class SourceOptions:
     """A read has a task for about this many bytes; 0 if ``numPartitions`` fixes their number."""
     read_id: str = field(default_factory=lambda: uuid4().hex, compare=False, repr=False)
     """The same in all tasks of one read, so that a process gives each warning once."""
+    owners: tuple[tuple[str, bytes], ...] = ()
+    """``owners``: topics, each with the address of the owner whose policy says who may write."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -215,6 +217,7 @@ class SourceOptions:
         assert set(values) <= known_fields
         parsed = cls(**values)  # type: ignore[arg-type]  # each parser returns its own fields
         _check_files(given, parsed.relays)
+        _check_owners(parsed)
         return parsed
 
 
@@ -223,6 +226,14 @@ def _check_files(given: Mapping[str, str], relays: tuple[str, ...]) -> None:
         option, parser = _PARSERS[key]
         if isinstance(parser, _PathText) and not _by_relay(value).keys() <= {*relays}:
             raise _wrong_file(option, "a JSON object whose keys are addresses in relays")
+
+
+def _check_owners(options: SourceOptions) -> None:
+    """Refuse an owner that would check nothing."""
+    for name, _ in options.owners:
+        is_matched = "*" not in name and any(each.matches(name) for each in options.patterns)
+        if not (is_matched or name in options.topics):
+            raise _wrong("owners", name, "only topics of topics or topicPattern, each by its name")
 
 
 def file_for(value: str, relay: str) -> Path | None:
@@ -388,7 +399,12 @@ def _starting(option: str, value: str) -> dict[str, object]:
 def _copied(offset: Any) -> Position:
     """Return what options take from a stream's offset beside its sequences."""
     whole = Position.parse(offset)
-    return Position(dates=whole.dates, restarts=whole.restarts, horizon_ms=whole.horizon_ms)
+    return Position(
+        dates=whole.dates,
+        restarts=whole.restarts,
+        horizon_ms=whole.horizon_ms,
+        policies=whole.policies,
+    )
 
 
 def _ending(option: str, value: str) -> dict[str, object]:
@@ -422,6 +438,19 @@ def _network(option: str, value: str) -> dict[str, object]:
     return {"bound_network": value}
 
 
+def _owners(option: str, value: str) -> dict[str, object]:
+    expected = (
+        f'a JSON object with an address for each of up to {TOPICS_MAX} topics: {{"/a": "0x…"}}'
+    )
+    given = _json(option, value, expected)
+    if not isinstance(given, dict) or not 0 < len(given) <= TOPICS_MAX:
+        raise _wrong(option, value, expected)
+    try:
+        return {"owners": tuple((x, from_hex(y, c.ADDRESS_BYTES)) for x, y in given.items())}
+    except (ValueError, TypeError, AttributeError):
+        raise _wrong(option, value, expected) from None
+
+
 def _json(option: str, value: str, expected: str) -> object:
     try:
         return parse_json(value)
@@ -447,6 +476,7 @@ _TABLE: Final = (
     ("endingOffsets", _ending),
     ("rows", _ChoiceOption("rows", ("raw", *_VERIFIED))),
     ("boundNetwork", _network),
+    ("owners", _owners),
     ("maxRowsPerTrigger", _Number("rows_max", ROWS_MAX)),
     ("readMode", _ChoiceOption("read_mode", ("all", "any"))),
     ("heads", _ChoiceOption("heads", ("contiguous", "latest"))),

@@ -17,6 +17,7 @@ from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay._relay.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
 from luxrelay._relay.subscriptions.topic import TopicSubscriptions
+from luxrelay.bus._policy_pages import PolicySource
 from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.serving import serving_of
@@ -52,6 +53,7 @@ def sync_server_of(
         network=config.network_id and f"{config.network}/{config.network_id}",
         tls=base.certificates.sync,
         directory=base.names,
+        documents=PolicySource(config.network, lambda: base.policies.store.chains, base.hosted),
     )
 
 

@@ -19,6 +19,7 @@ from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncServicer
 from luxrelay.bus import constants as c
 from luxrelay.bus._kzg_blob import claims
+from luxrelay.bus._policy_pages import PolicySource, page_of
 from luxrelay.bus.header import MessageId, NamespaceId, message_id
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.negentropy import ReconcileConfig
@@ -64,11 +65,12 @@ class SyncServicer(RelaySyncServicer):
         before_head: Callable[[NamespaceId], None] | None = None,
         network: str = "",
         directory: Directory | None = None,
+        documents: PolicySource | None = None,
     ) -> None:
         self._store = None if store is None else completed(store)
         self._instance = os.urandom(8)
         """Begins the cursors that mean nothing after a restart."""
-        self._directory = directory
+        self._directory, self._documents = directory, documents
         self._uplink = uplink
         self._beyond = beyond
         self._hold = hold
@@ -238,6 +240,25 @@ class SyncServicer(RelaySyncServicer):
             page = list_topics(self._directory, request)
             turn.read(page.ByteSize())
             return page
+        raise AssertionError  # the call above returns or aborts
+
+    def ListPolicyDocuments(  # noqa: N802 - the name in relay_sync.proto
+        self, request: pb.PolicyDocumentsRequest, context: grpc.ServicerContext
+    ) -> pb.PolicyDocuments:
+        """Return a page of the signed documents by which a reader checks a topic's writers."""
+        with self._calls.call("ListPolicyDocuments", context) as call, call.turn() as turn:
+            if (source := self._documents) is None:
+                call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this server has no policies")
+            name = NamespaceId(request.namespace_id)
+            page = page_of(source.chains().get(name), request.cursor)
+            turn.read(sum(map(len, page.documents)))
+            return pb.PolicyDocuments(
+                documents=page.documents,
+                next_cursor=page.cursor,
+                has_more=page.has_more,
+                network=source.network,
+                followed=name in source.followed,
+            )
         raise AssertionError  # the call above returns or aborts
 
     def GetBlob(  # noqa: N802 - the name in relay_sync.proto

@@ -127,6 +127,7 @@ def test_golden_service_names() -> None:
         "ListDisplaced",
         "ListChangedHeads",
         "ListTopics",
+        "ListPolicyDocuments",
     ]
     calls = [method.name for method in node.methods]
     assert calls == [
