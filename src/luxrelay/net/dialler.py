@@ -24,6 +24,7 @@ from libp2p.exceptions import BaseLibp2pError
 
 from luxrelay.errors import NetError
 from luxrelay.gossip import PeerId
+from luxrelay.net._libp2p.negotiation import OtherIdentityError
 from luxrelay.net.addresses import TcpAddress
 from luxrelay.net.config import NetConfig
 from luxrelay.net.guarded import Faults
@@ -181,5 +182,15 @@ class Dialler:
             with trio.fail_after(self._config.dial_timeout_s):
                 await self._connect(address, peer)
         except (BaseLibp2pError, trio.TooSlowError, OSError, ValueError) as error:
-            return _DialFailure("The peer cannot be reached", cause=error)
+            return _failure_of(error)
         return None
+
+
+def _failure_of(error: BaseException) -> _DialFailure:
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, OtherIdentityError):
+        cause = cause.__cause__
+    if cause is None:
+        return _DialFailure("The peer cannot be reached", cause=error)
+    hint = "if that relay has a new identity, ask its operator for `luxrelay node id --address`"
+    return _DialFailure("A relay with another peer id answers at the address", hint, error)

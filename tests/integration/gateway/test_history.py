@@ -126,7 +126,7 @@ def test_pages_go_back_to_the_beginning_at_whichever_relay_is_up(stands):
     assert {each.topic for each in newest} == {TOPIC}
 
 
-def test_large_payloads_come_whole_from_the_relay_that_has_them(stands):
+def test_large_payloads_come_whole_from_the_relay_that_has_them(stands, caplog):
     first, second, room = stands("a"), stands("b"), Room(2)
     *whole, elsewhere, nowhere = (
         room.say(n % 2, room.began_ms + n, bytes([n]) * 2_000_000) for n in range(6)
@@ -140,6 +140,7 @@ def test_large_payloads_come_whole_from_the_relay_that_has_them(stands):
 
     assert [each.payload for each in page] == room.lines[:-1]
     assert [each.encode() for each in page.unavailable] == [nowhere.header]
+    assert "no relay gives the payloads" in caplog.text
 
 
 def test_a_token_limits_history_to_its_topics(stands):

@@ -625,7 +625,7 @@ async def test_refuse_bad_dials(world: Any) -> None:
         base = server.addresses[0].partition("/p2p/")[0]
         stranger = RelayHost(world.seed("stranger"), world.config()).peer_text
 
-        with pytest.raises(NetError, match="cannot be reached"):
+        with pytest.raises(NetError, match="another peer id answers"):
             await client.dial(f"{base}/p2p/{stranger}")
         with pytest.raises(NetError, match="cannot be reached"):
             await client.dial(f"/ip4/127.0.0.1/tcp/1/p2p/{stranger}")

@@ -18,6 +18,7 @@ from luxrelay.bus import sha3_commitment
 from luxrelay.client import RelayClient
 from luxrelay.errors import FrameError
 from luxrelay.net.streams import encode_frame, read_frame
+from luxrelay.node.config import load_config
 
 pytestmark = pytest.mark.slow
 HEADERS, HINTS = "/lux/test/relay/headers/global", "/lux/test/relay/blobs/available"
@@ -26,9 +27,23 @@ PEERS_PAGE = "docs/how-to/find-peers.md"
 (OPERATOR,) = (
     tomllib.loads(x)["gossip"] for x in blocks("docs/how-to/keep-blobs-available.md", "toml")
 )
-DHT, PLACES = (tomllib.loads(x)["gossip"] for x in blocks(PEERS_PAGE, "toml"))
+FIRST, *FURTHER = blocks(PEERS_PAGE, "toml")
+DHT, PLACES = (tomllib.loads(x)["gossip"] for x in FURTHER)
 SATURATED = {"connections_max": 4, "outbound_target": 1, "peers_min": 0}
 """The configured peer takes the only outbound slot, as sixteen peers do in a large network."""
+
+
+def test_the_first_configuration_of_the_page_loads(tmp_path: Any) -> None:
+    peer = "12D3KooWKBuygxU5Xz9ofGwXpG5uYkyohcnaGKaF6ZDyzF34zzX8"
+    (tmp_path / "relay.toml").write_text(FIRST.replace("PEER_ID", peer))
+
+    config = load_config(tmp_path / "relay.toml")
+
+    assert (config.network, len(config.peering.bootstrap), len(config.namespaces)) == (
+        "weather",
+        1,
+        1,
+    )
 
 
 @pytest.mark.long

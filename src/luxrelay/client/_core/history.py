@@ -95,6 +95,8 @@ async def read_history(
         incomplete = f"no relay gives {gap.first} to {gap.last} of lane {lane}"
         core.report_incomplete(incomplete)
     whole = [await with_payload(core.runtime, relays, each) for each in found]
+    if not incomplete and any(each.payload is None for each in whole):
+        core.report_incomplete("no relay gives the payloads of those in the page's `unavailable`")
     return HistoryPage(
         [
             TopicMessage._of(x.payload, x.header, topic, core.bound_network)  # noqa: SLF001

@@ -23,6 +23,7 @@ from libp2p.protocol_muxer.exceptions import (
 )
 from libp2p.protocol_muxer.multiselect import MULTISELECT_PROTOCOL_ID, Multiselect
 from libp2p.protocol_muxer.multiselect_client import MultiselectClient
+from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
 from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
 from libp2p.security.noise.transport import Transport as NoiseTransport
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX
@@ -46,6 +47,10 @@ _NOT_SPOKEN: Final = "na"
 
 class UnsupportedProtocolError(MultiselectClientError):
     """The peer explicitly declined all protocols; a timeout or a truncated line is not this."""
+
+
+class OtherIdentityError(SecurityUpgradeFailure):
+    """The handshake has shown another peer id than the one that was dialled."""
 
 
 class Duplex(Protocol):
@@ -271,9 +276,11 @@ class NoiseYamuxUpgrader(TransportUpgrader):
             secured = await self._noise.secure_outbound(raw_conn, peer_id)
         except (MultiselectError, MultiselectClientError) as error:
             raise SecurityUpgradeFailure("the peer does not speak Noise") from error
+        except PeerIDMismatchesPubkey as error:
+            raise OtherIdentityError(f"Peer ID mismatch: expected {peer_id}") from error
         if secured.get_remote_peer() != peer_id:
             await secured.close()
-            raise SecurityUpgradeFailure(f"Peer ID mismatch: expected {peer_id}")
+            raise OtherIdentityError(f"Peer ID mismatch: expected {peer_id}")
         return self._seen(secured)
 
     async def upgrade_connection(self, conn: ISecureConn, peer_id: ID) -> IMuxedConn:

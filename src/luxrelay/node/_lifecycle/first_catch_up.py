@@ -42,8 +42,9 @@ _ASKED_MAX: Final = 16
 _LOOK_S: Final = 1.0
 _SAVE_S: Final = 5.0
 _REMEDY: Final = (
-    "name a running relay in sync.peers, and check its address and certificates; "
-    "relays with sync.tls_client_ca or without sync.reconcile_stream do not answer over gossip"
+    "name a running relay in gossip.bootstrap or sync.peers, and check its address and "
+    "certificates; relays with sync.tls_client_ca or without sync.reconcile_stream do not answer "
+    "over gossip"
 )
 
 
