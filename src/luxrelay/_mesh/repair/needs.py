@@ -9,9 +9,10 @@ are *chosen*; any other is a stranger. Strangers never delay a chosen peer, and 
 fifth of a thread.
 
 *Marks*: a topic's history is incomplete while a chosen peer has a need for it that is certain: one
-that this relay has seen arise, or whose comparison has brought messages. A peer could keep a need
-open for ever, so each network of peers has `MARK_S` to spend. Time in which messages arrive counts
-a tenth, and a tenth of the time without a need is earned back.
+that this relay has seen arise, that a comparison has left unfinished, or for whose topic any
+comparison has brought messages. A peer could keep a need open for ever, so each network of peers
+has `MARK_S` to spend. Time in which messages arrive counts a tenth, and a tenth of the time without
+a need is earned back.
 
 *Bounds*: one entry for each connected peer, with `TOPICS_MAX` topics; `NETWORKS_MAX` budgets.
 """
@@ -157,8 +158,10 @@ class RepairNeeds:
         self._charge(now)
         if (state := self._peers.get(peer)) is not None and state.running:
             state.stored_at = now
-            if len(state.running) < TOPICS_MAX:
-                state.running[topic] = True
+            # That peer may have had only a part, and the others' claims have become credible.
+            for needs in (x for each in self._peers.values() for x in (each.waiting, each.running)):
+                if (topic in needs or None in needs) and len(needs) < TOPICS_MAX:
+                    needs[topic] = True
 
     def ended(self, peer: PeerId, left: Collection[Topic], cpu_s: float, now: float) -> None:
         """Record the end of a comparison; ``left`` are the topics that it has not finished."""
@@ -167,7 +170,7 @@ class RepairNeeds:
             self._strangers_at = max(self._strangers_at, now) + RESTS * cpu_s
         if state is None:
             return
-        ran, state.running = state.running, {}
+        state.running = {}
         brought = state.stored_at >= state.began_at
         state.failures = state.failures + 1 if left and not brought else 0
         pause_s = 0.0 if brought else RESTS * cpu_s
@@ -177,8 +180,7 @@ class RepairNeeds:
             if state.failures:
                 pause_s += jittered(doubled(_PAUSE_S, state.failures, _PAUSE_MAX_S), self._rng)
             for topic in left:
-                certain = any(ran.values()) if topic is None else ran.get(topic) or ran.get(None)
-                state.want(topic, certain=bool(certain))
+                state.want(topic, certain=True)
         state.due_at = max(state.due_at, now + pause_s)
 
     def marked(self, now: float) -> set[Topic]:

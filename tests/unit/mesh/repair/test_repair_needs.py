@@ -62,6 +62,27 @@ def test_a_claim_marks_only_once_it_has_brought_messages():
     assert needs.marked(1.5) == {ROOM}
 
 
+@pytest.mark.parametrize("claimed", [None, ROOM])
+def test_a_mark_lasts_until_all_claims_are_checked_once_one_was_true(claimed):
+    needs = level(A, B)
+    needs.add(None, claimed, 0.0, certain=False)
+    needs.stored(first := needs.begin(1.0).peer, ROOM, 1.5)
+    needs.ended(first, [], 0.0, 2.0)
+    assert needs.marked(2.0) == {ROOM}
+
+    needs.ended(needs.begin(2.0).peer, [], 0.0, 2.5)
+    assert not needs.marked(2.5)
+
+
+def test_a_claim_that_could_not_be_checked_marks():
+    needs = level(A, strangers=[STRANGER])
+    needs.add([A], ROOM, 0.0, certain=False)
+    needs.add([STRANGER], HALL, 0.0, certain=False)
+    needs.ended(needs.begin(1.0).peer, [ROOM], 0.0, 1.0)
+    needs.ended(needs.begin(1.0).peer, [HALL], 0.0, 1.0)
+    assert needs.marked(1.0) == {ROOM}
+
+
 def test_a_stranger_is_compared_with_and_marks_nothing():
     needs = level()
     needs.connected(STRANGER, "s", 0.0, chosen=False)
