@@ -32,6 +32,7 @@ const acts = {
   async history(client, task, stop) {
     const page = await client.history(task.topic, { senders: task.senders, signal: stop });
     for (const message of page.messages) sayMessage(task, message);
+    for (const event of page.refused ?? []) sayEvent(task, event);
     if (page.incomplete || page.unavailable.length) say(task, "incomplete", { reason: page.incomplete });
   },
 
@@ -49,7 +50,7 @@ const acts = {
 async function run(task, stop) {
   const relays = connect(task.relays, task.token, { timeoutMs: 1000 * task.failoverS, connectMs: 60_000 });
   const key = new SigningKey(new Uint8Array(Buffer.from(task.seed, "hex")));
-  const client = new Client(relays, { key, replicas: task.replicas });
+  const client = new Client(relays, { key, replicas: task.replicas, owners: task.owners });
   try {
     await acts[task.do](client, task, stop);
   } catch (error) {

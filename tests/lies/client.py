@@ -48,6 +48,8 @@ async def history(client, task):
     page = await client.history(task["topic"], **options)
     for message in page:
         say(task, "message", text=message.text, late=False)
+    for each in page.refused:
+        say_event(task, each)
     if page.incomplete or page.unavailable:
         say(task, "incomplete", reason=page.incomplete)
 
@@ -71,7 +73,8 @@ async def run(task):
     key = SigningKey.from_seed(SignatureScheme.ED25519, bytes.fromhex(task["seed"]))
     act = {each.__name__: each for each in (subscribe, history, work, publish)}[task["do"]]
     try:
-        async with AsyncClient(relays, key=key, replicas=task.get("replicas", 1)) as client:
+        options = {name: task[name] for name in ("replicas", "owners") if name in task}
+        async with AsyncClient(relays, key=key, **options) as client:
             await act(client, task)
     except LuxRelayError as error:
         say(task, "rejected" if isinstance(error, ClientRemoteError) else "error", text=str(error))

@@ -259,6 +259,18 @@ class Stall(Aimed, name="stall"):
         return "/messages?" in path
 
 
+class Policy(Aimed, name="policy"):
+    """Its value is the documents."""
+
+    def part(self, value):
+        return value | {"documents": self.value} if "documents" in value else value
+
+
+class NoPolicy(Aimed, name="no-policy"):
+    def stalls(self, path):
+        return "/policy/documents" in path
+
+
 # Publishing
 
 

@@ -12,6 +12,7 @@ import json
 import math
 import sys
 import time
+import tomllib
 import urllib.request
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -27,11 +28,14 @@ from tests.history.relays import wait_for
 
 from luxrelay import LaneSigner, RelayClient, SigningKey
 from luxrelay.bus import SignatureScheme, lane, sender_address, topic_namespace
+from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
+from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.client import Outgoing, Query
 
 from .forwarder import Forwarder, Json, Lie, Record
 from .lies import LIES
 from .table import LAST, LIAR, LISTS, PUBLISHED, STORED, Case, Seen
+from .table import cases as all_cases
 
 HERE = Path(__file__).parent
 PROGRAMS = {
@@ -47,10 +51,34 @@ _TURNS = 10
 _JOBS_AHEAD_MS = 25_000
 """A worker seeks only recent jobs, by the wall clock, which ticks cannot stop. So jobs are dated
 nearly as late as relays allow, and their cases run last, when the others are mostly idle."""
-_SEEDS = {sender: sender.encode() * 32 for sender in "abz"}
+_SEEDS = {sender: sender.encode() * 32 for sender in "aboz"}
 _KEYS = {x: SigningKey.from_seed(SignatureScheme.ED25519, seed) for x, seed in _SEEDS.items()}
 _WEB = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _NUMBERS = count(1)
+_OWNED = range(10**6, 10**6 + len(PROGRAMS) * sum("owner" in x.options for x in all_cases()))
+"""The numbers of the topics whose owner is o. Version 1 lists a, b and z, version 2 a and b."""
+
+
+def _version(topic: str, network: str, number: int, writers: str, by: str = "o") -> SignedPolicy:
+    keys = {x: Identity(IdentityType.RAW_KEY, key.public_field) for x, key in _KEYS.items()}
+    listed = {
+        "writers_mode": WritersMode.ALLOWLIST,
+        "writers": tuple(sorted(map(keys.get, writers))),
+    }
+    policy = NamespacePolicy(owner=keys[by], version=number, **listed)
+    scope = {"network": network, "namespace_id": topic_namespace(topic)}
+    return SignedPolicy(policy=policy, activation_ms=number, **scope).signed_by(_KEYS[by])
+
+
+def _add_owned_topics(config: Path) -> None:
+    text = config.read_text()
+    network = tomllib.loads(text)["node"]["network"]
+    for number in _OWNED:
+        topic, name = f"/lies/{number}/room", f"{number}.policy"
+        versions = _version(topic, network, 1, "abz"), _version(topic, network, 2, "ab")
+        config.with_name(name).write_text("".join(f"{x.encode().hex()}\n" for x in versions))
+        text += f'\n[[namespace]]\ncontent_topic = "{topic}"\npolicy_file = "{name}"\n'
+    config.write_text(text)
 
 
 class Relays:
@@ -60,6 +88,8 @@ class Relays:
         self.folder = cluster.folder
         self.token = (cluster.folder / "app.token").read_text().strip()
         self.addresses = [cluster.moved(f"127.0.0.1:{port}") for port in (9643, 9663, 9683)]
+        config = tomllib.loads((cluster.folder / "relay-1" / "relay.toml").read_text())
+        self.network, self.owned = config["node"]["network"], iter(_OWNED)
 
     def store(self, topic: str, messages: Sequence[Outgoing]) -> None:
         """Give messages to each relay; the liar's is the last."""
@@ -99,6 +129,7 @@ def started(folder: Path) -> Iterator[Relays]:
     for path in folder.glob("*/relay.toml"):  # all clients come from one address
         more = "connections_per_address_max = 4096\naccepts_per_s = 10000\ngap_wait_ms = 200\n"
         path.write_text(path.read_text().replace("[gateway]\n", f"[gateway]\n{more}"))
+        _add_owned_topics(path)
     cluster = Cluster(folder)
     try:
         cluster.start(1, 2, 3)
@@ -194,8 +225,11 @@ class Trial:
 
     def __init__(self, case: Case, relays: Relays, program: Program, failover_s: float) -> None:
         self._case, self._relays, self._program = case, relays, program
-        self._failover_s, self._number = failover_s, next(_NUMBERS)
+        self._failover_s, is_owned = failover_s, "owner" in case.options
+        self._number = next(relays.owned if is_owned else _NUMBERS)
         self._topic, self._signed_ms, self._ended = f"/lies/{self._number}/room", 0, True
+        self._version = partial(_version, self._topic, relays.network)
+        self._named = {"policy_hash": self._version(2, "ab").policy.policy_hash} if is_owned else {}
         parent = topic_namespace(self._topic)
         self._lanes = {x: lane(parent, key.public_field) for x, key in _KEYS.items()}
         self._liar = Forwarder(int(relays.addresses[LIAR].rpartition(":")[2]))
@@ -245,7 +279,9 @@ class Trial:
 
     async def _store(self, names: Iterable[str]) -> None:
         def store() -> None:  # signed here, since relays refuse a message that has waited long
-            messages = [_signed(self._topic, name, self._next_ms()) for name in present]
+            messages = [
+                _signed(self._topic, name, self._next_ms(), **self._named) for name in present
+            ]
             self._relays.store(self._topic, messages)
 
         if present := [name for name in names if name not in self._case.absent.split()]:
@@ -266,10 +302,19 @@ class Trial:
         for sender, seq in self._case.of.split():
             seqs[f"0x{self._lanes[sender].hex()}"].append(int(seq))
         target = {lane_id: range(min(each), max(each) + 1) for lane_id, each in seqs.items()}
+        made = {"add": self._foreign, "policy": self._documents}
         return [
-            LIES[name](target, self._foreign(value) if name == "add" else value)
+            LIES[name](target, made[name](value) if name in made else value)
             for name, value in self._case.lie.items()
         ]
+
+    def _documents(self, kind: str) -> list[str]:
+        """Return a policy that admits z, or none."""
+        own = self._version(3, "abz", "z")
+        forged = replace(self._version(3, "abz"), signature=own.signature)
+        elsewhere = _version(self._topic, "other", 3, "abz")
+        found = {"old": [self._version(1, "abz")], "none": [], "false": [own, forged, elsewhere]}
+        return [each.encode().hex() for each in found[kind]]
 
     def _foreign(self, kind: str) -> Record:
         """Return a validly signed message that the reader must not take."""
@@ -309,6 +354,8 @@ class Trial:
         if "senders" in options:
             fields = (_KEYS[each].public_field for each in options["senders"].split())
             options["senders"] = [sender_address(each).hex() for each in fields]
+        if owner := options.pop("owner", None):
+            options["owners"] = {self._topic: sender_address(_KEYS[owner].public_field).hex()}
         return options
 
     def _hear(self, line: Json) -> None:

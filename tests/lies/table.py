@@ -27,7 +27,9 @@ LISTS = {
     "afterwards": (LIAR,),
 }
 """The relays that the client lists."""
-ALARMS = frozenset({"gap", "withheld", "rejected", "incomplete", "missed", "beyond", "error"})
+ALARMS = frozenset(
+    {"gap", "withheld", "rejected", "refused", "incomplete", "missed", "beyond", "error"}
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,6 +114,8 @@ class Seen:
         allowed = f"{case.reports} {case.may}".replace("|", " ").split()
         for line in self.of_type("crash", *ALARMS.difference(allowed))[:1]:
             yield f"reported {line['type']}"
+        if len(self.of_type("refused")) > 1:
+            yield "reported a refusal twice"
         if case.client != "work" and not case.repeats:
             yield from _disorder(self.of_type("message"))
         for line in self.of_type("withheld"):

@@ -5,6 +5,7 @@ import { listTopics, type TopicInfo } from "./directory.js";
 import { ArgumentError, logWarning } from "./errors.js";
 import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js";
 import type { MessageOptions } from "./message-options.js";
+import { checkedOwners, type Owners } from "./owners/check.js";
 import type { ByPattern } from "./patterns.js";
 import { Publisher, type PublisherOptions, type Receipt } from "./publisher.js";
 import { hasAnswered } from "./relay-state.js";
@@ -16,7 +17,13 @@ import { opening } from "./wait.js";
 /** Beyond so many topics, the publisher that was used longest ago is closed if it is idle. */
 const PUBLISHERS_MAX = 1024;
 
-export type ClientOptions = Omit<PublisherOptions, "relay" | "signal">;
+export type ClientOptions = Omit<PublisherOptions, "relay" | "signal"> & {
+  /**
+   * The address of the owner of each of some topics. There, a message counts only if the newest version of the owner's
+   * signed policy admits its sender, or the owner's closure lists it; others are reported as `refused`.
+   */
+  owners?: Owners | undefined;
+};
 
 interface Closable {
   close(): Promise<void>;
@@ -24,6 +31,7 @@ interface Closable {
 
 export class Client {
   protected readonly options: PublisherOptions;
+  protected readonly owners: Owners | undefined;
   readonly #publishers = new Map<string, { opened: Promise<Publisher>; calls: number; publisher?: Publisher }>();
   readonly #readers = new Set<Closable>();
   /** What aborts the readers that still wait for a relay. */
@@ -37,8 +45,9 @@ export class Client {
   /** Begins to send what an earlier run has left in the store. Nothing else is sent until a topic is used. */
   constructor(
     readonly relay: Connection = connect(),
-    options: ClientOptions = {},
+    { owners, ...options }: ClientOptions = {},
   ) {
+    this.owners = owners === undefined ? owners : Object.fromEntries(checkedOwners(owners));
     this.options = { ...(!options.key && !options.store && { store: memoryStore() }), ...options, relay };
     this.#recovering = options.store && this.#recover(options.store).catch(options.onWarning ?? logWarning);
   }
@@ -62,7 +71,7 @@ export class Client {
   /** Returns the newest stored messages of all senders, verified. A late arrival may enter a page that was read. */
   async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
     this.#requireOpen();
-    return readHistory(this.relay, topic, options);
+    return readHistory(this.relay, topic, options, this.owners);
   }
 
   /** Returns the topics of a pattern whose names the relay knows and the token allows, in order of name. */
@@ -73,7 +82,10 @@ export class Client {
 
   /** Opens a subscriber, which closes with the client at the latest. It has a position only with a `store` of its own. */
   subscribe(topic: string | ByPattern, options: Omit<SubscriberOptions, "relay"> = {}): Promise<Subscriber> {
-    return this.adopt((signal) => Subscriber.open(topic, { ...options, relay: this.relay, signal }), options.signal);
+    return this.adopt(
+      (signal) => Subscriber.open(topic, { ...this.owned(options), relay: this.relay, signal }),
+      options.signal,
+    );
   }
 
   /** Closes what reads, then flushes and closes what publishes. */
@@ -85,6 +97,13 @@ export class Client {
     for (const stop of this.#opening) stop.abort(new ArgumentError("the client is closed"));
     await this.#recovering;
     await this.#each((publisher) => publisher.close({ flush }));
+  }
+
+  /** Returns a reader's options with the client's owners, which those of the reader add to. */
+  protected owned<T extends { owners?: Owners | undefined }>(options: T): T {
+    return this.owners
+      ? { ...options, owners: { ...Object.fromEntries(checkedOwners(options.owners)), ...this.owners } }
+      : options;
   }
 
   /** Opens something that is to close with the client. */

@@ -28,6 +28,12 @@ export class RemoteError extends LuxRelayError {
   readonly code = "client.remote";
 }
 
+/** The policy of a topic's owner cannot be applied: it needs a provider, or no relay is new enough to serve it. */
+export class PolicyError extends LuxRelayError {
+  override readonly name = "PolicyError";
+  readonly code = "bus.policy";
+}
+
 /** The relay, or a proxy in front of it, refused a call. */
 export class RefusedError extends LuxRelayError {
   override readonly name = "RefusedError";

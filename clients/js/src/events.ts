@@ -37,8 +37,21 @@ export interface Withheld {
   readonly topic: string;
 }
 
+/** A message that is not delivered, because its topic's owner does not admit the sender. */
+export interface Refused {
+  readonly type: "refused";
+  readonly topic: string;
+  readonly lane: string;
+  readonly seq: number;
+  readonly contentId: string;
+  /** The sender's address. */
+  readonly sender: string;
+  readonly reason: string;
+}
+
 export type SubscriberEvent =
   | Gap
+  | Refused
   | Withheld
   /** All stored messages have been delivered. It comes again after a reconnect. */
   | { readonly type: "live" }
@@ -70,15 +83,16 @@ const LOG_PERIOD_MS = 60_000;
 const GAP_LINES_MAX = 10;
 /** The topics and reasons of the gaps that were logged in this period. */
 const logged = new Set<string>();
-let unlogged = 0;
+const unlogged = { gap: 0, refused: 0 };
 
 function logUnlogged(): void {
-  if (unlogged) console.warn("luxrelay:", `${unlogged} more gaps`);
-  unlogged = 0;
+  if (unlogged.gap) console.warn("luxrelay:", `${unlogged.gap} more gaps`);
+  if (unlogged.refused) console.warn("luxrelay:", `${unlogged.refused} more refused messages`);
+  unlogged.gap = unlogged.refused = 0;
 }
 
 /** A topic may have a gap for each of thousands of senders, and a pattern for each of as many topics. */
-function isWorthALine({ topic = "", reason }: Gap): boolean {
+function isWorthALine({ type, topic = "", reason }: Gap | Refused): boolean {
   if (!logged.size) {
     const timer = setTimeout(() => {
       logged.clear();
@@ -89,16 +103,17 @@ function isWorthALine({ topic = "", reason }: Gap): boolean {
   const key = `${reason} ${topic}`;
   const worth = !logged.has(key) && logged.size < GAP_LINES_MAX;
   if (worth) logged.add(key);
-  else unlogged++;
+  else unlogged[type]++;
   return worth;
 }
 
 /**
- * Warns of every event that may mean that messages do not arrive; the default of `onEvent`. Of gaps it logs one for
+ * Warns of every event that may mean that messages do not arrive; the default of `onEvent`. Of gaps and refusals it logs one for
  * each topic and reason in a minute, ten in all, and then the count of the rest.
  */
 export function logEvent(event: SubscriberEvent): void {
   if (event.type === "live") logUnlogged();
-  if (event.type === "live" || event.type === "reconnected" || (event.type === "gap" && !isWorthALine(event))) return;
+  if (event.type === "live" || event.type === "reconnected") return;
+  if ((event.type === "gap" || event.type === "refused") && !isWorthALine(event)) return;
   console.warn("luxrelay:", "error" in event ? { ...event, error: oneLine(event.error) } : event);
 }

@@ -2,12 +2,13 @@
 
 import type { Connection } from "./connection.js";
 import { ArgumentError, logWarning, RemoteError } from "./errors.js";
-import type { Gap } from "./events.js";
+import { type Gap, logEvent, type Refused } from "./events.js";
 import { Failover, orNothing } from "./failover.js";
 import type { Page } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
 import { cursorOf, Message } from "./message.js";
+import { OwnerCheck, type Owners } from "./owners/check.js";
 import type { MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
 import { requireCount } from "./start.js";
@@ -43,16 +44,34 @@ export interface HistoryPage {
   readonly incomplete?: string;
   /** What no relay has between two messages of one lane: `missing`, or `expired` or `evicted` if all have deleted it. */
   readonly gaps: Gap[];
+  /** What is left out because the topic's owner does not admit its sender; only with `owners`. */
+  readonly refused?: Refused[];
 }
 
-export async function readHistory(relay: Connection, topic: string, options: HistoryOptions): Promise<HistoryPage> {
+export async function readHistory(
+  relay: Connection,
+  topic: string,
+  options: HistoryOptions,
+  owners?: Owners,
+): Promise<HistoryPage> {
   const { limit = 50 } = options;
   let cursor = options.before;
   requireCount("limit", limit);
   if (cursor !== undefined && !CURSOR.test(cursor)) throw new ArgumentError("before must be a cursor");
-  const senders = new Senders(options.senders);
   const stop = new AbortController();
   const relays = new Failover(relay, topic, stop.signal, "history");
+  const senders = new Senders(options.senders, owners && new OwnerCheck(relay, relays, owners));
+  const refusals = new Map<string, Refused>();
+  const wanted = async (records: MessageRecord[]): Promise<MessageRecord[]> => {
+    const [found, arrivedAt] = [[] as MessageRecord[], performance.now()];
+    for (const record of records) {
+      await senders.owners?.settle(record, arrivedAt);
+      const refused = senders.refusal(record);
+      if (refused) refusals.set(cursorOf(record.header), refused);
+      else if (senders.accepts(record)) found.push(record);
+    }
+    return found;
+  };
   const messages: Message[] = [];
   const unavailable: Header[] = [];
   let [impairment, gaps] = ["", [] as Gap[]];
@@ -72,17 +91,18 @@ export async function readHistory(relay: Connection, topic: string, options: His
       if (impaired && relays.move(await relays.better("history", impaired)))
         [records, next, impaired] = await read(count);
       impairment ||= impaired;
-      const accepted = records.filter((record) => senders.accepts(record));
+      const accepted = await wanted(records);
       page.unshift(...accepted);
       passed += records.length - accepted.length;
       if (!records.length) empty++;
       if (!(cursor = next)) break;
     }
     const holes = new HoleSearch(relays, limit);
-    const found = (await holes.fill(page)).filter((record) => {
+    const inPage = (await holes.fill(page)).filter((record) => {
       const place = cursorOf(record.header);
-      return place >= (cursor ?? "") && place < (options.before ?? "g") && senders.accepts(record);
+      return place >= (cursor ?? "") && place < (options.before ?? "g");
     });
+    const found = await wanted(inPage);
     if (found.length) page = [...page, ...found].sort((x, y) => (cursorOf(x.header) < cursorOf(y.header) ? -1 : 1));
     const oldest = page.length > limit && page.at(-limit);
     if (oldest) [page, cursor] = [page.slice(-limit), cursorOf(oldest.header)];
@@ -99,7 +119,10 @@ export async function readHistory(relay: Connection, topic: string, options: His
   if (incomplete && state.probe.needsWarning(incomplete)) {
     logWarning(new Error(`${url}: history may lack messages: ${incomplete}`));
   }
-  return { messages, cursor, unavailable, ...(incomplete && { incomplete }), gaps };
+  // The page before the cursor reports the others.
+  const refused = [...refusals.keys()].sort().flatMap((at) => (at >= (cursor ?? "") && refusals.get(at)) || []);
+  for (const each of refused) logEvent(each);
+  return { messages, cursor, unavailable, ...(incomplete && { incomplete }), gaps, ...(owners && { refused }) };
 }
 
 /** Returns records and cursor of a page that is in order and leads further back. */

@@ -8,6 +8,7 @@ export {
   ArgumentError,
   type ExceededBudget,
   LuxRelayError,
+  PolicyError,
   PublishError,
   RefusedError,
   RemoteError,

@@ -175,6 +175,8 @@ export class ReaderDriver implements Witnessed {
       this.#isStepping = false;
       if (step.done) return;
       reply = await this.#reply(step.value);
+      const [records, arrivedAt] = [typeof reply === "object" && reply.messages, performance.now()];
+      for (const record of records || []) await this.senders.owners?.settle(record, arrivedAt);
     }
   }
 

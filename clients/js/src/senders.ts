@@ -2,12 +2,13 @@
 
 import { fromHex } from "./bytes.js";
 import { ArgumentError } from "./errors.js";
+import type { Refused } from "./events.js";
 import type { MessageRecord } from "./records.js";
 import { addressOf, SCHEMES } from "./schemes.js";
 
 const LANES_MAX = 65_536;
 
-function addressFrom(given: unknown): string {
+export function addressFrom(given: unknown, who = "a sender"): string {
   try {
     const digits = (given as string).toLowerCase().replace(/^0x/, "");
     const bytes = fromHex(digits);
@@ -16,7 +17,16 @@ function addressFrom(given: unknown): string {
   } catch {
     // Reported below, without the value, which may be a secret key.
   }
-  throw new ArgumentError("a sender is an address of 40 hex digits, or a public key field in hex");
+  throw new ArgumentError(`${who} is an address of 40 hex digits, or a public key field in hex`);
+}
+
+/** Who may write, by the topics' owners; `OwnerCheck` has the details. */
+export interface Writers {
+  open(topic: string): Promise<void>;
+  settle(record: MessageRecord, since: number): Promise<void>;
+  counts(record: MessageRecord): boolean;
+  refusal(record: MessageRecord): Refused | undefined;
+  hides(lane: string): boolean;
 }
 
 export class Senders {
@@ -24,15 +34,27 @@ export class Senders {
   /** Whether each lane's owner is accepted. An address does not give its lane, so verified messages show that. */
   readonly #lanes = new Map<string, boolean>();
 
-  /** Without a list it accepts every key. */
-  constructor(given: readonly string[] | undefined) {
+  /** Without a list it accepts every key that the `owners` admit. */
+  constructor(
+    given: readonly string[] | undefined,
+    readonly owners?: Writers,
+  ) {
     if (given === undefined) return;
     if (!Array.isArray(given) || !given.length)
       throw new ArgumentError("senders must be a list of at least one sender");
-    this.#addresses = new Set(given.map(addressFrom));
+    this.#addresses = new Set(given.map((each) => addressFrom(each)));
   }
 
-  accepts({ header: { namespaceId: lane, senderPubKey }, topic }: MessageRecord): boolean {
+  accepts(record: MessageRecord): boolean {
+    return this.#isListed(record) && (this.owners?.counts(record) ?? true);
+  }
+
+  /** Returns the event for a message that is not accepted, if that is for its topic's owner. */
+  refusal(record: MessageRecord): Refused | undefined {
+    return this.#isListed(record) ? this.owners?.refusal(record) : undefined;
+  }
+
+  #isListed({ header: { namespaceId: lane, senderPubKey }, topic }: MessageRecord): boolean {
     const accepted = this.owns(lane) ?? !!this.#addresses?.has(addressOf(senderPubKey));
     if (this.#lanes.size >= LANES_MAX) this.#lanes.clear();
     // Any key may write to the topic's own namespace.

@@ -22,6 +22,8 @@ export class SocketStream {
   readonly #changed = new Condition();
   /** Frames, and before each run of them its cost, which is returned as credit once the reader gets there. */
   readonly #items: (Frame | number)[] = [];
+  /** When the frame that was yielded last had arrived at the latest. */
+  arrivedAt = 0;
   #bytes = 0;
   #end: { error?: Error } | undefined;
 
@@ -49,6 +51,7 @@ export class SocketStream {
     for (let owed = 0; ;) {
       await this.#changed.until(() => this.#items.length > 0 || !!this.#end, this.http.signal);
       if (!this.#items.length) break;
+      this.arrivedAt = performance.now();
       for (const item of this.#items.splice(0)) {
         if (typeof item !== "number") yield item;
         else if ((owed += item) >= CREDIT_STEP) {

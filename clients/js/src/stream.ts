@@ -139,6 +139,7 @@ export class Stream {
         if (typeof frame !== "string") {
           if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
           for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+            await this.senders.owners?.settle(record, stream.arrivedAt);
             await this.#handle(await this.#withPayload(record, gateway));
           }
         }

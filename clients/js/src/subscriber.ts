@@ -12,6 +12,7 @@ import { Failover } from "./failover.js";
 import { Inbox, type Queued } from "./inbox.js";
 import { Message } from "./message.js";
 import { type ByPattern, Patterns, warnOfWildcards } from "./patterns.js";
+import { OwnerCheck, type Owners } from "./owners/check.js";
 import { Position } from "./position.js";
 import { SavedPosition } from "./saved-position.js";
 import { Senders } from "./senders.js";
@@ -46,6 +47,8 @@ export interface SubscriberOptions {
   signal?: AbortSignal;
   /** Delivers only the messages of these addresses or public key fields; those of other keys count as handled. */
   senders?: readonly string[];
+  /** As for `Client`. */
+  owners?: Owners | undefined;
 }
 
 /** Follows all lanes of a topic or of patterns, and reconnects for as long as it is open. */
@@ -76,7 +79,7 @@ export class Subscriber implements AsyncIterable<Message> {
       pattern === undefined ? (topic as string) : new Patterns(pattern),
       relay,
       onEvent,
-      new Senders(options.senders),
+      options,
     );
     try {
       await opening(subscriber.#stop, options.signal, async () => {
@@ -95,13 +98,13 @@ export class Subscriber implements AsyncIterable<Message> {
     topic: string | Patterns,
     relay: Connection,
     onEvent: (event: SubscriberEvent) => void,
-    senders: Senders,
+    { senders, owners, store }: SubscriberOptions,
   ) {
     this.#relays = new Failover(relay, topic, this.#stop.signal);
     this.#relays.patient = true;
     this.topic = typeof topic === "string" ? topic : (topic.texts[0] ?? "");
     if (typeof topic === "string") warnOfWildcards(topic);
-    this.#senders = senders;
+    this.#senders = new Senders(senders, owners && new OwnerCheck(relay, this.#relays, owners, store));
     this.#onEvent = onEvent;
   }
 
@@ -158,6 +161,7 @@ export class Subscriber implements AsyncIterable<Message> {
       if (this.#failure) throw this.#failure.error;
       await this.#inbox.changed.wait();
     }
+    await this.#senders.owners?.open(this.topic);
     if (relays.all.length > 1) {
       this.#background(stream.driver.check());
       this.#background(stream.watch());
@@ -222,7 +226,8 @@ export class Subscriber implements AsyncIterable<Message> {
     if (item.type === "passed") position.pass(item.record);
     else if (item.type === "lane") position.update(item.name, item.position);
     else if (item.type === "progress") position.advance(item);
-    else if (!("lane" in item) || this.#senders.owns(item.lane) !== false) this.#onEvent(item);
+    else if (!("lane" in item) || item.type === "refused") this.#onEvent(item);
+    else if (this.#senders.owns(item.lane) !== false && !this.#senders.owners?.hides(item.lane)) this.#onEvent(item);
     return undefined;
   }
 }

@@ -8,6 +8,7 @@ import { blobOf, unwrap } from "../dist/envelope.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
+import { OwnerPolicy } from "../dist/owners/policy.js";
 import { attributesOf, lonePack, packOf, rowsOf } from "../dist/pack.js";
 import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
@@ -110,5 +111,16 @@ test("packs", () => {
       );
     const again = rows?.flatMap(([payload, cell]) => rowsOf(lonePack(payload, attributesOf(cell))));
     assert.equal(again && prefixed(packOf(again)), expect.written, name);
+  }
+});
+
+test("a topic's owner decides whose messages count", () => {
+  const cases = casesOf("owners");
+  assert.ok(cases.length > 40);
+  for (const { name, given, expect } of cases) {
+    let policy = new OwnerPolicy(given.namespaceId.slice(2), given.owner.slice(2));
+    for (const page of given.pages) policy = policy.merged(page.map(fromHex), given.network);
+    const counts = given.headers.map((each) => policy.counts(decodeHeader(fromHex(each))));
+    assert.deepEqual({ version: policy.newest?.number ?? 0, decidable: !policy.obstacle, counts }, expect, name);
   }
 });

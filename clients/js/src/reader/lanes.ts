@@ -56,7 +56,7 @@ export interface Memory {
   /** Relays send the messages of sequences that were signed twice on every connection, until they expire. */
   readonly contested: RecentIds;
   readonly retired: RetiredLanes;
-  readonly senders: Pick<Senders, "accepts" | "owns">;
+  readonly senders: Pick<Senders, "accepts" | "owns" | "refusal">;
   /** See `Position`. */
   readonly start: { readonly startMs: number; readonly passedMs: number };
 }
@@ -178,6 +178,8 @@ export class LaneTable {
     const late = isMissing || (!isNext && (fetched || record.late || seq !== lane.seq || lane.cursor !== undefined));
     if (!(fetched || record.late || contested)) lane.cursor = seq < lane.seq ? seq : undefined;
     const isWanted = this.memory.senders.accepts(record) && isNew;
+    const refused = isNew && !isWanted && this.memory.senders.refusal(record);
+    if (refused) this.emit(refused);
     if (isWanted && !payload && !isUnverifiable(header)) {
       if (isNext && !contested) this.settle({ gap: gapAt(record, "coming") });
       return false;

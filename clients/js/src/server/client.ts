@@ -66,7 +66,10 @@ export class Client extends PageClient {
 
   /** Another form of `subscribe(topic, { group })`. */
   join(topic: string, group: string, options: MemberOptions = {}): Promise<Member> {
-    return this.adopt((signal) => Member.join(this.relay, topic, group, { ...options, signal }), options.signal);
+    return this.adopt(
+      (signal) => Member.join(this.relay, topic, group, { ...this.owned(options), signal }),
+      options.signal,
+    );
   }
 
   /**
@@ -76,7 +79,7 @@ export class Client extends PageClient {
   work(topic: string, handler: JobHandler, options: WorkOptions): Promise<Worker> {
     const warn: (error: Error) => void = this.options.onWarning ?? console.warn;
     return this.adopt(
-      (signal) => startWorker(this.relay, topic, handler, { ...options, signal }, warn),
+      (signal) => startWorker(this.relay, topic, handler, { ...this.owned(options), signal }, warn),
       options.signal,
     );
   }
@@ -142,10 +145,10 @@ export class Client extends PageClient {
       requirePositive({ maxInFlight });
       refuseGenerator(handler);
       await this.withPublisher(replyTopic, () => Promise.resolve());
-      const { relay } = this;
+      const { relay, owners } = this;
       const source = await (group
-        ? Member.join(relay, topic, group, { maxInFlight, signal })
-        : Subscriber.open(topic, { relay, start: "latest", signal }));
+        ? Member.join(relay, topic, group, { maxInFlight, owners, signal })
+        : Subscriber.open(topic, { relay, start: "latest", owners, signal }));
       const ackWaitMs = (): number => (source instanceof Member ? source.ackWaitMs : 0);
       return handleAll<Message>(source, maxInFlight, (message) => handle(message, ackWaitMs()), warn);
     });
@@ -153,7 +156,7 @@ export class Client extends PageClient {
 
   #repliesOf(topic: string, caller: string): Replies {
     let replies = this.#replies.get(topic);
-    if (!replies || replies.failure) replies = new Replies(this.relay, topic, caller);
+    if (!replies || replies.failure) replies = new Replies(this.relay, topic, caller, this.owners);
     this.#replies.delete(topic);
     for (const [name, each] of this.#replies) {
       if (this.#replies.size < REPLY_TOPICS_MAX) break;

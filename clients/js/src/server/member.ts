@@ -24,6 +24,7 @@ import { parsing } from "../responses.js";
 import { array, hex, integer, type JsonObject, object, string } from "../json.js";
 import { openStream } from "../relay-socket.js";
 import { warnOfWildcards } from "../patterns.js";
+import { OwnerCheck, type Owners } from "../owners/check.js";
 import { type MessageRecord, verifiedRecords } from "../records.js";
 import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
@@ -70,6 +71,8 @@ function logMemberEvent(event: MemberEvent): void {
 }
 
 export interface MemberOptions {
+  /** As for `Client`. */
+  owners?: Owners | undefined;
   /** How many jobs it may have that are not settled: 1, and 256 at most. */
   maxInFlight?: number;
   /** Where a new group starts: at all stored messages (the default), or after them. */
@@ -124,6 +127,7 @@ export class Member implements AsyncIterable<Job> {
   readonly #progress = new Set<string>();
   /** The acknowledgements and rejections that no relay has saved, by report. A nak might count twice if repeated. */
   readonly #unsaved = new Map<number, JsonObject>();
+  readonly #owners: OwnerCheck;
   #reports = 0;
   #failure: { error: unknown } | undefined;
   #closed = false;
@@ -143,6 +147,7 @@ export class Member implements AsyncIterable<Job> {
       });
       await member.#changed.until(() => member.#relays.opened || !!member.#failure, member.#stop.signal);
       if (member.#failure) throw member.#failure.error;
+      await member.#owners.open(topic);
       return member;
     });
   }
@@ -157,6 +162,7 @@ export class Member implements AsyncIterable<Job> {
       throw new ArgumentError(`maxInFlight must be from 1 to ${WINDOW_MAX}`);
     }
     this.#relays = new Failover(relay, topic, this.#stop.signal, "groups");
+    this.#owners = new OwnerCheck(relay, this.#relays, options.owners);
     warnOfWildcards(topic);
     this.#window = this.#inFlightMax = maxInFlight;
     this.#onEvent = onEvent;
@@ -282,6 +288,7 @@ export class Member implements AsyncIterable<Job> {
         if (typeof frame !== "string") {
           if (!this.#stream) throw new RemoteError(`${http.url}: the stream does not start with "joined"`);
           for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+            await this.#owners.settle(record, stream.arrivedAt);
             await this.#deliver(record, attempts.get(record.header.contentId) ?? 1, gateway);
           }
           attempts.clear();
@@ -341,9 +348,18 @@ export class Member implements AsyncIterable<Job> {
     this.#openWindow = 0;
   }
 
-  async #deliver({ header, payload, late }: MessageRecord, attempt: number, gateway: Gateway): Promise<void> {
+  async #deliver(record: MessageRecord, attempt: number, gateway: Gateway): Promise<void> {
+    const { header, late } = record;
     // The application still has it from an earlier connection, and settles both deliveries.
     if (this.#held.has(header.contentId)) return;
+    const refused = this.#owners.refusal(record);
+    if (refused) {
+      // By these words `luxrelay group retry --all` knows not to sign it.
+      this.#unsent.set(header.contentId, { delayMs: undefined, error: `refused by owners: ${refused.reason}` });
+      this.#sendFailures();
+      this.#onEvent(refused);
+      return;
+    }
     if (isUnverifiable(header)) {
       // As a failure, so that it goes to a member in Python or becomes a dead letter.
       this.#onEvent({
@@ -357,7 +373,7 @@ export class Member implements AsyncIterable<Job> {
       this.#send({ nak: { [header.contentId]: PAYLOAD_PAUSE_MS } });
       return;
     }
-    payload ??= await this.#payload(header, gateway);
+    const payload = record.payload ?? (await this.#payload(header, gateway));
     if (!payload || this.#closed) {
       this.#release([{ header }], payload ? 0 : PAYLOAD_PAUSE_MS);
       return;

@@ -2,6 +2,7 @@
 
 import { toHex, utf8 } from "../bytes.js";
 import type { Connection } from "../connection.js";
+import { logEvent } from "../events.js";
 import { Failover } from "../failover.js";
 import { NAMED_MAX, parseFrame } from "../frames.js";
 import type { Gateway } from "../gateway.js";
@@ -9,6 +10,7 @@ import { openStream } from "../relay-socket.js";
 import { verifiedRecords } from "../records.js";
 import type { Mark } from "../reader/actions.js";
 import { Message } from "../message.js";
+import { OwnerCheck, type Owners } from "../owners/check.js";
 import { Condition } from "../wait.js";
 import { decodeReply, type Reply, replyPrefix, RequestFailedError } from "./requests.js";
 
@@ -25,6 +27,7 @@ export class Replies {
   readonly #stop = new AbortController();
   readonly #changed = new Condition();
   readonly #relays: Failover;
+  readonly #owners: OwnerCheck;
   readonly #calls = new Map<string, PendingCall>();
   /** Undefined until the first subscription, which starts at the end. */
   #positions: Map<string, Mark> | undefined;
@@ -33,8 +36,10 @@ export class Replies {
     relay: Connection,
     topic: string,
     private readonly caller: string,
+    owners: Owners | undefined,
   ) {
     this.#relays = new Failover(relay, topic, this.#stop.signal);
+    this.#owners = new OwnerCheck(relay, this.#relays, owners);
     this.#run().catch((error: unknown) => {
       this.failure ??= { error };
       this.#changed.notify();
@@ -116,12 +121,16 @@ export class Replies {
           const event = parseFrame(http.url, frame);
           if (event?.type === "subscribed") this.#positions ??= new Map(event.lanes);
           if (event?.type === "live") {
+            if (!this.#relays.opened) await this.#owners.open(topic.name);
             this.#relays.opened = true;
             this.#relays.succeeded();
           }
         } else {
-          for (const { header, payload, late } of verifiedRecords(frame, topic, boundNetwork)) {
-            if (payload) this.#take(new Message(header, payload, late, topic.name));
+          for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+            await this.#owners.settle(record, stream.arrivedAt);
+            const [{ header, payload, late }, refused] = [record, this.#owners.refusal(record)];
+            if (refused) logEvent(refused);
+            else if (payload) this.#take(new Message(header, payload, late, topic.name));
           }
         }
         this.#changed.notify();

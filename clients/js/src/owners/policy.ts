@@ -1,0 +1,169 @@
+/** Whose messages count for a reader that knows only a topic's owner; vectors/owners has the rule. There is no I/O here. */
+
+import { sha3_256 } from "@noble/hashes/sha3.js";
+
+import { toHex } from "../bytes.js";
+import type { Header } from "../header.js";
+import { addressOf, SCHEMES, verifySignature } from "../schemes.js";
+
+const [WALLET, RAW_KEY] = ["01", "80"];
+const [OPEN, ALLOWLIST, TOKEN_GATED] = [0, 1, 2];
+/** The `pqMode` that allows each signature scheme. */
+const PQ_MODES = [-1, 0, 0, 2, 2, 1];
+const PARTS_MAX = 256;
+const DOCUMENT_BYTES_MAX = 73_728;
+
+interface Signed {
+  readonly bytes: Uint8Array;
+  readonly network: string;
+  readonly namespace: string;
+  readonly signer: Uint8Array;
+  readonly signature: Uint8Array;
+  readonly digest: Uint8Array;
+}
+
+/** Identities are their type and value in hex. */
+export interface Version extends Signed {
+  readonly number: number;
+  readonly policyHash: string;
+  readonly owner: string;
+  readonly mode: number;
+  readonly writers: ReadonlySet<string>;
+  readonly pqMode: number;
+  readonly handsOver: boolean;
+  /** Of two versions, the one with the lower text counts. */
+  readonly rank: string;
+}
+
+interface ClosurePart extends Signed {
+  readonly ids: ReadonlySet<string>;
+}
+
+function identitiesOf(key: Uint8Array): string[] {
+  return [RAW_KEY + toHex(key), WALLET + addressOf(key)];
+}
+
+/** Returns undefined for other bytes. Fields that decide nothing here are left to the owner's signature. */
+export function decodeDocument(bytes: Uint8Array): Version | ClosurePart | undefined {
+  let offset = 0;
+  const take = (count: number): Uint8Array => {
+    if ((offset += count) > bytes.length) throw new RangeError();
+    return bytes.subarray(offset - count, offset);
+  };
+  const number = (count: number): number => take(count).reduce((sum, byte) => 256 * sum + byte, 0);
+  const text = (count: number): string => String.fromCharCode(...take(count));
+  const identity = (): string => toHex(take(1)) + toHex(take(number(2)));
+  const setOf = (count: number, each: () => string): Set<string> => new Set(Array.from({ length: count }, each));
+  try {
+    let tag = text(13);
+    if (tag !== "lux.policy.v1" && (tag += text(1)) !== "lux.closure.v1") return undefined;
+    const scope = { bytes, network: text(number(1)), namespace: toHex(take(20)) };
+    const signed = (): Signed => {
+      const signer = take(number(2));
+      const [digest, signature] = [sha3_256(bytes.subarray(0, offset)), take(number(2))];
+      if (offset < bytes.length || offset > DOCUMENT_BYTES_MAX) throw new RangeError();
+      if (SCHEMES.get(signer[0])?.keyBytes !== signer.length) throw new RangeError();
+      identitiesOf(signer); // throws for a key that has no address
+      return { ...scope, signer, signature, digest };
+    };
+    if (tag !== "lux.policy.v1") {
+      take(76);
+      take(28 * number(2));
+      return { ids: setOf(number(2), () => toHex(take(32))), ...signed() };
+    }
+    const end = number(4) + offset;
+    const policyHash = toHex(sha3_256(bytes.subarray(offset, end)));
+    const [version, owner, mode, writersEnd] = [number(2), identity(), number(1), number(4) + offset];
+    const writers = mode === ALLOWLIST ? setOf(number(2), identity) : new Set([owner]);
+    offset = writersEnd + 19;
+    const pqMode = number(1);
+    offset = end + 8;
+    const [start, rest] = [toHex(take(8)), signed()];
+    const handsOver = !identitiesOf(rest.signer).includes(owner);
+    const rank = `${0x1ffff + 100_000 - version}${+!handsOver}${start}${toHex(rest.digest)}`;
+    return { ...rest, number: version, policyHash, owner, mode, writers, pqMode, handsOver, rank };
+  } catch {
+    return undefined;
+  }
+}
+
+export class OwnerPolicy {
+  /** Why the newest version cannot be judged without a provider; empty if it can. */
+  readonly obstacle: string;
+  /** The last verdict on a key, since messages come in runs and an address costs a hash. */
+  #last: readonly [string, boolean] | undefined;
+
+  constructor(
+    readonly namespace: string,
+    /** The address that the reader was given. */
+    readonly named: string,
+    readonly newest?: Version,
+    readonly closures: readonly ClosurePart[] = [],
+  ) {
+    const identities = newest ? [newest.owner, ...newest.writers] : [];
+    const hasName = identities.some((each) => !each.startsWith(WALLET) && !each.startsWith(RAW_KEY));
+    const what = newest?.mode === TOKEN_GATED ? "a token gate" : hasName && "a name in place of a key or an address";
+    this.obstacle = newest && what ? `version ${newest.number} of the policy has ${what}` : "";
+  }
+
+  /** Returns it with the documents that count; itself if none is news. */
+  merged(documents: readonly Uint8Array[], network: string): OwnerPolicy {
+    const inScope = documents.flatMap((bytes) => {
+      const found = decodeDocument(bytes);
+      return found?.network === network && found.namespace === this.namespace ? [found] : [];
+    });
+    // The first hand-over, or else the highest version.
+    const order = (each: Version): string => `${100_000 + (each.handsOver ? each.number : 65_536)}${each.rank}`;
+    const versions = inScope.filter((each) => "rank" in each).sort((x, y) => (order(x) < order(y) ? -1 : 1));
+    let found = this as OwnerPolicy;
+    for (let next; (next = versions.find((each) => found.#precedes(each) && found.#isSigned(each)));) {
+      found = found.withNewest(next);
+    }
+    for (const part of inScope.filter((each) => "ids" in each)) {
+      const { newest, closures } = found;
+      const isNew = closures.length < PARTS_MAX && !closures.some(({ digest }) => toHex(digest) === toHex(part.digest));
+      if (isNew && found.#isSigned(part))
+        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part]);
+    }
+    return found;
+  }
+
+  /** Returns it with a version that was verified before, unless it has a later one. */
+  withNewest(version: Version): OwnerPolicy {
+    if (this.newest && this.newest.rank <= version.rank) return this;
+    const kept = this.closures.filter(({ signer }) => identitiesOf(signer).includes(version.owner));
+    return new OwnerPolicy(this.namespace, this.named, version, kept);
+  }
+
+  /** Returns whether all messages of a key count. */
+  admits(key: Uint8Array): boolean {
+    const [{ newest }, name] = [this, toHex(key)];
+    if (newest && (this.obstacle || PQ_MODES[key[0] ?? 0] !== newest.pqMode)) return false;
+    if (newest?.mode === OPEN) return true;
+    const isWriter = (each: string): boolean => newest?.writers.has(each) ?? each === WALLET + this.named;
+    if (this.#last?.[0] !== name) this.#last = [name, isWriter(RAW_KEY + name) || identitiesOf(key).some(isWriter)];
+    return this.#last[1];
+  }
+
+  /** Returns whether a message with a valid signature counts. */
+  counts({ senderPubKey, contentId }: Header): boolean {
+    return this.admits(senderPubKey) || this.closures.some(({ ids }) => ids.has(contentId));
+  }
+
+  /** The reason to give for a message that does not count. */
+  get refusal(): string {
+    return this.newest
+      ? `version ${this.newest.number} of the owner's policy does not admit its sender`
+      : "its sender is not the owner, and no relay has a policy of the owner";
+  }
+
+  #precedes({ number, rank }: Version): boolean {
+    const { newest } = this;
+    return !newest || newest.number < number || (!newest.handsOver && rank < newest.rank);
+  }
+
+  #isSigned({ signer, signature, digest }: Signed): boolean {
+    const owner = this.newest?.owner ?? WALLET + this.named;
+    return identitiesOf(signer).includes(owner) && verifySignature(signature, digest, signer);
+  }
+}

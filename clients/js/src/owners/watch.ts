@@ -1,0 +1,194 @@
+/**
+ * Keeps one topic's `OwnerPolicy` up to date. A round asks all relays at once, and its documents take effect together
+ * at its end, so a relay that is quick to serve an old version decides nothing. A round needs one answer, and waits a
+ * period for the others; only briefly for one that has missed that before.
+ */
+
+import { fromHex, toHex } from "../bytes.js";
+import type { Connection } from "../connection.js";
+import { isRelayError, logWarning, PolicyError, RefusedError, RemoteError, UnreachableError } from "../errors.js";
+import { Failover } from "../failover.js";
+import type { Gateway } from "../gateway.js";
+import { array, string } from "../json.js";
+import { type Store, storing, valueName } from "../store.js";
+import { Condition, sleep } from "../wait.js";
+import { decodeDocument, OwnerPolicy } from "./policy.js";
+
+/** No message is judged by a round that began longer ago. */
+const FRESH_PERIODS = 3;
+const REST_MS = 200;
+const LATE_SHARE = 0.1;
+const PAGES_MAX = 80;
+const DOCUMENTS_MAX = 256;
+
+/** All that has come, for the readers of a connection. The lists are by relay. */
+interface Known {
+  policy: OwnerPolicy;
+  readonly cursors: string[];
+  readonly isLate: boolean[];
+}
+const knownOf = new WeakMap<Connection, Map<string, Known>>();
+
+interface Source {
+  readonly gateway: Gateway;
+  readonly index: number;
+  isAsking?: boolean;
+  /** The last round for which it has answered or failed, by the time at which that began. */
+  doneFor: number;
+  fault?: Error | undefined;
+  /** When it last gave a page that was news, and had more. */
+  progressAt: number;
+}
+
+/** Returns whether asking again may help. */
+export function mayPass(error: unknown): boolean {
+  if (!(error instanceof RefusedError)) return error instanceof UnreachableError;
+  return error.status === 429 || error.status >= 500 || !error.problem["code"];
+}
+
+export class PolicyWatch {
+  /** As of the end of the last round that a relay has answered, and when that began. */
+  policy: OwnerPolicy;
+  beganAt = -Infinity;
+  #freshUntil = -Infinity;
+  #askedAt = -Infinity;
+  #endedAt = -Infinity;
+  #round: Promise<void> | undefined;
+  #known: Known | undefined;
+  #network = "";
+  #saved: Uint8Array | undefined;
+  readonly #sources: Source[];
+  readonly #changed = new Condition();
+
+  constructor(
+    private readonly connection: Connection,
+    /** Those of the reader, which may follow a pattern. */
+    private readonly reader: Failover,
+    readonly topic: string,
+    owner: string,
+    private readonly store: Store | undefined,
+  ) {
+    const { all, namespace } = new Failover(connection, topic, reader.signal);
+    this.#sources = all.map((gateway, index) => ({ gateway, index, doneFor: -Infinity, progressAt: 0 }));
+    this.policy = new OwnerPolicy(namespace, owner);
+  }
+
+  /** Whether `policy` may be used. A round begins early, so that nobody has to wait for it. */
+  isFresh(): boolean {
+    const now = performance.now();
+    if (now >= this.#askedAt + this.reader.failoverMs) this.#start().catch(() => undefined); // `refresh` throws it
+    return now < this.#freshUntil && !this.policy.obstacle;
+  }
+
+  /** Resolves after a round that began at a time or later, if `policy` is then fresh. */
+  async refresh(since: number): Promise<void> {
+    while (this.beganAt < since || performance.now() >= this.#freshUntil) await this.#start();
+    const { obstacle } = this.policy;
+    if (obstacle) throw new PolicyError(`${this.topic}: ${obstacle}, which a client cannot check`);
+  }
+
+  #start(): Promise<void> {
+    return (this.#round ??= this.#ask().finally(() => {
+      [this.#round, this.#endedAt] = [undefined, performance.now()];
+    }));
+  }
+
+  async #ask(): Promise<void> {
+    const { reader, store } = this;
+    const [{ signal, failoverMs }, sources] = [reader, this.#sources];
+    const restMs = this.#endedAt + REST_MS - performance.now();
+    if (restMs > 0) await sleep(restMs, signal);
+    const known = (this.#known ??= await this.#restore());
+    const began = (this.#askedAt = performance.now());
+    for (const source of sources) if (!source.isAsking) void this.#follow(source, known);
+    const hasAnswer = (): boolean => sources.some(({ doneFor, fault }) => doneFor === began && !fault);
+    // The relay in use has accepted the messages, so it is the first to have their version.
+    const deadline = ({ index, progressAt }: Source): number =>
+      Math.max(began, progressAt) +
+      failoverMs * (known.isLate[index] && reader.all[index] !== reader.current ? LATE_SHARE : 1);
+    let waiting;
+    while ((waiting = sources.filter(({ doneFor }) => doneFor < began)).length) {
+      const leftMs = hasAnswer() ? Math.max(...waiting.map(deadline)) - performance.now() : Infinity;
+      if (leftMs <= 0) break;
+      await this.#changed.wait(leftMs, signal);
+      signal.throwIfAborted();
+    }
+    for (const { index } of waiting) known.isLate[index] = true;
+    const faults = hasAnswer() ? [] : sources.map(({ fault }) => fault);
+    const fault = faults.find(mayPass) ?? faults.find((each) => !isRelayError(each)) ?? faults[0];
+    if (fault) throw fault;
+    const { policy } = known;
+    const bytes = policy.newest?.bytes;
+    if (store && bytes && bytes !== this.#saved) {
+      // As with a position, a store that fails does not end the reading.
+      const save = (): Promise<void> => store.set(this.#name, toHex(bytes));
+      await storing(this.#name, save).then(() => (this.#saved = bytes), logWarning);
+    }
+    [this.policy, this.beganAt] = [policy, began];
+    this.#freshUntil = Math.max(began + FRESH_PERIODS * failoverMs, performance.now() + failoverMs);
+  }
+
+  get #name(): string {
+    return valueName("policy", this.#network, this.topic, this.policy.named);
+  }
+
+  async #restore(): Promise<Known> {
+    const { reader, store, connection } = this;
+    this.#network = (await reader.knownLimits(reader.current)).network;
+    const name = this.#name;
+    const all = knownOf.get(connection) ?? new Map<string, Known>();
+    const known = all.get(name) ?? { policy: this.policy, cursors: [], isLate: [] };
+    knownOf.set(connection, all.set(name, known));
+    await storing(name, async () => {
+      const text = await store?.get(name);
+      if (text === undefined) return;
+      const version = decodeDocument(fromHex(text));
+      if (!version || !("rank" in version)) throw new Error("it is no signed policy");
+      [known.policy, this.#saved] = [known.policy.withNewest(version), version.bytes];
+    });
+    return known;
+  }
+
+  /** Reads a relay's documents, and again if another round has begun meanwhile. */
+  async #follow(source: Source, known: Known): Promise<void> {
+    source.isAsking = true;
+    for (let askedAt; source.doneFor < (askedAt = this.#askedAt);) {
+      const startedAt = performance.now();
+      try {
+        await this.#read(source, known);
+        known.isLate[source.index] = performance.now() - startedAt >= this.reader.failoverMs;
+        source.fault = undefined;
+      } catch (error) {
+        const { url } = source.gateway.http;
+        const isOlder =
+          error instanceof RefusedError && error.status === 404 && /^\//.test(String(error.problem["where"]));
+        known.isLate[source.index] ||= performance.now() - startedAt >= this.reader.failoverMs;
+        source.fault = isOlder
+          ? new PolicyError(`${url}: owners need signed policies, which the relay's release does not serve`)
+          : (error as Error);
+      }
+      source.doneFor = askedAt;
+      this.#changed.notify();
+    }
+    source.isAsking = false;
+  }
+
+  async #read(source: Source, known: Known): Promise<void> {
+    const { gateway, index } = source;
+    for (let pages = 0; pages < PAGES_MAX; pages++) {
+      const cursor = known.cursors[index];
+      const path = `/v1/namespaces/${this.policy.namespace}/policy/documents${cursor ? `?cursor=${cursor}` : ""}`;
+      const [documents, next, hasMore] = await gateway.json(path, (value) => {
+        const listed = array(value["documents"]).slice(0, DOCUMENTS_MAX);
+        const next = toHex(fromHex(string(value["nextCursor"]).slice(0, 512)));
+        return [listed.map((each) => fromHex(string(each))), next, value["hasMore"]] as const;
+      });
+      const before = known.policy;
+      [known.policy, known.cursors[index]] = [before.merged(documents, this.#network), next];
+      if (!hasMore) return;
+      // Only the owner's signatures buy a relay more time.
+      if (known.policy !== before) source.progressAt = performance.now();
+    }
+    throw new RemoteError(`${gateway.http.url}: the policy's documents have no end`);
+  }
+}

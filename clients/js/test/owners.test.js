@@ -1,0 +1,104 @@
+// A reader that names a topic's owner. The relays have no policy, so they store what anybody sends.
+import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
+import { test } from "node:test";
+
+import { ArgumentError, connect, PolicyError } from "../dist/index.js";
+import { topicNamespace } from "../dist/namespace.js";
+import { Client } from "../dist/node.js";
+import { a, direct, eventually, keyNumber, openSubscriber, put, signed, take, topicOf } from "./support.js";
+
+const [owner, alice, bob] = [keyNumber(1), keyNumber(2), keyNumber(3)];
+const ownersOf = (t) => ({ [topicOf(t)]: owner.address });
+const hex = (value, bytes) => value.toString(16).padStart(2 * bytes, "0");
+const sized = (digits, bytes) => hex(digits.length / 2, bytes) + digits;
+const text = (value) => Buffer.from(value).toString("hex");
+
+/** Returns the owner's signed allowlist in hex; a writer is a key, or an identity in hex. */
+function version(t, network, number, ...writers) {
+  const identity = (key) => (key.address ? `01${sized(key.address, 2)}` : key);
+  const list = hex(writers.length, 2) + writers.map(identity).sort().join("");
+  const policy = `${hex(number, 2)}${identity(owner)}01${sized(list, 4)}${"00".repeat(22)}`;
+  const scope = text("lux.policy.v1") + sized(text(network), 1) + topicNamespace(topicOf(t));
+  const body = scope + sized(policy, 4) + hex(0, 16) + sized(text(owner.publicField), 2);
+  return body + sized(text(owner.sign(createHash("sha3-256").update(body, "hex").digest())), 2);
+}
+
+/** Returns a connection to a relay that answers for the owner's documents with `served.answer()`. */
+async function serving(t, timeoutMs = 60_000) {
+  const headers = { Authorization: `Bearer ${a.token}` };
+  const { network } = await (await fetch(`${a.url}/v1/limits`, { headers })).json();
+  const served = {
+    asked: 0,
+    set(...given) {
+      served.answer = () => Response.json({ documents: [version(t, network, ...given)], nextCursor: "" });
+    },
+  };
+  const intercept = async (url, ...rest) =>
+    String(url).includes("/policy/documents") ? (served.asked++, served.answer()) : fetch(url, ...rest);
+  return [connect(a.url, a.token, { timeoutMs, connectMs: 60_000, fetch: intercept }), served];
+}
+
+test("an added writer counts at once, and a flood costs few requests", async (t) => {
+  const [relay, served] = await serving(t);
+  served.set(1, alice);
+  const flood = Array.from({ length: 60 }, (_, index) => signed(t, keyNumber(10 + index), 1, "pay 99"));
+  await put(a, ...flood, signed(t, alice, 1, "pay 10"));
+  const subscriber = await openSubscriber(t, { relay, owners: ownersOf(t) });
+  assert.deepEqual(await take(subscriber, 1), ["pay 10"]);
+  await eventually(async () => !(await subscriber.receive(10)) && subscriber.eventsOf("refused").length === 60);
+  assert.ok(served.asked < 20, `${served.asked} requests`);
+
+  // These relays take only the default policy's hash, for which the last answer still serves.
+  assert.equal(await subscriber.receive(1500), undefined);
+  served.set(2, bob);
+  await put(a, signed(t, bob, 1, "pay 20"));
+  assert.deepEqual(await take(subscriber, 1), ["pay 20"]);
+  assert.equal(subscriber.eventsOf("refused").length, 60);
+});
+
+test("a removal is learnt although no message names it", async (t) => {
+  const [relay, served] = await serving(t, 2000);
+  served.set(1, alice);
+  const subscriber = await openSubscriber(t, { relay, owners: ownersOf(t) });
+  served.set(2, bob);
+  assert.equal(await subscriber.receive(3 * 2000), undefined);
+  await put(a, signed(t, alice, 1, "pay 99"), signed(t, bob, 1, "pay 10"));
+  assert.deepEqual(await take(subscriber, 1), ["pay 10"]);
+  assert.equal(await subscriber.receive(200), undefined);
+});
+
+test("an earlier release, a name in the policy and wrong owners are errors", async (t) => {
+  const [relay, served] = await serving(t);
+  const client = new Client(relay, { owners: ownersOf(t) });
+  t.after(() => client.close());
+  served.answer = () => Response.json({ code: "gateway.absent", where: "/v1/namespaces/" }, { status: 404 });
+  await assert.rejects(client.subscribe(topicOf(t)), /release does not serve/);
+  served.set(1, alice, `02${sized(text("bob.eth"), 2)}`);
+  await assert.rejects(client.subscribe(topicOf(t)), PolicyError);
+  await assert.rejects(client.join(topicOf(t), "workers"), /has a name in place of a key/);
+  for (const owners of [new Map([["/a", owner.address]]), [], { "/a/*": owner.address }, { "/a": "12" }, null]) {
+    assert.throws(() => new Client(relay, { owners }), ArgumentError);
+  }
+});
+
+test("without a policy only the owner's requests and replies count", async (t) => {
+  t.mock.method(console, "warn", () => undefined);
+  const [topic, asked] = [topicOf(t), []];
+  const clientOf = (key, owners) => {
+    const client = new Client(direct(a), { key, owners });
+    t.after(() => client.close());
+    return client;
+  };
+  const [caller, stranger] = [clientOf(alice, { [`${topic}/replies`]: owner.address }), clientOf(bob)];
+  await stranger.serve(topic, () => "price 99");
+  await clientOf(owner, { [topic]: alice.address }).serve(topic, async (request) => {
+    asked.push(request.text);
+    const isFalseReply = ({ arguments: [, event] }) => event?.topic === `${topic}/replies`;
+    await eventually(() => console.warn.mock.calls.some(isFalseReply));
+    return "price 10";
+  });
+  await stranger.request(topic, "pears", { timeoutMs: 60_000 });
+  assert.equal((await caller.request(topic, "apples", { timeoutMs: 60_000 })).text, "price 10");
+  assert.deepEqual(asked, ["apples"]);
+});
