@@ -42,6 +42,7 @@ def register(commands: SubParsers) -> None:
             help="the steward's key (default: the roster's file with the ending .key)",
         )
         add_passphrase_file(parser)
+        parser.add_argument("--json", action="store_true", help="print JSON")
         return parser
 
     summary = "write a roster without members, and the steward's key unless --key names one"
@@ -100,9 +101,11 @@ def _init(arguments: argparse.Namespace) -> int:
         create_key_file(key_path, key)
     with _writing(path):
         write_whole(path, roster.encoded, fresh=True, mode=0o644)
-    _report(path, roster)
-    print(printable(f"{key_path} decides who reads: keep it off the relays, and keep a copy."))
-    print("Next, for each firm: luxrelay consortium add MEMBER ADDRESS/p2p/PEER_ID")
+    notes = [
+        f"{key_path} decides who reads: keep it off the relays, and keep a copy.",
+        "Next, for each firm: luxrelay consortium add MEMBER ADDRESS/p2p/PEER_ID",
+    ]
+    _report(path, roster, notes, as_json=arguments.json)
     return 0
 
 
@@ -112,7 +115,7 @@ def _add(arguments: argparse.Namespace) -> int:
         earlier = draft.members.get(arguments.member, [])
         kept = [each for each in earlier if peer_of(each) not in map(peer_of, given)]
         draft.members[arguments.member] = sorted([*kept, *given])
-    print(f"Send the file to {arguments.member}: a relay needs a version that lists it.")
+        draft.note = f"Send the file to {arguments.member}: a relay needs a version that lists it."
     return 0
 
 
@@ -128,19 +131,19 @@ def _remove(arguments: argparse.Namespace) -> int:
             raise UsageError(f"{name} has no such relay", where=min(unknown)[:80], hint=hint)
         if kept := [each for each in addresses if gone and peer_of(each) not in gone]:
             draft.members[name] = kept
-    if not kept:
-        print(
-            f"{name} keeps what it has received, and its signing keys stay valid. Owners of topics "
-            "that it could write to: sign a policy without its keys, and run `luxrelay policy "
-            "close`. Each firm: revoke the tokens that it has given to it."
-        )
+        else:
+            draft.note = (
+                f"{name} keeps what it has received, and its signing keys stay valid. Owners of "
+                "topics that it could write to: sign a policy without its keys, and run `luxrelay "
+                "policy close`. Each firm: revoke the tokens that it has given to it."
+            )
     return 0
 
 
 def _share(arguments: argparse.Namespace) -> int:
     with _next_version(arguments) as draft:
         draft.share = list(dict.fromkeys(arguments.share))
-    print("A topic crosses only where a firm's own consortium.share has it too.")
+        draft.note = "A topic crosses only where a firm's own consortium.share has it too."
     return 0
 
 
@@ -148,6 +151,8 @@ def _share(arguments: argparse.Namespace) -> int:
 class _Draft:
     share: list[str]
     members: dict[str, list[str]]
+    note: str = ""
+    """What the steward should do or know next."""
 
 
 @contextmanager
@@ -171,13 +176,11 @@ def _next_version(arguments: argparse.Namespace) -> Iterator[_Draft]:
         yield draft
         new = Roster.signed(key, old.name, old.version + 1, draft.share, draft.members)
         if (new.share, new.members) == (old.share, old.members):
-            print(printable(f"{path} has this already, in version {old.version}."))
-            return
-        write_whole(path.resolve(), new.encoded, mode=0o644)
-    _report(path, new)
-    print(
-        "It spreads to all members from any relay whose consortium.roster is this file or a copy."
-    )
+            new, outcome = old, "It had this already."
+        else:
+            write_whole(path.resolve(), new.encoded, mode=0o644)
+            outcome = "It spreads from any relay whose consortium.roster is this file or a copy."
+    _report(path, new, [outcome, *filter(None, [draft.note])], as_json=arguments.json)
 
 
 @contextmanager
@@ -200,12 +203,18 @@ def _only_roster() -> Path:
     return found[0]
 
 
-def _report(path: Path, roster: Roster) -> None:
+def _report(path: Path, roster: Roster, notes: list[str], *, as_json: bool) -> None:
+    if as_json:
+        named = {"file": str(path), "name": roster.name, "version": roster.version}
+        listed = {"share": roster.share, "members": roster.members, "notes": notes}
+        print_json({**named, "steward": roster.steward_address, **listed})
+        return
     lines = [
-        f"wrote {path}: version {roster.version} of {roster.name}",
+        f"{path}: version {roster.version} of {roster.name}",
         f"  steward  {roster.steward_address}",
         f"  share    {shlex.join(roster.share)}",
         f"  members  {', '.join(roster.members) or 'none'}",
+        *notes,
     ]
     print("\n".join(map(printable, lines)))
 

@@ -41,7 +41,7 @@ def current():
 
 def test_each_change_is_one_version(run):
     run(f"consortium add carrier {A} {B}")
-    run(f"consortium add shipper {C}")
+    assert json.loads(run(f"consortium add shipper {C} --json"))["members"]["shipper"] == [C]
     assert "already" in run(f"consortium add carrier {A}")
     moved = A.replace("/ip4/192.0.2.1", "/dns4/carrier.example")
     run(f"consortium add carrier {moved}")
