@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from luxrelay._cluster.erasure.order_file import OrderFile
+from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.output import printable
@@ -54,6 +54,9 @@ class Confirmations(NamedTuple):
             else:
                 why = "it is connected, but not in gossip.peers, and may keep the messages"
                 lines.append(f"{peer}: not asked: {why}")
+        if len(self.relays) == 1 and not self.members.keys().isdisjoint(self.not_asked):
+            orders = config.data_dir / ORDERS_FILE
+            lines.append(f"keep a copy of {orders}: without it, a refill brings the messages back")
         if not self.are_complete:
             lines.append("the erasure does not hold until all have confirmed; the order is kept")
             lines.append(f"to look again: luxrelay node erase --config {path}")

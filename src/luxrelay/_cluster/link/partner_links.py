@@ -106,7 +106,7 @@ class PartnerLinks:
         finally:
             table.partners = {k: v for k, v in table.partners.items() if k != peer}
             self.readers = {k: v for k, v in self.readers.items() if k != peer}
-            parts.declined_policies.forget(other.member)
+            parts.declined.forget(other.member)
             self.changed.notify()
 
     def _enter(self, link: InboundLink, state: State) -> None:

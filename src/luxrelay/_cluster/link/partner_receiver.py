@@ -54,7 +54,7 @@ class PartnerReceiver(Receiver):
             # The exchange of policies brings the later versions, and judges them as a stranger's.
             super()._take_policy(name, documents[:1])
         if topic not in parts.policies.chains:  # also where the configuration names the topic
-            parts.declined_policies.note(self._peer.member, name)
+            parts.declined.policy(self._peer.member, name)
 
     def _left_out(self, batch: Batch) -> dict[int, Disposition]:
         store, holders = self._parts.store, 2 * len(self._parts.membership.members)
@@ -78,7 +78,16 @@ class PartnerReceiver(Receiver):
         # Other threads verify the signatures of a large batch, so their time is not measured.
         failed = sum(not (x.accepted or x.code is Code.DUPLICATE) for x in commit.verdicts)
         self._peer.charge(failed * Price.SIGNATURE)
+        if failed:
+            self._report(commit)
         return commit
+
+    def _report(self, commit: Commit) -> None:
+        for topic, verdict in zip(commit.batch.parents, commit.verdicts, strict=True):
+            if verdict.code is Code.POLICY_VIOLATION:
+                name = self._parts.names.name_of(topic)
+                self._parts.declined.message(self._peer.member, name, verdict.reason)
+                return
 
     def _wants(self, entry: Entry, now_ms: int) -> bool:
         parts, store = self._parts, self._parts.store

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from luxrelay._cluster.link.declined_policies import DeclinedPolicies
+from luxrelay._cluster.link.declined import Declined
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._limits.peer_meter import PeerMeter
@@ -100,7 +100,7 @@ class StreamParts:
     own: OwnSelection
     membership: Membership
     meter: PeerMeter
-    declined_policies: DeclinedPolicies
+    declined: Declined
     clock_ms: Callable[[], int]
     sign: Callable[[ClaimDigests], Signed]
     arrived: Callable[[Batch], None]

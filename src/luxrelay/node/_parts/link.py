@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
-from luxrelay._cluster.link.declined_policies import DeclinedPolicies
+from luxrelay._cluster.link.declined import Declined
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._cluster.link.onward import OnwardGossip
 from luxrelay._cluster.link.outbound import LinkServer
@@ -61,7 +61,7 @@ def links_of(
         own=own,
         membership=base.membership,
         meter=base.meters.peers,
-        declined_policies=DeclinedPolicies(base.policies.store),
+        declined=Declined(base.policies.store),
         clock_ms=base.clock.now_ms,
         sign=signer.sign_claims,
         arrived=arrived,

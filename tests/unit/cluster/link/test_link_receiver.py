@@ -62,7 +62,7 @@ class Relay:
             own=OwnSelection(hosted, frozenset(), others_whole=True, fetches=True),
             membership=Membership(b"own", [b"peer"]),
             meter=None,
-            declined_policies=None,
+            declined=None,
             sign=None,
             arrived=lambda _: None,
             shown=None,

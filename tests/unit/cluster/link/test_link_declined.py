@@ -1,0 +1,43 @@
+"""The warnings of what partners have sent in vain."""
+
+from types import SimpleNamespace
+
+from luxrelay._cluster.link.declined import MEMBER_TOPICS_MAX, REPORTED_S, Declined
+from luxrelay.bus import topic_namespace
+
+
+def texts(declined):
+    problems = list(declined.problems())
+    assert not any(each.failing for each in problems)
+    return [each.text for each in problems]
+
+
+def test_a_lacking_policy_is_reported_until_the_operator_gives_it():
+    policies = SimpleNamespace(chains={})
+    declined = Declined(policies)
+    declined.policy("carrier", "/freight/\x1b[2J")
+    declined.message("carrier", "/freight/\x1b[2J", "unknown policy")
+    for number in range(10 * MEMBER_TOPICS_MAX):
+        declined.policy("liar", f"/freight/{number}")
+
+    first, second = texts(declined)
+    assert "carrier has a signed policy for /freight/" in first
+    assert "\x1b" not in first
+    assert f"and {MEMBER_TOPICS_MAX - 1} more" in second
+
+    declined.forget("liar")
+    policies.chains = {topic_namespace("/freight/\x1b[2J"): object()}
+    assert "signed policy" not in "".join(texts(declined))
+
+
+def test_a_refusal_is_reported_while_it_is_repeated():
+    now = [0.0]
+    declined = Declined(SimpleNamespace(chains={}), lambda: now[0])
+    declined.message("carrier", "/freight/own", "not a writer")
+
+    assert texts(declined) == [
+        "the member carrier has messages of /freight/own that this relay does not admit: "
+        "not a writer"
+    ]
+    now[0] = REPORTED_S
+    assert not texts(declined)
