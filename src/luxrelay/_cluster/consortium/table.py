@@ -24,7 +24,7 @@ _LABELS: Final = ("member", "peer")
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class MemberRow:
     """One relay of the roster."""
 
     member: str
@@ -87,16 +87,16 @@ class MemberTable:
             known = self._known = roster, ids, found
         return known
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[MemberRow]:
         """Return the relays, by the names of their members."""
         (roster, ids, _), rows = self._current(), []
         for text, member in roster.relays.items():
             if text == self._own:
-                rows.append(Row(member, text, SELF, 0, 0.0, roster.version))
+                rows.append(MemberRow(member, text, SELF, 0, 0.0, roster.version))
             else:
                 link, version = self._links.state(ids[text]), self.versions.of_peers.get(ids[text])
                 count, age_s = self._links.lag(ids[text])
-                rows.append(Row(member, text, link.value, count, round(age_s, 1), version))
+                rows.append(MemberRow(member, text, link.value, count, round(age_s, 1), version))
         return rows
 
     def view(self) -> dict[str, Any]:
@@ -144,7 +144,7 @@ class MemberTable:
             )
             yield Problem("member-absent", text, remedy, failing=False)
 
-    def _absent(self, rows: Sequence[Row]) -> list[str]:
+    def _absent(self, rows: Sequence[MemberRow]) -> list[str]:
         now, earlier = self._clock(), self._absent_since
         away = {x.member for x in rows} - {x.member for x in rows if x.link in _LINKED}
         since = self._absent_since = {name: earlier.get(name, now) for name in away}
