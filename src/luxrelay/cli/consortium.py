@@ -148,7 +148,7 @@ def _share(arguments: argparse.Namespace) -> int:
 
 
 @dataclass(slots=True)
-class _Change:
+class _NextRoster:
     share: list[str]
     members: dict[str, list[str]]
     note: str = ""
@@ -156,7 +156,7 @@ class _Change:
 
 
 @contextmanager
-def _next_version(arguments: argparse.Namespace) -> Iterator[_Change]:
+def _next_version(arguments: argparse.Namespace) -> Iterator[_NextRoster]:
     """Sign and write what the block makes of the roster, if it differs."""
     path = arguments.roster or _only_roster()
     hint = "give the steward's file with --roster"
@@ -172,7 +172,7 @@ def _next_version(arguments: argparse.Namespace) -> Iterator[_Change]:
     # Two commands at once would sign one number twice, and lose a change.
     with _writing(path), locked(path.with_name(f".{path.name}.lock")):
         old = read_roster(path, hint)
-        draft = _Change(list(old.share), {name: list(x) for name, x in old.members.items()})
+        draft = _NextRoster(list(old.share), {name: list(x) for name, x in old.members.items()})
         yield draft
         new = Roster.signed(key, old.name, old.version + 1, draft.share, draft.members)
         if (new.share, new.members) == (old.share, old.members):
