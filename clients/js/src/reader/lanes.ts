@@ -226,7 +226,8 @@ export class LaneTable {
     if (seq <= lane.origin.seq && timestamp <= lane.origin.timestamp) return true;
     // If the clock has gone back since the start, new messages are dated before it.
     const startMs = Math.min(this.memory.start.startMs, this.clockMs - CLOCKS_APART_MS);
-    const hasBegun = !lane.isFresh && lane.timestamp > startMs && seq > lane.seq;
+    const isAbove = seq > Math.max(lane.seq, lane.repeats?.seq ?? 0); // also above where it was set back from
+    const hasBegun = !lane.isFresh && lane.timestamp > startMs && isAbove;
     return timestamp <= startMs && !hasBegun;
   }
 

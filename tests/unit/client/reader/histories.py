@@ -366,7 +366,12 @@ class History:
         """A liar can pass off a restarted lane as the old one, once it has outgrown that."""
         header = entry.message.header
         lane = [y for x, y in self.published.items() if x.namespace_id == header.namespace_id]
-        old_ends = {x.era: seq_of(x.message) for x in lane if x.era < entry.era}.values()
+        old = [each for each in lane if each.era < entry.era]
+        # The reader's position is below the old end if the last messages never reached it.
+        ends = {(x.era, x in self.delivered): seq_of(x.message) for x in old}
+        old_ends = [
+            seq for (era, is_read), seq in ends.items() if is_read or seq > ends.get((era, True), 0)
+        ]
         end = max(seq_of(x.message) for x in lane if 0 <= x.at - entry.at < 20 * PERIOD_S)
         is_hidden = self.liar and any(header.seq <= each < end for each in old_ends)
         return self._is_after_start(entry) and not is_hidden

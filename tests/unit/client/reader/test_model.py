@@ -5,7 +5,25 @@ import pytest
 from . import traces
 from .histories import History, play
 
-SAMPLE = *range(40), 46, 48, 62, 70, 102, 124, 262, 290, 314, 531, 538, 738, 1073, 1404
+SAMPLE = (
+    *range(40),
+    46,
+    48,
+    62,
+    70,
+    102,
+    124,
+    262,
+    290,
+    314,
+    531,
+    538,
+    738,
+    1073,
+    1404,
+    20258,
+    20290,
+)
 """The later ones have found a fault, or kill a mutant of tests/mutants/reader.toml."""
 
 

@@ -282,7 +282,8 @@ class LaneTable:
             return True
         # If the clock has gone back since the start, new messages are dated before it.
         start_ms = min(start_ms, self.clock_ms - CLOCK_ERROR_MS)
-        has_begun = not lane.is_fresh and lane.newest_ms > start_ms and end.seq > lane.seq
+        is_above = end.seq > max(lane.seq, lane.repeats[0])  # also above where it was set back from
+        has_begun = not lane.is_fresh and lane.newest_ms > start_ms and is_above
         return end.timestamp <= start_ms and not has_begun
 
     def _was_read(self, lane: Lane, message: Message) -> bool:
