@@ -20,6 +20,7 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -29,7 +30,7 @@ from bench.network.mesh import holds_within
 from bench.storage.messages import percentile
 from bench.support.relays import default_relay
 from luxrelay import Client
-from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Query, RelayClient
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
@@ -38,6 +39,7 @@ SIZES = (200_000, 2_000_000)
 SMALL = 1_000
 """Messages in the store that is the baseline of writes and queries."""
 TOPIC, PAYLOAD = "/bench/1/large", bytes(100)
+PARENT = topic_namespace(TOPIC)
 QUERIES, PAGE = 300, 100
 SENT, AWAITED = 20_000, 1_000
 WINDOW_S = 30.0
@@ -86,21 +88,32 @@ def send(at: RuntimeInfo, token: str, count: int) -> float:
         return count / (time.perf_counter() - began)
 
 
+def now_ms() -> int:
+    """Return the wall clock in Unix milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+def signed(size: int, start: int) -> list[bytes]:
+    """Return the headers of one group of messages."""
+    key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
+    signer, stamp_ms = LaneSigner(key, PARENT, next_seq=start + 1), now_ms()
+    return [signer.sign(PAYLOAD, stamp_ms).header for _ in range(min(SMALL, size - start))]
+
+
 def filled(stores: Path, size: int) -> Path:
     """Return the folder of a stopped relay with so many messages."""
     if not (folder := stores / str(size)).exists():
         shutil.rmtree(unfinished := folder.with_suffix(".new"), ignore_errors=True)
         with relay(unfinished):
             pass
-        signer = LaneSigner(SigningKey.generate(), parent := topic_namespace(TOPIC))
         path, config = DataFolder(unfinished / "data").store, RelayStoreConfig(**STORE)
-        with RelayStore.open(path, config, now_ms=time.time_ns() // 1_000_000) as store:
-            for start in range(0, size, SMALL):
-                now_ms = time.time_ns() // 1_000_000
-                signed = (signer.sign(PAYLOAD, now_ms) for _ in range(min(SMALL, size - start)))
-                headers = (MsgHeader.decode(each.header) for each in signed)
-                arrived = partial(IncomingMessage, blob=PAYLOAD, parent=parent, received_at=now_ms)
-                store.put_many([arrived(header=x) for x in headers], now_ms)
+        with ProcessPoolExecutor(1) as signer:  # one, since timestamps must not decrease
+            groups = signer.map(partial(signed, size), range(0, size, SMALL))
+            with RelayStore.open(path, config, now_ms=now_ms()) as store:
+                for group in groups:
+                    arrived = partial(IncomingMessage, parent=PARENT, received_at=now_ms())
+                    headers = map(MsgHeader.decode, group)
+                    store.put_many([arrived(header=x, blob=PAYLOAD) for x in headers], now_ms())
         unfinished.rename(folder)
     return folder
 
