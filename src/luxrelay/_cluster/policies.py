@@ -24,7 +24,7 @@ from luxrelay._limits.peer_meter import PeerMeter, peer_payer
 from luxrelay._relay.fitness.assessment import Problem
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.log import field_log
-from luxrelay._relay.membership import Membership
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.topics.policy_store import PolicyStore
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.bus import NamespaceId
@@ -96,10 +96,10 @@ class PolicyStreams:
         *,
         named_only: bool,
         has_link: Callable[[PeerId], object] = lambda _: False,
-        membership: Membership | None = None,
+        membership: PeerMembership | None = None,
         name_of: Callable[[NamespaceId], str] = lambda _: "",
     ) -> None:
-        self._membership = membership or Membership(host.peer_id, ())
+        self._membership = membership or PeerMembership(host.peer_id, ())
         self._name_of = name_of
         self._store = store
         self._host = host

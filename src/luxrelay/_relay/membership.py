@@ -1,4 +1,4 @@
-"""`Membership`: who a peer is to this relay, and which topics may cross to a partner; no I/O.
+"""`PeerMembership`: who a peer is to this relay, and which topics may cross to a partner; no I/O.
 
 A relay knows three kinds of peer. Those in ``gossip.peers`` are its *cluster*: one operator runs
 them, so they get everything and are believed. The other relays of a consortium's roster are
@@ -18,8 +18,8 @@ from luxrelay.bus._patterns import PatternIndex, TopicPattern
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """One firm of a roster."""
+class Firm:
+    """One member of a roster."""
 
     name: str
     addresses: tuple[str, ...]
@@ -27,7 +27,7 @@ class Member:
     peers: frozenset[bytes]
 
 
-class Membership:
+class PeerMembership:
     """Any thread may read it; `update` replaces each attribute whole.
 
     Args:
@@ -49,16 +49,14 @@ class Membership:
         """The patterns of what both the roster and the operator share; partners see only these."""
         self.steward = b""
         """The public key that signs the roster, with its scheme's byte."""
-        self.members: tuple[Member, ...] = ()
-        self.partners: Mapping[bytes, Member] = {}
+        self.members: tuple[Firm, ...] = ()
+        self.partners: Mapping[bytes, Firm] = {}
         """Empty if the roster does not list this relay."""
         self.changed: Observers[()] = Observers()
-        self._members: Mapping[bytes, Member] = {}
+        self._members: Mapping[bytes, Firm] = {}
         self._index = PatternIndex[bool]()
 
-    def update(
-        self, members: Sequence[Member], shared: Sequence[str], steward: bytes = b""
-    ) -> None:
+    def update(self, members: Sequence[Firm], shared: Sequence[str], steward: bytes = b"") -> None:
         """Take a version of the roster; on the loop."""
         self.members, self.steward = tuple(members), steward
         pairs = product(self._offered, map(TopicPattern.parse, shared))
@@ -71,8 +69,8 @@ class Membership:
         self.partners = {peer: listed[peer] for peer in sorted(others)}
         self.changed.notify()
 
-    def member_of(self, peer: bytes) -> Member | None:
-        """Return the firm that the roster lists a relay for, which may be this relay's own."""
+    def member_of(self, peer: bytes) -> Firm | None:
+        """Return the firm that the roster lists a relay for, which may be our own."""
         return self._members.get(peer)
 
     def firm_of(self, peer: bytes) -> str:

@@ -142,8 +142,11 @@ def _remove(arguments: argparse.Namespace) -> int:
 
 def _share(arguments: argparse.Namespace) -> int:
     with _next_version(arguments) as draft:
+        dropped = [each for each in draft.share if each not in arguments.share]
         draft.share = list(dict.fromkeys(arguments.share))
         draft.note = "A topic crosses only where a firm's own consortium.share has it too."
+        if dropped:
+            draft.note = f"The roster no longer has {shlex.join(dropped)}. {draft.note}"
     return 0
 
 
@@ -232,8 +235,9 @@ def _status(arguments: argparse.Namespace) -> int:
         return 0
     print(printable(f"{shown['name']}, version {shown['version']}, steward {shown['steward']}"))
     print(printable(f"share: {shlex.join(shown['share'])}"), end="\n\n")
+    columns = "member", "peer_id", "link", "lag_messages", "lag_s"
     rows = [
-        (x["member"], x["peer_id"], x["link"], x["lag_messages"], x["lag_s"], x["version"] or "?")
+        (*("?" if x[each] is None else x[each] for each in columns), x["version"] or "?")
         for x in shown["relays"]
     ]
     print(table(("member", "relay", "link", "lag", "lag s", "roster"), rows))

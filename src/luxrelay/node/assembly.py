@@ -46,7 +46,7 @@ from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.membership import Membership
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.rounds import Rounds
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -135,7 +135,7 @@ class Parts:
     erasure_streams: ErasureStreams
     hosted: HostedNamespaces
     names: TopicDirectory
-    membership: Membership
+    membership: PeerMembership
     links: PeerLinks
     consortium: MemberTable | None
     onward: OnwardGossip

@@ -136,6 +136,8 @@ def test_a_removal_outlasts_a_kill_an_old_file_and_a_restored_backup(steward, un
     assert a.version() == 5
     until(lambda: "no link to b" in a.warnings().get("member-absent", ""))
     assert get(a.at().http, "/healthz")[0] == 200
+    rows = a.status()["consortium"]["relays"]
+    assert {each["member"]: each["lag_messages"] for each in rows} == {"a": 0, "b": None}
 
     a.destroy(1)
     shutil.copytree(tmp_path / "backup", a.data)

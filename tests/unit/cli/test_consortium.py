@@ -49,7 +49,7 @@ def test_each_change_is_one_version(run):
 
     assert "policy close" not in run(f"consortium remove carrier {B.rpartition('/')[2]}")
     assert "policy close" in run("consortium remove shipper")
-    run("consortium share /customs/* /freight/1/orders")
+    assert "no longer has '/freight/**'" in run("consortium share /customs/* /freight/1/orders")
     assert current().members == {"carrier": (moved,)}
     assert (current().version, current().share) == (7, ("/customs/*", "/freight/1/orders"))
 

@@ -4,13 +4,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay._limits.peer_meter import MEMBER_US_PER_S, PeerMeter, peer_payer
-from luxrelay._relay.membership import Member, Membership
+from luxrelay._relay.membership import Firm, PeerMembership
 from luxrelay.bus._patterns import TopicPattern
 
 MEMBERS = [
-    Member("shipper", (), frozenset({b"own", b"twin"})),
-    Member("carrier", (), frozenset({b"one", b"two"})),
-    Member("port", (), frozenset({b"three"})),
+    Firm("shipper", (), frozenset({b"own", b"twin"})),
+    Firm("carrier", (), frozenset({b"one", b"two"})),
+    Firm("port", (), frozenset({b"three"})),
 ]
 PARTS = st.lists(st.sampled_from("ab*"), min_size=1, max_size=3)
 PATTERNS = st.builds(lambda x, end: "/".join(x) + end, PARTS, st.sampled_from(["", "/**"]))
@@ -18,7 +18,7 @@ NAMES = st.lists(st.sampled_from("abc"), min_size=1, max_size=5).map("/".join)
 
 
 def joined(offered=("/freight/**",), shared=("/freight/**",), members=MEMBERS):
-    membership = Membership(b"own", [b"twin", b"unlisted twin"], offered)
+    membership = PeerMembership(b"own", [b"twin", b"unlisted twin"], offered)
     membership.update(members, shared)
     return membership
 
@@ -59,7 +59,7 @@ def test_a_relay_that_the_roster_does_not_list_has_no_partners():
 
 
 def test_without_a_roster_everybody_is_let_in():
-    membership = Membership(b"own", [])
+    membership = PeerMembership(b"own", [])
 
     assert membership.admits(b"stranger")
     assert membership.may_have(b"stranger", "/payroll")

@@ -18,6 +18,7 @@ from luxrelay.net.addresses import peer_id_from_text, peer_text
 
 ABSENT_S: Final = 30.0
 """How long a member may have no link before health warns; a restart takes less."""
+BEHIND_S: Final = 60.0
 SELF: Final = "self"
 _LINKED: Final = frozenset({SELF, State.LIVE, State.COMPARING})
 _LABELS: Final = ("member", "peer")
@@ -31,9 +32,9 @@ class MemberRow:
     peer_id: str
     link: str
     """A `State`, or `SELF`."""
-    lag_messages: int
-    """Messages of this relay that wait to be sent to it."""
-    lag_s: float
+    lag_messages: int | None
+    """Messages of this relay that wait to be sent to it; None until it has subscribed."""
+    lag_s: float | None
     version: int | None
     """Of its roster: None until it has sent one, and 0 for one that does not count here."""
 
@@ -95,8 +96,8 @@ class MemberTable:
                 rows.append(MemberRow(member, text, SELF, 0, 0.0, roster.version))
             else:
                 link, version = self._links.state(ids[text]), self.versions.of_peers.get(ids[text])
-                count, age_s = self._links.lag(ids[text])
-                rows.append(MemberRow(member, text, link.value, count, round(age_s, 1), version))
+                count, age_s = self._links.lag(ids[text]) or (None, None)
+                rows.append(MemberRow(member, text, link.value, count, age_s, version))
         return rows
 
     def view(self) -> dict[str, Any]:
@@ -116,8 +117,8 @@ class MemberTable:
         return ConsortiumMetrics(
             version=self.versions.current.version,
             linked={key: int(x.link in _LINKED) for key, x in rows.items()},
-            lag_messages={key: x.lag_messages for key, x in rows.items()},
-            lag_s={key: x.lag_s for key, x in rows.items()},
+            lag_messages={k: x.lag_messages for k, x in rows.items() if x.lag_messages is not None},
+            lag_s={k: x.lag_s for k, x in rows.items() if x.lag_s is not None},
             versions={key: x.version or 0 for key, x in rows.items()},
         )
 
@@ -136,6 +137,10 @@ class MemberTable:
             text = f"the roster of {', '.join(foreign)} is of another steward, or unreadable"
             remedy = "compare the stewards in `luxrelay consortium status`, and the releases"
             yield Problem("roster-conflict", text, remedy, failing=False)
+        if late := {x.member for x in rows if x.link in _LINKED and (x.lag_s or 0) >= BEHIND_S}:
+            text = f"messages older than {BEHIND_S:g} s still wait for {', '.join(sorted(late))}"
+            remedy = "it is slow or does not admit them; its own health page says which"
+            yield Problem("member-behind", text, remedy, failing=False)
         if self._own in roster.relays and (absent := self._absent(rows)):
             text = f"no link to {', '.join(absent)} for {ABSENT_S:g} s or more"
             remedy = (
@@ -171,5 +176,5 @@ def roster_problems(
         yield Problem("roster-cluster", text, "list only this firm's relays there", failing=False)
     if uncovered := roster.uncovered(share):
         text = f"{named} does not share all of {', '.join(uncovered)}; the rest stays in this firm"
-        remedy = "narrow consortium.share, or ask the steward for `luxrelay consortium share`"
+        remedy = "ask the steward for `luxrelay consortium share`, or narrow consortium.share"
         yield Problem("roster-share", text, remedy, failing=False)

@@ -20,7 +20,7 @@ import trio
 from luxrelay._cluster.consortium.files import RosterFiles
 from luxrelay._cluster.consortium.roster import BYTES_MAX, Roster, peer_of
 from luxrelay._relay.log import field_log
-from luxrelay._relay.membership import Member, Membership
+from luxrelay._relay.membership import Firm, PeerMembership
 from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.errors import ConfigError
@@ -41,10 +41,10 @@ _SEND_S: Final = 60.0
 _RECEIVED: Final = b"ok"
 
 
-def put_in_force(roster: Roster, membership: Membership) -> None:
+def put_in_force(roster: Roster, membership: PeerMembership) -> None:
     """Tell the membership what a version says."""
     members = [
-        Member(name, addresses, frozenset(peer_id_from_text(peer_of(x)) for x in addresses))
+        Firm(name, addresses, frozenset(peer_id_from_text(peer_of(x)) for x in addresses))
         for name, addresses in roster.members.items()
     ]
     membership.update(members, roster.share, roster.steward)
@@ -53,7 +53,7 @@ def put_in_force(roster: Roster, membership: Membership) -> None:
 class RosterVersions:
     """Runs on the loop; any thread may read the public attributes, which are replaced whole."""
 
-    def __init__(self, host: RelayHost, membership: Membership, files: RosterFiles) -> None:
+    def __init__(self, host: RelayHost, membership: PeerMembership, files: RosterFiles) -> None:
         self._host, self._membership, self._files = host, membership, files
         self.current = self._newest = files.at_start
         """The version in force."""

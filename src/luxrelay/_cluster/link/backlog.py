@@ -15,7 +15,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from itertools import chain
+from itertools import islice
 from typing import Final
 
 from luxrelay._cluster.link import wire
@@ -39,6 +39,7 @@ name of a topic whose messages travel without it is repeated this often while me
 AGAIN_S: Final = 1.0
 """The pause before a further comparison; it doubles while each calls for another."""
 AGAIN_MAX_S: Final = 300.0
+_LAG_SAMPLE: Final = 64
 
 
 class WorkKind(Enum):
@@ -113,8 +114,10 @@ class PeerBacklog:
         """
         with self._lock:
             count = len(self._pushes) + len(self._refused) + len(self._whole)
-            waiting = chain(self._pushes.entries(), self._refused.entries(), self._whole)
-            return count, min((each.timestamp for each in waiting), default=None)
+            # Each queue is about in the order of time, and health asks often.
+            queues = self._pushes.entries(), self._refused.entries(), self._whole
+            first = (each.timestamp for queue in queues for each in islice(queue, _LAG_SAMPLE))
+            return count, min(first, default=None)
 
     # The stream.
 

@@ -180,12 +180,15 @@ class PeerLinks:
         """Return how far the subscription at a peer of the cluster, or a partner, has come."""
         return self.table.link(peer).state
 
-    def lag(self, peer: bytes) -> tuple[int, float]:
-        """Return how many messages wait for a peer, and the age of the oldest in seconds."""
-        backlog = self.table.backlogs.get(PeerId(peer))
-        count, oldest_ms = (0, None) if backlog is None else backlog.lag()
-        now_ms = self._parts.clock_ms()
-        return count, max(0, now_ms - (oldest_ms or now_ms)) / 1000
+    def lag(self, peer: bytes) -> tuple[int, float] | None:
+        """Return how many messages wait for a peer, and the age of the oldest in seconds.
+
+        None if it has not subscribed since the start, so that it may lack anything.
+        """
+        if (backlog := self.table.backlogs.get(PeerId(peer))) is None:
+            return None
+        (count, oldest_ms), now_ms = backlog.lag(), self._parts.clock_ms()
+        return count, round(max(0, now_ms - (oldest_ms or now_ms)) / 1000, 1)
 
     def view(self) -> dict[str, Any]:
         """Return the state for the status page."""

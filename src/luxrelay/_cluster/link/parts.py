@@ -14,7 +14,7 @@ from luxrelay._metrics import counter, gauge
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.membership import Membership
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.policy_store import PolicyStore
@@ -98,7 +98,7 @@ class StreamParts:
     policies: PolicyStore
     ingest: Ingest
     own: OwnSelection
-    membership: Membership
+    membership: PeerMembership
     meter: PeerMeter
     declined: Declined
     clock_ms: Callable[[], int]

@@ -18,7 +18,7 @@ from luxrelay._relay.clock import RelayClock
 from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.limits.meters import Meters
 from luxrelay._relay.log import field_log
-from luxrelay._relay.membership import Membership
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable
@@ -65,7 +65,7 @@ class BaseParts:
     peer_clocks: PeerClocks
     certificates: Certificates
     meters: Meters
-    membership: Membership
+    membership: PeerMembership
     roster: RosterFiles | None
     host: RelayHost
     router: GossipRouter
@@ -99,7 +99,9 @@ def base_of(
     path = config.consortium.roster
     roster = None if path is None else RosterFiles(path, config.data_dir)
     offered = None if roster is None else config.consortium.share
-    membership = Membership(peer_id_of(identity.public_field[1:]), listed_peers(config), offered)
+    membership = PeerMembership(
+        peer_id_of(identity.public_field[1:]), listed_peers(config), offered
+    )
     if roster is not None:
         put_in_force(roster.at_start, membership)
     peer_clocks = PeerClocks(membership.cluster, peers_min=config.peering.clock_peers_min)
@@ -143,7 +145,7 @@ def _host(
     config: NodeConfig,
     identity: SigningKey,
     meter: SharedMeter,
-    gate: Membership,
+    gate: PeerMembership,
     clock_ms: Callable[[], int],
 ) -> RelayHost:
     bounds = net_config_of(config)

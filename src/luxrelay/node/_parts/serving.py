@@ -9,7 +9,7 @@ from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter, pace_here
 from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._relay.limits.meters import Meters
-from luxrelay._relay.membership import Membership
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._settings.field import arguments_for, values_in
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
@@ -59,7 +59,7 @@ def meter_of(config: NodeConfig) -> SharedMeter:
     return SharedMeter(_budgets(config), known_hosts=known_hosts(config), pace=pace_here())
 
 
-def _peer_meter(config: NodeConfig, membership: Membership) -> PeerMeter:
+def _peer_meter(config: NodeConfig, membership: PeerMembership) -> PeerMeter:
     return PeerMeter(
         _budgets(config),
         known_hosts=known_hosts(config),
@@ -73,7 +73,7 @@ def _budgets(config: NodeConfig) -> CostConfig:
     return CostConfig(**arguments_for(CostConfig, values_in(config.sync_limits)))
 
 
-def meters_of(config: NodeConfig, membership: Membership) -> Meters:
+def meters_of(config: NodeConfig, membership: PeerMembership) -> Meters:
     """Return the meters of a configuration, with full buckets."""
     return Meters(meter_of(config), _peer_meter(config, membership))
 

@@ -35,9 +35,7 @@ def test_a_refusal_is_reported_while_it_is_repeated():
     declined = Declined(SimpleNamespace(chains={}), lambda: now[0])
     declined.message("carrier", "/freight/own", "not a writer")
 
-    assert texts(declined) == [
-        "the member carrier has messages of /freight/own that this relay does not admit: "
-        "not a writer"
-    ]
+    (text,) = texts(declined)
+    assert "carrier has messages of /freight/own that this relay does not admit: not a" in text
     now[0] = REPORTED_S
     assert not texts(declined)

@@ -13,7 +13,7 @@ from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.receiver import Receiver
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
-from luxrelay._relay.membership import Membership
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable
@@ -60,7 +60,7 @@ class Relay:
             policies=None,
             ingest=paths.ingest,
             own=OwnSelection(hosted, frozenset(), others_whole=True, fetches=True),
-            membership=Membership(b"own", [b"peer"]),
+            membership=PeerMembership(b"own", [b"peer"]),
             meter=None,
             declined=None,
             sign=None,

@@ -207,7 +207,7 @@ function showConsortium(consortium) {
     make("td", "", relay.member),
     peerCell(relay.peer_id),
     make("td", relay.link === "self" || LINKED.includes(relay.link) ? "" : "warn", relay.link),
-    make("td", "n", whole.format(relay.lag_messages)),
+    make("td", "n", relay.lag_messages === null ? "?" : whole.format(relay.lag_messages)),
     make("td", "n", relay.lag_messages ? span(relay.lag_s) : "–"),
     make("td", relay.version === consortium.version ? "n" : "n warn", relay.version ? whole.format(relay.version) : "–"),
   )));
