@@ -17,7 +17,7 @@ from luxrelay._os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Message, SubscriberConfig
 from luxrelay.client._blocking.loop_thread import LoopThread
-from luxrelay.client._core.reader.saved import SavedLane
+from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
 from luxrelay.client._state.position_log import parse_log
 from luxrelay.errors import ClientFileError
@@ -122,7 +122,7 @@ def test_a_kill_after_any_message_repeats_what_save_every_allows(relay, topic, l
         for handled in range(60):
             read(subscriber, 1)
             assert (
-                saved(file.read_bytes()).lanes.get(lane, SavedLane(lane)).seq
+                saved(file.read_bytes()).lanes.get(lane, HandledLane(lane)).seq
                 == handled - handled % every
             )
 
@@ -161,7 +161,7 @@ def test_a_torn_log_repeats_and_never_skips(relay, topic, file):
 
     def handled(data):
         position = saved(data)
-        lane = position.lanes.get(signer.namespace_id, SavedLane(signer.namespace_id))
+        lane = position.lanes.get(signer.namespace_id, HandledLane(signer.namespace_id))
         missing = {n for first, last in lane.gaps for n in range(first, last + 1)}
         return set(range(1, lane.seq + 1)) - missing
 
@@ -187,7 +187,7 @@ def test_the_log_is_compacted(relay, topic, lane, file, monkeypatch):
             read(subscriber, 1)
             snapshot, _, log = file.read_bytes().partition(b"\n")
             assert len(log) < 200 + max(1000, len(snapshot))
-            assert saved(file.read_bytes()).lanes.get(lane, SavedLane(lane)).seq == handled
+            assert saved(file.read_bytes()).lanes.get(lane, HandledLane(lane)).seq == handled
 
 
 def test_a_full_disk_is_reported_and_loses_nothing(relay, topic, lane, file, monkeypatch):

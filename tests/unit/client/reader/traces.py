@@ -26,7 +26,7 @@ from luxrelay.client._core.reader.actions import (
 )
 from luxrelay.client._core.reader.lanes import LaneTable
 from luxrelay.client._core.reader.machine import Reader
-from luxrelay.client._core.reader.saved import SavedLane
+from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.subscriptions import opening
 from luxrelay.client._wire.events import Began
@@ -102,7 +102,7 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
             return {"type": "withheld", "relay": x.relay, "witness": x.witness, **span(x)}
         case Missed():
             return {"type": "missed", "sinceMs": time(x.since_ms)}
-        case SavedLane():
+        case HandledLane():
             return {"type": "lane", "name": lane(x.name), "position": position(x)}
         case Started():
             return {"type": "started", "lanes": positions(x.lanes)}

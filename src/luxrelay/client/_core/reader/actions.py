@@ -9,7 +9,7 @@ from luxrelay._model.events import Progress
 from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.seq_ranges import SeqRanges
-from luxrelay.client._core.reader.saved import SavedLane
+from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client.values import Event, Message
 
 
@@ -22,10 +22,10 @@ class Passed(NamedTuple):
 class Started(NamedTuple):
     """The lanes that a start has passed over; they are saved before anything is delivered."""
 
-    lanes: Sequence[SavedLane]
+    lanes: Sequence[HandledLane]
 
 
-Item = Event | Passed | SavedLane | Started | Progress
+Item = Event | Passed | HandledLane | Started | Progress
 
 
 class FetchRanges(NamedTuple):

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from luxrelay._model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.reader.actions import FetchRanges, Lacks, Leave, Prove, Steps
-from luxrelay.client._core.reader.search import Found, GapSearch
+from luxrelay.client._core.reader.search import Fetched, GapSearch
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.witnesses.claims import LOOKUPS_MAX, TURN_PERIODS, HeadClaim, HeadClaims
 from luxrelay.client.values import Message
@@ -139,7 +139,7 @@ class EndCheck:
                 continue
             if (proof := (yield from self._proof(witness, claim))) is None:
                 return
-            yield from self._fetch_up_to(witness, proof, found := Found(room))
+            yield from self._fetch_up_to(witness, proof, found := Fetched(room))
             if found.is_full:
                 return
             self.claims.drop(witness, claim, table.now)
@@ -164,7 +164,7 @@ class EndCheck:
         self.claims.answered(witness, claim, self.table.now, turn_s, shows=shows)
         return proof
 
-    def _fetch_up_to(self, witness: int, proof: Message, found: Found) -> Steps[None]:
+    def _fetch_up_to(self, witness: int, proof: Message, found: Fetched) -> Steps[None]:
         table, header, name = self.table, proof.header, proof.header.namespace_id
         lane = table.get(name, proof.parent)
         table.senders.wants(proof)

@@ -31,7 +31,7 @@ from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.seq_ranges import GAPS_MAX, inside, minus, union, within
 from luxrelay.client._core.reader.actions import Item, Passed
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
-from luxrelay.client._core.reader.saved import RetiredLanes, SavedLane
+from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.reader.verdicts import GapVerdict
 from luxrelay.client._core.senders import KnownSenders
@@ -44,7 +44,7 @@ _RECENT_MS: Final = 600_000
 
 
 @dataclass(slots=True)
-class Lane(SavedLane):
+class Lane(HandledLane):
     """What a reader knows of one lane, beside what is saved."""
 
     is_fresh: bool = False
@@ -106,7 +106,7 @@ class LaneTable:
 
     def __init__(
         self,
-        saved: Iterable[SavedLane],
+        saved: Iterable[HandledLane],
         topics: Collection[NamespaceId],
         memory: ReaderMemory,
         start_of: Callable[[NamespaceId | None, str | None], TopicStart],
@@ -159,11 +159,11 @@ class LaneTable:
         lane.parent = lane.parent or parent
         return lane
 
-    def position(self, name: NamespaceId) -> SavedLane:
+    def position(self, name: NamespaceId) -> HandledLane:
         """Return what is saved of a lane."""
-        return SavedLane(*self.lanes[name].fields())
+        return HandledLane(*self.lanes[name].fields())
 
-    def start(self, name: NamespaceId, seq: int, newest_ms: int, until_ms: int) -> SavedLane:
+    def start(self, name: NamespaceId, seq: int, newest_ms: int, until_ms: int) -> HandledLane:
         """Begin a lane behind a sequence that a relay has chosen, and that it dates so."""
         if newest_ms > self.clock_ms + CLOCK_ERROR_MS:  # no witness could show that it is false
             newest_ms = self.clock_ms

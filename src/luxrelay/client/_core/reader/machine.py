@@ -27,7 +27,7 @@ from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.client._core.reader.actions import Started, Steps
 from luxrelay.client._core.reader.ends import EndCheck
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, LaneTable
-from luxrelay.client._core.reader.search import Found, GapSearch, StreamState
+from luxrelay.client._core.reader.search import Fetched, GapSearch, StreamState
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.witnesses.claims import HeadClaims
 from luxrelay.client._wire.events import Began
@@ -164,7 +164,7 @@ class Reader:
         if found and not message.contested:
             yield from self.search.name(stream.relay, name, found)
 
-    def _approach(self, message: Message) -> Steps[Found | None]:
+    def _approach(self, message: Message) -> Steps[Fetched | None]:
         """Bring a lane to just below a message; return what the stream's relay has left out."""
         table, name, seq = self.table, message.header.namespace_id, message.header.seq
         table.senders.wants(message)  # which tells whose lane a hole is in
@@ -234,13 +234,13 @@ class Reader:
             lane.evicted_to = last
         ranges = union(within(lane.gaps, first, last), within([(first, last)], lane.seq + 1, last))
         yield from self.search.fill(
-            gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), Found()
+            gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), Fetched()
         )
         yield from self.search.name(source, name, skipped)
 
-    def _skipped(self, name: NamespaceId, last: int, parent: NamespaceId | None) -> Steps[Found]:
+    def _skipped(self, name: NamespaceId, last: int, parent: NamespaceId | None) -> Steps[Fetched]:
         """Fill the hole up to a sequence that the stream has passed without declaring a gap."""
-        found = Found()
+        found = Fetched()
         while (lane := self.table.get(name, parent)).seq < last:
             hole = Gap(name, lane.seq + 1, last, "missing", None, parent)
             was_read = lane.is_fresh and self.search.has_forgotten

@@ -24,7 +24,7 @@ _ROW: Final = struct.Struct(f">{_KEY_BYTES}sQQQ")
 
 
 @dataclass(slots=True)
-class SavedLane:
+class HandledLane:
     """The position in one lane."""
 
     name: NamespaceId
@@ -87,7 +87,7 @@ class RetiredLanes:
         """Return the sequence, the date and the origin of a lane, if it is remembered."""
         return self._ends.get(lane[-_KEY_BYTES:])
 
-    def add(self, lane: SavedLane) -> None:
+    def add(self, lane: HandledLane) -> None:
         """Remember the end of a lane; one with an open gap is read again instead."""
         self.discard(lane.name)
         if lane.seq and not lane.gaps:

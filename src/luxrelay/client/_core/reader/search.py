@@ -47,7 +47,7 @@ class StreamState:
 
 
 @dataclass(slots=True)
-class Found:
+class Fetched:
     """The new messages of one search, and the first relay that gave one."""
 
     limit: int = 0
@@ -83,7 +83,7 @@ class GapSearch:
         return [(own + step) % count for step in range(1, count)]
 
     def fill(
-        self, gap: Gap, ranges: SeqRanges, relays: Sequence[int], given: _Answers, found: Found
+        self, gap: Gap, ranges: SeqRanges, relays: Sequence[int], given: _Answers, found: Fetched
     ) -> Steps[None]:
         """Deliver what the relays have of a new gap, and report the rest."""
         table, name = self.table, gap.namespace_id
@@ -122,7 +122,7 @@ class GapSearch:
         self,
         fetch: FetchRanges,
         relays: Sequence[int],
-        found: Found,
+        found: Fetched,
         lacking: Callable[[int, int, _Answers], None],
         answers: _Answers = (),
     ) -> Steps[None]:
@@ -159,7 +159,7 @@ class GapSearch:
         window_ms = max(answer.window_ms, table.horizon_ms + 1, stream.expired_ms + 1)
         return answer._replace(window_ms=window_ms)
 
-    def take_fetched(self, relay: int, message: Message, found: Found) -> None:
+    def take_fetched(self, relay: int, message: Message, found: Fetched) -> None:
         """Deliver a message that a relay was asked for, unless it has a hole below it."""
         table, header = self.table, message.header
         message = replace(message, late=False, completes=False, contested=False)
@@ -171,7 +171,7 @@ class GapSearch:
             found.count, found.last = found.count + 1, max(found.last, header.seq)
             found.newest_ms = max(found.newest_ms, header.timestamp)
 
-    def newer(self, fetch: FetchRanges, relays: Sequence[int], found: Found) -> Steps[None]:
+    def newer(self, fetch: FetchRanges, relays: Sequence[int], found: Fetched) -> Steps[None]:
         """Deliver what was signed again in a range; each relay is asked for all of it."""
         for relay in relays:
             yield from self._search(fetch, [relay], found, lambda *_: None)
@@ -180,7 +180,7 @@ class GapSearch:
         """Ask all relays for the open gaps; those of an earlier run no stream would fill."""
         table = self.table
         for name in list(table.unsettled):
-            source, found = self.stream.relay, Found()
+            source, found = self.stream.relay, Fetched()
             if (lane := table.lanes.get(name)) is not None and lane.gaps:
                 yield from self._refill_lane(name, lane, found)
             if (lane := table.lanes.get(name)) is not None and lane.doubt:
@@ -188,13 +188,13 @@ class GapSearch:
                 if self._has_waited(since):
                     lane.doubt = None
                 fetch = FetchRanges(0, name, [(1, seq - 1)], 0, newest_ms + 1, True, False)
-                yield from self.newer(fetch, self.others, Found())
+                yield from self.newer(fetch, self.others, Fetched())
             if (lane := table.lanes.get(name)) is None or not (lane.gaps or lane.doubt):
                 del table.unsettled[name]
             if lane is not None and lane.skipped_by == source:
                 yield from self.name(source, name, found)
 
-    def _refill_lane(self, name: NamespaceId, lane: Lane, found: Found) -> Steps[None]:
+    def _refill_lane(self, name: NamespaceId, lane: Lane, found: Fetched) -> Steps[None]:
         table, pending = self.table, [0]
         wait = lane.wait if lane.wait and lane.wait[1] >= lane.gaps[0][0] else None
         waited_to = wait[1] if wait and self._has_waited(wait[0]) else 0
@@ -221,7 +221,7 @@ class GapSearch:
     def _has_waited(self, since: float) -> bool:
         return self.table.now - since >= WAIT_PERIODS * self.period_s
 
-    def name(self, accused: int, name: NamespaceId, found: Found) -> Steps[bool]:
+    def name(self, accused: int, name: NamespaceId, found: Fetched) -> Steps[bool]:
         """Name a relay for messages that another has given, and leave it, unless it is excused."""
         stream = self.stream
         if not found.count or accused != stream.relay or found.relay == accused:

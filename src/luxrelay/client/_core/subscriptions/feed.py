@@ -36,7 +36,7 @@ from luxrelay.client._core.reader.actions import (
 )
 from luxrelay.client._core.reader.ends import Load
 from luxrelay.client._core.reader.lanes import ReaderMemory
-from luxrelay.client._core.reader.saved import SavedLane
+from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, may_retry
 from luxrelay.client._core.subscriptions.fetcher import RangeFetcher, lacks_payload, with_payload
@@ -58,7 +58,7 @@ class Reached(NamedTuple):
     topics: Sequence[NamespaceId]
 
 
-Queued = Event | Reached | Passed | SavedLane
+Queued = Event | Reached | Passed | HandledLane
 
 
 class FeedTarget(Protocol):

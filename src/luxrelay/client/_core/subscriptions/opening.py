@@ -16,7 +16,7 @@ from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.reader.actions import Item
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, LaneTable, ReaderMemory, TopicStart
 from luxrelay.client._core.reader.machine import Reader, Settings
-from luxrelay.client._core.reader.saved import SavedLane
+from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.relay_choice import may_retry
 from luxrelay.client._core.subscriptions.position import SubscriberPosition, TopicProgress
 from luxrelay.client._core.subscriptions.relay_heads import Heads, RelayHeads
@@ -84,7 +84,7 @@ class FeedOpening:
         is_listed = self._first_heads is not None and len(heads) <= self._lanes_max
         # Asking a relay for ``latest`` would also skip the new lanes of the other topics.
         for topic in added if self._resumes or (is_listed and names_starts) else ():
-            position.lanes.setdefault(topic, SavedLane(topic))
+            position.lanes.setdefault(topic, HandledLane(topic))
         self.is_prepared = True
 
     async def _start_at_heads(self, own: Heads) -> None:
@@ -100,7 +100,7 @@ class FeedOpening:
             if seq and lane not in self._position.lanes:
                 # A displaced message may be newer than the head, and still precede the start.
                 origin = seq, max(newest_ms, now_ms)
-                self._position.set(SavedLane(lane, head.parent_id, seq, seq, newest_ms, origin))
+                self._position.set(HandledLane(lane, head.parent_id, seq, seq, newest_ms, origin))
 
     def reader(self, memory: ReaderMemory, emit: Callable[[Item], None]) -> Reader:
         """Return the feed's reader, once all feeds are prepared."""

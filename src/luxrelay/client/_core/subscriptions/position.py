@@ -33,7 +33,7 @@ from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, without
 from luxrelay.client._core.owners.values import SavedPolicies, saved_of_json, saved_to_json
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
-from luxrelay.client._core.reader.saved import RetiredLanes, SavedLane
+from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
 from luxrelay.client.values import Message
 
 _PROGRESS: Final = bytes(NAMESPACE_BYTES).hex()
@@ -46,7 +46,7 @@ def message_record(header: MsgHeader) -> bytes:
     return f'["{lane}",{header.seq},{header.timestamp},"{name}"]'.encode()
 
 
-def lane_record(lane: SavedLane, *late: str | int) -> bytes:
+def lane_record(lane: HandledLane, *late: str | int) -> bytes:
     """Return the record of a lane's whole state."""
     state = lane.seq, [lane.dated_seq, lane.newest_ms, lane.origin, lane.quiet], lane.gaps
     return json.dumps([lane.name.hex(), *state, *late], separators=(",", ":")).encode()
@@ -76,7 +76,7 @@ class SubscriberPosition:
     """A record for each lane, and the times of each topic."""
 
     def __init__(self, topics: Collection[NamespaceId] = ()) -> None:
-        self.lanes: OrderedDict[NamespaceId, SavedLane] = OrderedDict()
+        self.lanes: OrderedDict[NamespaceId, HandledLane] = OrderedDict()
         """The lane that moved last is last. Parents are known only if there are several topics."""
         self.ids, self.retired = HandledMessages(), RetiredLanes()
         self.since_ms: dict[NamespaceId, int] = {}
@@ -89,7 +89,7 @@ class SubscriberPosition:
         self.policies: SavedPolicies = {}
         """Kept also by a run without ``owners``, so that no relay can lead a later one back."""
 
-    def set(self, lane: SavedLane) -> None:
+    def set(self, lane: HandledLane) -> None:
         """Replace the record of a lane."""
         old, parent = self.lanes.get(lane.name), lane.parent
         self.lanes[lane.name], lane.parent = lane, old.parent if old else None
@@ -109,10 +109,10 @@ class SubscriberPosition:
         self.ids.add(name, header.timestamp)
         return [lane_record(lane, name.hex(), header.timestamp)] if message.late else []
 
-    def _get(self, name: NamespaceId) -> SavedLane:
-        return self.lanes.get(name) or self.lanes.setdefault(name, SavedLane(name))
+    def _get(self, name: NamespaceId) -> HandledLane:
+        return self.lanes.get(name) or self.lanes.setdefault(name, HandledLane(name))
 
-    def _pass(self, name: NamespaceId, seq: int, time_ms: int) -> SavedLane:
+    def _pass(self, name: NamespaceId, seq: int, time_ms: int) -> HandledLane:
         if seq > (lane := self._get(name)).seq:
             self.lanes.move_to_end(name)
         lane.advance(seq, time_ms)
@@ -120,7 +120,7 @@ class SubscriberPosition:
             lane.quiet = without(lane.quiet, seq)
         return lane
 
-    def note_parent(self, lane: SavedLane, parent: NamespaceId | None) -> None:
+    def note_parent(self, lane: HandledLane, parent: NamespaceId | None) -> None:
         """Remember a lane's topic, whose horizon may differ from that of the others."""
         if len(self.topics) > 1 and parent in self.topics:
             lane.parent = parent
@@ -248,4 +248,4 @@ class SubscriberPosition:
         (origin_seq, origin_ms), quiet = more or (old.origin, ())
         seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
         origin = int(origin_seq), int(origin_ms)
-        self.set(SavedLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet)))
+        self.set(HandledLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet)))

@@ -38,7 +38,7 @@ from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.reader.actions import Passed
 from luxrelay.client._core.reader.lanes import ReaderMemory
-from luxrelay.client._core.reader.saved import SavedLane
+from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
@@ -193,7 +193,7 @@ class ClientSubscription(Activity):
         self._take_back()
         # What follows the last message; without it the next run might report a loss.
         for event in self._queue if self._in_hand is None else ():
-            if not isinstance(event, Reached | Passed | SavedLane | Live):
+            if not isinstance(event, Reached | Passed | HandledLane | Live):
                 break
             self._note(event)
         await self._log.compact()
@@ -350,7 +350,7 @@ class ClientSubscription(Activity):
                 self._reach(event)
             case Passed(message):
                 self._record(message)
-            case SavedLane(name, parent):
+            case HandledLane(name, parent):
                 # Every feed has a lane whose topic was unknown, and only one reads it.
                 if parent is not None or self.position.lanes.get(name, event).parent is None:
                     self.position.set(event)
