@@ -11,6 +11,9 @@ const SUPPLIED = /(Options|Store)$/;
 
 const text = (node) => node?.getText().replace(/\s+/g, " ") ?? "";
 const variants = (type) => (type && ts.isUnionTypeNode(type) ? type.types.flatMap(variants) : [type]);
+/** Whether a type is another one with further members, as in `A & { b?: B }`. */
+const isExtension = (type) =>
+  type && ts.isIntersectionTypeNode(type) && type.types.slice(1).every(ts.isTypeLiteralNode);
 const isPrivate = (node) => ts.getCombinedModifierFlags(node) & ts.ModifierFlags.NonPublicAccessibilityModifier;
 
 /** Returns facts as lines: `has` may only grow in later releases, and `needs` may only shrink. */
@@ -64,7 +67,7 @@ export function surfaceOf(dist) {
         }
         if (node.members) members(name, node.members, SUPPLIED.test(name));
         else if (node.parameters) signature(name, node, true);
-        else type(name, node.type, true);
+        else for (const part of isExtension(node.type) ? node.type.types : [node.type]) type(name, part, true);
       }
     }
   }
