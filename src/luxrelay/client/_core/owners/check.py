@@ -18,13 +18,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from luxrelay._model.events import Refused
 from luxrelay.bus import Code, NamespaceId, lane
 from luxrelay.bus.policy import default_policy_hash
-from luxrelay.client._core.owners.watch import PolicyWatch
+from luxrelay.client._core.owners.watch import PolicyWatch, SavedPolicies
 from luxrelay.client._core.relay_choice import FAULTS, may_retry
 from luxrelay.client.values import Event, Message
 
 if TYPE_CHECKING:
     from luxrelay.client._core.client import ClientCore
-    from luxrelay.client._core.owners.values import SavedPolicies
     from luxrelay.client._core.ports import ReadRelay
 
 REMEMBERED_MAX: Final = 4096

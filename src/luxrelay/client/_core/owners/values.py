@@ -10,12 +10,10 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_chain import Version
 from luxrelay.bus._topic_warning import topic_warning
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.owners.watch import SavedPolicies
 from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.errors import ClientArgumentError, PolicyError
-
-SavedPolicies = dict[NamespaceId, tuple[bytes, Version]]
-"""For each topic, the owner that was named and the newest version."""
 
 
 def checked_owners(given: object) -> dict[str, bytes]:

@@ -9,18 +9,20 @@ waited for only briefly. Rounds begin when messages arrive, so an idle topic cos
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
-from luxrelay.bus import topic_namespace
+from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._owner_policy import OwnerPolicy
 from luxrelay.bus._policy_chain import Version
 from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage
 from luxrelay.client._core.activity import Activity
 from luxrelay.client._core.backoff import WAIT_S, patiently
-from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.relay_choice import may_retry
+from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._core.ports import Limits, ReadRelay, Runtime
+from luxrelay.client._core.relay_choice import RelayChoice, may_retry
 from luxrelay.errors import (
     ClientRefusedError,
     ClientRemoteError,
@@ -28,15 +30,26 @@ from luxrelay.errors import (
     PolicyError,
 )
 
-if TYPE_CHECKING:
-    from luxrelay.client._core.client import ClientCore
-
+SavedPolicies = dict[NamespaceId, tuple[bytes, Version]]
+"""For each topic, the owner that was named and the newest version."""
 FRESH_PERIODS: Final = 3
 """No message is judged by a round that began longer ago."""
 _REST_S: Final = 0.2
 """Between two rounds."""
 _LATE_SHARE: Final = 0.1
 """Of a period: how long a round waits for a relay that is late."""
+
+
+class _WatchingClient(Protocol):
+    """What a watch needs of the `ClientCore` that keeps it."""
+
+    runtime: Runtime
+    explain: Callable[[Exception], None]
+    failover_s: float
+    network: NetworkIdentity
+
+    def relays_for(self, topics: Sequence[str]) -> RelayChoice[ReadRelay]: ...
+    async def limits(self, relays: RelayChoice[ReadRelay], relay: ReadRelay) -> Limits: ...
 
 
 @dataclass(slots=True)
@@ -57,7 +70,7 @@ class _Source:
 class PolicyWatch(Activity):
     """Asks nothing until `refresh` is called."""
 
-    def __init__(self, core: ClientCore[ReadRelay], name: str, owner: bytes) -> None:
+    def __init__(self, core: _WatchingClient, name: str, owner: bytes) -> None:
         super().__init__(core)
         self.name, self._core, self._relays = name, core, core.relays_for([name])
         self.policy = self._merged = OwnerPolicy(topic_namespace(name), owner)

@@ -31,7 +31,8 @@ from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, without
-from luxrelay.client._core.owners.values import SavedPolicies, saved_of_json, saved_to_json
+from luxrelay.client._core.owners.values import saved_of_json, saved_to_json
+from luxrelay.client._core.owners.watch import SavedPolicies
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
 from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
 from luxrelay.client.values import Message
