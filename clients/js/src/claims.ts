@@ -9,11 +9,15 @@ const UNPROVEN_MAX = 4;
 export interface Claim {
   /** The oldest head that is still owed; a lane that keeps changing would otherwise never be overdue. */
   readonly head: LaneEnd;
-  readonly since: number;
+  since: number;
   newest: LaneEnd;
+  newestSince: number;
   /** The reader's own relay says that it has the message too. */
   isHeld?: boolean;
 }
+
+const differ = (x: LaneEnd, y: LaneEnd): boolean =>
+  x.latestSeq !== y.latestSeq || x.latestTimestamp !== y.latestTimestamp;
 
 export class Claims {
   readonly lanes = new Map<string, Claim>();
@@ -33,9 +37,10 @@ export class Claims {
   add(head: LaneEnd): void {
     if (!this.isOwed(head)) return;
     const [known, since] = [this.lanes.get(head.lane), this.now()];
-    if (known) known.newest = head;
-    else if (this.lanes.size >= LANES_MAX || since < this.ignoredUntil) [this.cursor, this.lossy] = [undefined, true];
-    else this.lanes.set(head.lane, { head, since, newest: head });
+    if (known) {
+      if (differ(head, known.newest)) [known.newest, known.newestSince] = [head, since];
+    } else if (this.lanes.size >= LANES_MAX || since < this.ignoredUntil) [this.cursor, this.lossy] = [undefined, true];
+    else this.lanes.set(head.lane, { head, since, newest: head, newestSince: since });
   }
 
   /** Notes that all heads up to a cursor have been added. */
@@ -43,10 +48,12 @@ export class Claims {
     if (!this.lossy) this.cursor = { text, at };
   }
 
-  /** Ends a claim; a newer head of its lane takes its place. */
-  settle({ head, newest }: Claim): void {
-    const isOther = newest.latestSeq !== head.latestSeq || newest.latestTimestamp !== head.latestTimestamp;
-    if (this.lanes.delete(head.lane) && isOther) this.add(newest);
+  /** Ends a claim; a newer head of its lane follows, with the time that it has waited. */
+  settle({ head, newest, newestSince }: Claim): void {
+    if (!this.lanes.delete(head.lane) || !differ(head, newest)) return;
+    this.add(newest);
+    const later = this.lanes.get(head.lane);
+    if (later) later.since = later.newestSince = newestSince;
   }
 
   /** Ends the claims that were met; returns those of at least this age, the newest first. */

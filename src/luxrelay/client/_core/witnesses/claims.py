@@ -34,6 +34,7 @@ class HeadClaim:
     since: float
     newest: ReportedHead
     """It takes the place of ``end`` later; replacing that at once would restart the wait."""
+    newest_since: float
     is_held: bool = False
     """The reader's own relay says that it has the message too."""
 
@@ -91,9 +92,10 @@ class HeadClaims:
         claims = account.claims
         for end in filter(self._is_owed, ends):
             if (known := claims.get(end.lane)) is not None:
-                known.newest = end
+                if end != known.newest:
+                    known.newest, known.newest_since = end, now
             elif len(claims) < CLAIMS_MAX and now >= account.ignored_until:
-                claims[end.lane] = HeadClaim(end, now, end)
+                claims[end.lane] = HeadClaim(end, now, end, now)
             else:
                 account.lose_claims()
 
@@ -106,9 +108,12 @@ class HeadClaims:
         return sorted(aged, key=lambda each: -each.end.timestamp)
 
     def drop(self, witness: int, claim: HeadClaim, now: float) -> None:
-        """Drop a claim; a later head of its lane begins to wait."""
-        if self.accounts[witness].claims.pop(claim.end.lane, None) and claim.newest != claim.end:
+        """Drop a claim; a later head of its lane follows, with the time that it has waited."""
+        claims = self.accounts[witness].claims
+        if claims.pop(claim.end.lane, None) and claim.newest != claim.end:
             self.add(witness, [claim.newest], now)
+            if later := claims.get(claim.end.lane):
+                later.since = later.newest_since = claim.newest_since
 
     def answered(
         self, witness: int, claim: HeadClaim, now: float, turn_s: float, *, shows: bool | None
