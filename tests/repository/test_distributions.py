@@ -23,8 +23,8 @@ ROOT = Path(__file__).resolve().parents[2]
 BASE = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXCLUDED = BASE["tool"]["hatch"]["build"]["targets"]["wheel"]["exclude"]
 NEED_MORE = {
-    "archive", "cluster", "completion", "demo", "dev", "head", "node", "query", "sim", "store",
-    "sync", "vectors",
+    "archive", "cluster", "completion", "consortium", "demo", "dev", "head", "node", "query", "sim",
+    "store", "sync", "vectors",
 }  # fmt: skip
 """Commands that the base alone does not have."""
 IMPORT_ALL = """
