@@ -1,0 +1,85 @@
+"""A partner that floods or stalls takes neither the store nor the time of the others."""
+
+import time
+from random import Random
+
+import psutil
+import pytest
+from partner_lies import FLOODS
+from tests.history.relays import wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+ORDERS, OWN = "/freight/1/orders", "/shipper/1/own"
+MIB = 2**20
+FLOOD_S = 15
+BOUND_S = 15
+
+
+def reaches(source, target, topic, payload):
+    with source.application() as client:
+        client.publish(topic, payload, timeout_s=BOUND_S)
+    wait_for(lambda: payload in target.payloads(topic), f"the arrival of {topic}", BOUND_S)
+
+
+@pytest.mark.parametrize("flood", FLOODS)
+def test_a_flood_evicts_nothing_of_others_and_leaves_them_room(firms, new_partner, flood):
+    (shipper,), (carrier,), liar = firms.found("shipper"), firms.found("carrier"), new_partner()
+    for relay in firms.relays:
+        relay.set("store", max_storage_bytes=24 * MIB, namespace_quota_bytes=12 * MIB)
+        relay.set("store", lanes_max=800)
+    firms.start(shipper)
+    reaches(shipper, shipper, OWN, b"private")
+    reaches(shipper, shipper, ORDERS, b"history")
+    firms.start(carrier)
+    reaches(shipper, carrier, ORDERS, b"of the shipper")
+    reaches(carrier, shipper, ORDERS, b"of the carrier")
+
+    enough = 80 if flood == "many-bytes" else 12  # for more than the store has room
+    with liar.flooding(shipper.address, FLOODS[flood](ORDERS)) as answered:
+        wait_for(lambda: len(answered) > enough, "the flood")
+        # Each needs a new lane, and most a new topic.
+        reaches(shipper, shipper, OWN, b"private, later")
+        reaches(shipper, carrier, "/freight/1/new-at-shipper", b"new")
+        reaches(carrier, shipper, "/freight/1/new-at-carrier", b"new")
+        reaches(carrier, shipper, ORDERS, b"later")
+    assert shipper.payloads(OWN) == {b"private", b"private, later"}
+    for relay in firms.relays:
+        honest = {b"history", b"of the shipper", b"of the carrier", b"later"}
+        assert honest - relay.payloads(ORDERS) == set(), relay.name
+        assert relay.health()[0] == 200
+
+
+@pytest.mark.parametrize("flood", ["false-signatures", "endless-comparison"])
+def test_a_flood_that_stores_nothing_gets_a_part_of_one_core(firms, new_partner, flood):
+    """A busy machine can only make it pass. Without a limit the relay uses all that it gets."""
+    (shipper,), liar = firms.found("shipper"), new_partner()
+    firms.start(shipper)
+    with shipper.application() as client:
+        for number in range(5_000):
+            client.send(ORDERS, b"%d" % number)
+    process = psutil.Process(shipper.pid)
+    with liar.flooding(shipper.address, FLOODS[flood](ORDERS)) as answered:
+        time.sleep(FLOOD_S / 3)  # its first burst is free
+        before = sum(process.cpu_times()[:2])
+        time.sleep(FLOOD_S)
+        assert sum(process.cpu_times()[:2]) - before < 0.7 * FLOOD_S
+    assert answered
+
+
+@pytest.mark.parametrize("habit", ["reads", "keeps"])
+def test_a_partner_that_takes_nothing_delays_nobody_and_catches_up(firms, new_partner, habit):
+    (shipper,), (carrier,), slow = firms.found("shipper"), firms.found("carrier"), new_partner()
+    firms.start(shipper, carrier)
+    slow.visit(shipper.address)
+    wait_for(lambda: slow.compared, "its link")
+    setattr(slow, habit, False)
+    payloads = {b"p" + Random(number).randbytes(60_000) for number in range(300)}
+    with shipper.application() as client:  # twice what a link keeps for a peer
+        for each in payloads:
+            client.send(ORDERS, each)
+    reaches(shipper, carrier, "/freight/1/beside", b"in time")
+    wait_for(lambda: carrier.payloads(ORDERS) == payloads, "the arrival", every_s=1)
+    assert shipper.health()[0] == 200
+    slow.received.clear()
+    setattr(slow, habit, True)
+    wait_for(lambda: slow.payloads() >= payloads, "its catching up")

@@ -1,0 +1,360 @@
+"""`MockPartner`: a peer on loopback that records all it is sent, and sends what a test chooses.
+
+It has real libp2p and the frames of the link, but no store and no rules. At each relay that it
+visits it subscribes to everything, and it accepts every protocol that the source names. Its loop
+has a thread of its own, so its methods block. `partner_questions` and `partner_lies` use it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import grpc
+import trio
+from ports import held_port
+
+import luxrelay
+from luxrelay._cluster.erasure.streams import ERASURES
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.selection import Selection, Share
+from luxrelay._cluster.link.wire import Kind
+from luxrelay._cluster.peer_fitness import FITNESS
+from luxrelay._cluster.replicas import wire as storage
+from luxrelay._cluster.revocations import REVOCATIONS
+from luxrelay._model.fitness import Service
+from luxrelay._relay.groups import exchange as groups
+from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.errors import LuxRelayError
+from luxrelay.gossip import PeerId
+from luxrelay.net.addresses import parse_peer_address
+from luxrelay.net.config import MESHSUB, NetConfig
+from luxrelay.net.hello import HELLO, Hello
+from luxrelay.net.host import RelayHost
+from luxrelay.net.peer_streams import BROKEN
+from luxrelay.net.reconcile import RECONCILE
+from luxrelay.net.streams import FrameDecoder, RelayStream, encode_frame
+from luxrelay.sync import _policy_exchange as policies
+from luxrelay.sync.rpc.stream_kinds import refusal
+
+NETWORK = "devnet"
+WAIT_S = 120
+_FRAME_BYTES_MAX = 64 * 1024 * 1024
+_PAUSE_S = 0.25
+
+
+@cache
+def protocols() -> tuple[str, ...]:
+    """Return those that the source names, so that a new one is recorded without a change here."""
+    texts = (each.read_text() for each in Path(luxrelay.__file__).parent.rglob("*.py"))
+    named = {x for text in texts for x in re.findall(r'"(/lux/[\w/-]+/\d\.\d\.\d)"', text)}
+    return (*sorted(named), *MESHSUB, f"/lux/{NETWORK}/kad/1.0.0")
+
+
+def peer_of(address: str) -> PeerId:
+    parsed, peer = parse_peer_address(address)
+    assert parsed.host == "127.0.0.1"
+    return peer
+
+
+class Received(NamedTuple):
+    """A message that a link has brought."""
+
+    peer: PeerId
+    topic: bytes
+    header: MsgHeader
+    payload: bytes
+
+
+class _Tap:
+    """A stream whose bytes are recorded before they are parsed."""
+
+    def __init__(self, stream: RelayStream, record: bytearray) -> None:
+        self.stream, self._record = stream, record
+        self._decoder, self._writing = FrameDecoder(_FRAME_BYTES_MAX, empty_max=2**32), trio.Lock()
+
+    async def read(self) -> bytes:
+        self._record += (data := await self.stream.receive_some(wire.BATCH_BYTES))
+        return data
+
+    async def frames(self) -> AsyncIterator[bytes]:
+        while data := await self.read():
+            self._decoder.feed(data)
+            for frame in self._decoder.take(2**32):
+                yield frame
+
+    async def send(self, frame: bytes) -> None:
+        async with self._writing:
+            await self.stream.send_all(encode_frame(frame))
+
+
+class _Served:
+    """The link on which a relay has subscribed at the mock."""
+
+    def __init__(self, tap: _Tap) -> None:
+        self.tap, self._turn = tap, trio.Lock()
+        self.waiting = {Kind.ANSWER: deque(), Kind.STORED: deque()}
+
+    async def call(self, frame: bytes) -> bytes | None:
+        """Return the first field of the answer; None if the stream ends first."""
+        put, get = trio.open_memory_channel(1)
+        with suppress(*BROKEN, trio.EndOfChannel):
+            async with self._turn:
+                self.waiting[Kind.STORED if frame[0] == Kind.COMMIT else Kind.ANSWER].append(put)
+                await self.tap.send(frame)
+            return await get.receive()
+        return None
+
+
+class MockPartner:
+    """Its attributes may be changed while it runs; relays are named by their addresses."""
+
+    def __init__(self, number: int = 1) -> None:
+        self.guesses: Sequence[str] = ()
+        """Topics that it subscribes to by name and by id, besides all others."""
+        self.clock_shift_ms = 0
+        self.reads = True
+        """False leaves the links on which it receives open and unread."""
+        self.keeps = True
+        """False answers that it cannot store any message yet."""
+        self.ends_comparisons = True
+        """False never tells a subscriber that it has been offered everything."""
+        self.forges_receipts = False
+        self.received: list[Received] = []
+        self.subscriptions: dict[PeerId, Selection] = {}
+        """What each relay has asked of it."""
+        self.compared: set[tuple[PeerId, str]] = set()
+        """The relays that have offered it everything, each with the link's protocol."""
+        self._records: dict[str, list[bytearray]] = defaultdict(list)
+        self._served: dict[PeerId, _Served] = {}
+        self._seed, self._ready = bytes([0x4D, number]) * 16, threading.Event()
+        self._thread = threading.Thread(target=trio.run, args=(self._run,), daemon=True)
+        self._thread.start()
+        assert self._ready.wait(WAIT_S)
+
+    async def _run(self) -> None:
+        config = NetConfig(
+            listen=(f"/ip4/127.0.0.1/tcp/{held_port()}",),
+            loopback_exempt=True,
+            streams_per_s=10_000,
+            refusals_per_s=10_000,
+        )
+        self._host, self._token = RelayHost(self._seed, config), trio.lowlevel.current_trio_token()
+        for protocol in protocols():
+            self._host.handle(protocol, self._serve)
+        async with trio.open_nursery() as self._nursery:
+            (self.address,) = await self._nursery.start(self._host.run)
+            self._ready.set()
+
+    def _do(self, function, *arguments):
+        return trio.from_thread.run(function, *arguments, trio_token=self._token)
+
+    def _soon(self, function, *arguments) -> None:
+        self._token.run_sync_soon(self._nursery.start_soon, function, *arguments)
+
+    def close(self) -> None:
+        self._token.run_sync_soon(self._nursery.cancel_scope.cancel)
+        self._thread.join(WAIT_S)
+
+    def now_ms(self) -> int:
+        return time.time_ns() // 1_000_000 + self.clock_shift_ms
+
+    def recording(self) -> dict[str, list[bytes]]:
+        """Return all that each stream has brought, by protocol."""
+        return {k: [bytes(x) for x in list(v)] for k, v in self._records.copy().items() if any(v)}
+
+    def payloads(self) -> set[bytes]:
+        return {each.payload for each in self.received.copy()}
+
+    def _tap(self, stream: RelayStream) -> _Tap:
+        self._records[stream.protocol].append(record := bytearray())
+        return _Tap(stream, record)
+
+    # As a receiver.
+
+    def visit(self, relay: str, links: Sequence[str] = (wire.LINK,)) -> None:
+        """Dial a relay and subscribe there, again and again until the mock is closed."""
+        for protocol in links:
+            self._soon(self._keep_subscribed, relay, peer_of(relay), protocol)
+
+    async def _keep_subscribed(self, relay: str, peer: PeerId, protocol: str) -> None:
+        while True:
+            with suppress(*BROKEN):
+                await self._host.dial(relay)
+                tap = self._tap(await self._host.open_stream(peer, protocol))
+                try:
+                    await self._subscribe(tap)
+                finally:
+                    await tap.stream.reset()
+            await trio.sleep(2 * _PAUSE_S)
+
+    def subscription(self, protocol: str) -> bytes:
+        """Return the widest frame that subscribes."""
+        patterns = "/**", "**", *self.guesses
+        whole = frozenset(map(topic_namespace, self.guesses))
+        fields = [b"", *Selection(patterns=patterns, whole=whole, others=Share.WHOLE).encode()]
+        return wire.encode(Kind.SUBSCRIBE, fields if protocol == wire.LINK else fields[4:])
+
+    async def _subscribe(self, tap: _Tap) -> None:
+        await tap.send(self.subscription(tap.stream.protocol))
+        async for frame in tap.frames():
+            while not self.reads:  # noqa: ASYNC110  another thread sets it
+                await trio.sleep(_PAUSE_S)
+            await tap.send(self._answer_link(tap.stream, *wire.decode(frame)))
+
+    def _answer_link(self, stream: RelayStream, kind: Kind, fields: list[bytes]) -> bytes:
+        answer = b""
+        if kind in {Kind.COMMIT, Kind.LIVE, Kind.HISTORY}:
+            found = [
+                Received(stream.peer, topic, MsgHeader.decode(each.header), each.blob)
+                for topic, each in wire.messages_of(fields[kind is Kind.COMMIT :])
+            ]
+            self.received += found
+            answer = b"" if self.keeps else bytes([wire.Disposition.AGAIN]) * len(found)
+            if kind is Kind.COMMIT:
+                ids = [each.header.content_id for each in found]
+                claims = wire.claims_of(fields[0], ids)[1] if fields[0] else []
+                held = bytes([self.forges_receipts]) * len(claims)
+                return wire.encode(Kind.STORED, [answer, held, b"s" * 64 * any(held)])
+        elif kind is Kind.OFFER:
+            answer = b"\x01" * len(fields)
+        elif kind is Kind.COMPARE:
+            answer = bytes(5)
+        elif kind is Kind.COMPARED:
+            self.compared.add((stream.peer, stream.protocol))
+        return wire.encode(Kind.ANSWER, [answer])
+
+    def ask(self, relay: str, protocol: str, frames: Iterable[bytes], wait_s: float = WAIT_S):
+        """Send frames on a new stream; return what comes until it is quiet, None if refused."""
+        return self._do(self._ask, relay, protocol, list(frames), wait_s)
+
+    async def _ask(self, relay: str, protocol: str, frames: list[bytes], wait_s: float):
+        try:
+            await self._host.dial(relay)
+            tap, answer = self._tap(await self._host.open_stream(peer_of(relay), protocol)), b""
+        except LuxRelayError:
+            return None
+        with suppress(*BROKEN), trio.fail_after(WAIT_S):
+            for frame in frames:
+                await tap.send(frame)
+        with trio.move_on_after(wait_s) as scope:
+            while data := await tap.read():
+                answer, scope.deadline = answer + data, trio.current_time() + _PAUSE_S
+        await tap.stream.reset()
+        return answer if answer or scope.cancelled_caught else None
+
+    def is_connected(self, relay: str) -> bool:
+        return trio.from_thread.run_sync(
+            self._host.is_connected, peer_of(relay), trio_token=self._token
+        )
+
+    # As a sender.
+
+    def is_subscribed(self, relay: str) -> bool:
+        """Return whether a relay has its link to the mock open."""
+        return peer_of(relay) in self._served
+
+    def call(self, relay: str, frame: bytes, wait_s: float = WAIT_S) -> bytes | None:
+        """Send a frame on the relay's link once that is open; return the answer, if one comes."""
+        return self._do(self._call, peer_of(relay), frame, wait_s)
+
+    async def _call(self, peer: PeerId, frame: bytes, wait_s: float) -> bytes | None:
+        with trio.move_on_after(wait_s):
+            while peer not in self._served:  # noqa: ASYNC110
+                await trio.sleep(_PAUSE_S / 10)
+            return await self._served[peer].call(frame)
+        return None
+
+    @contextmanager
+    def flooding(self, relay: str, frames: Iterable[bytes]):
+        """Send frames as fast as a relay answers; yield the list of the answers' times."""
+        answered, over = [], threading.Event()
+
+        def flood() -> None:
+            for frame in frames:
+                if over.is_set():
+                    return
+                with suppress(trio.RunFinishedError, trio.Cancelled):
+                    if self.call(relay, frame, 5.0) is not None:
+                        answered.append(time.monotonic())
+
+        (thread := threading.Thread(target=flood, daemon=True)).start()
+        try:
+            yield answered
+        finally:
+            over.set()
+            thread.join(WAIT_S)
+
+    async def _serve(self, stream: RelayStream) -> None:
+        tap = self._tap(stream)
+        with suppress(*BROKEN):
+            if stream.protocol == wire.LINK:
+                await self._serve_link(tap)
+            elif answer := self._answers().get(stream.protocol):
+                async for frame in tap.frames():
+                    await tap.send(answer(frame))
+        while await tap.read():
+            pass
+
+    async def _serve_link(self, tap: _Tap) -> None:
+        peer, served = tap.stream.peer, _Served(tap)
+
+        async def begin() -> None:
+            await served.call(wire.encode(Kind.CURSOR, [b"c" * 16]))
+            if self.ends_comparisons:
+                await served.call(wire.encode(Kind.COMPARED))
+
+        try:
+            async for frame in tap.frames():
+                kind, fields = wire.decode(frame)
+                if kind is Kind.SUBSCRIBE:
+                    self.subscriptions[peer] = Selection.decode(fields[1:])
+                    if self._served.get(peer) is not served:
+                        self._served[peer] = served
+                        self._nursery.start_soon(begin)
+                elif kind in served.waiting:
+                    served.waiting[kind].popleft().send_nowait(fields[0])
+        finally:
+            if self._served.get(peer) is served:
+                del self._served[peer]
+            for each in (put for waiting in served.waiting.values() for put in waiting):
+                each.close()
+
+    def hello(self) -> bytes:
+        return Hello(network=NETWORK, time_ms=self.now_ms(), names_you=True, batches=True).encode()
+
+    def _answers(self) -> dict[str, Callable[[bytes], bytes]]:
+        """Return the answers that make a relay go on, and send the most."""
+        health = {"time": self.now_ms(), "topics": "", "offers": list(Service)}
+        no_orders = {"digest": "0" * 64, "orders": 0, "done": 0, "refused": "", "fault": ""}
+        return {
+            HELLO: lambda _: self.hello(),
+            FITNESS: lambda _: json.dumps(health | {"time": self.now_ms()}).encode(),
+            ERASURES: lambda _: json.dumps(no_orders | {"erased": {}, "checks": True}).encode(),
+            REVOCATIONS: lambda frame: b"{}" if frame == b'"next"' else b'"saved"',
+            groups.GROUPS: lambda frame: groups.encode(
+                groups.Frame(last=True, answers=groups.decode(frame).asks)
+            ),
+            RECONCILE: lambda _: refusal(grpc.StatusCode.UNIMPLEMENTED, "it has nothing"),
+            policies.POLICIES: lambda _: self.policy_question(),
+            storage.STORAGE: self._answer_storage,
+        }
+
+    def policy_question(self) -> bytes:
+        """Return a frame that says that it has a wrong first version for each of its guesses."""
+        ids = map(topic_namespace, self.guesses)
+        return policies.encode(policies.PolicyState(each, 1, (bytes(32),)) for each in ids)
+
+    def _answer_storage(self, frame: bytes) -> bytes:
+        if not isinstance(ask := storage.decode(frame), storage.Ask):
+            return storage.Answer(2**32 - 1, b"\x00").encode()
+        holding = storage.Holding.SYNCED if self.forges_receipts else storage.Holding.WANTED
+        return storage.Answer(ask.number, bytes([holding]) * len(ask.ids), b"s" * 64).encode()

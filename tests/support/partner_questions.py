@@ -1,0 +1,140 @@
+"""What a `MockPartner` can ask of a relay about messages whose ids and topics it has guessed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from mock_partner import NETWORK, MockPartner, protocols
+
+from luxrelay._cluster.erasure.streams import ERASURES
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.wire import Entry, Kind
+from luxrelay._cluster.peer_fitness import FITNESS
+from luxrelay._cluster.replicas.wire import STORAGE, Ask
+from luxrelay._cluster.revocations import REVOCATIONS
+from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._relay.groups import exchange as groups
+from luxrelay._relay.groups.coordination import frames as members
+from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus._storage_receipt import NONCE_BYTES
+from luxrelay.gossip import rpc, topic_for_namespace
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.net import _blob_wire as blobs
+from luxrelay.net._libp2p.identify import IDENTIFY
+from luxrelay.net.config import MESHSUB
+from luxrelay.net.hello import HELLO
+from luxrelay.net.reconcile import RECONCILE
+from luxrelay.sync._policy_exchange import POLICIES
+from luxrelay.sync.rpc.stream_kinds import REQUESTS, StreamKind
+
+_AT_ONCE = 3
+"""Fewer streams than a relay refuses for their number."""
+_END = b"\xff" * 8
+
+
+class Target(NamedTuple):
+    topic: str
+    header: MsgHeader
+
+    @property
+    def entry(self) -> Entry:
+        return Entry.of(topic_namespace(self.topic), self.header)
+
+
+def _blob_questions(header: MsgHeader) -> Iterator[tuple[str, list[bytes]]]:
+    for kind in (blobs.CommitmentKind.SHA3, blobs.CommitmentKind.SIDECAR):
+        request = blobs.BlobRequest(
+            commitment=header.blob_commitment, length=header.blob_len, kind=kind
+        )
+        yield blobs.BLOBS, [request.encode()]
+        yield blobs.BLOB_RANGES, [request.encode_range()]
+        yield blobs.BLOB_CUT_THROUGH, [request.encode_range()]
+
+
+def _storage_question(parent: bytes, header: MsgHeader) -> tuple[str, list[bytes]]:
+    return STORAGE, [Ask(1, bytes(NONCE_BYTES), [parent], [header.content_id]).encode()]
+
+
+def _sync_questions(targets: Sequence[Target]) -> Iterator[bytes]:
+    def asked(kind: StreamKind, **fields) -> bytes:
+        return bytes([kind]) + REQUESTS[kind](**fields).SerializeToString()
+
+    yield asked(StreamKind.GET_MESSAGES, content_ids=[each.header.content_id for each in targets])
+    yield from map(asked, (StreamKind.LIST_HELD, StreamKind.LIST_HEADS, StreamKind.LIST_DISPLACED))
+    nothing = b"\x61\x00\x00\x02\x00"  # Negentropy: an empty list of ids for the whole range
+    yield asked(StreamKind.RECONCILE, method=pb.RECONCILE_METHOD_RANGES, payload=nothing)
+    yield asked(StreamKind.GET_MESSAGES, ids=[each.header.message_id for each in targets])
+    for lane in {each.header.namespace_id for each in targets}:
+        yield asked(StreamKind.SYNC_NAMESPACE, namespace_id=lane)
+        yield asked(StreamKind.GET_NAMESPACE_HEAD, namespace_id=lane)
+        yield asked(StreamKind.GET_DIGESTS, namespace_id=lane, blocks=1)
+
+
+def _gossip_questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[bytes]:
+    topics = [topic_for_namespace(NETWORK, topic_namespace(each)) for each in mock.guesses]
+    topics += [global_topic(NETWORK, x) for x in TopicKind if x is not TopicKind.NAMESPACE]
+    yield b"".join(rpc.encode_subscription(each, subscribe=True) for each in topics)
+    yield from map(rpc.encode_graft, topics)
+    yield from rpc.encode_iwant([each.header.message_id for each in targets], 2**20)
+
+
+def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[str, list[bytes]]]:
+    lanes = sorted({each.header.namespace_id.hex() for each in targets})
+    yield HELLO, [mock.hello()]
+    yield POLICIES, [mock.policy_question()]
+    yield FITNESS, [b'{"retention":true}']
+    yield REVOCATIONS, [b'"next"']
+    yield ERASURES, [json.dumps({"lanes": lanes}).encode()]
+    yield groups.GROUPS, [groups.encode(groups.Frame(last=True, asks=1))]
+    yield members.MEMBERS, [members.encode(members.PingFrame())]
+    yield wire.TOPICS, [mock.subscription(wire.TOPICS)]
+    yield RECONCILE, list(_sync_questions(targets))
+    for protocol in MESHSUB:
+        yield protocol, list(_gossip_questions(mock, targets))
+    for each in targets:
+        yield _storage_question(each.entry.parent, each.header)
+        yield from _blob_questions(each.header) if each.header.blob_len else ()
+
+
+def ask_everything(mock: MockPartner, relay: str, targets: Sequence[Target]) -> set[str]:
+    """Ask by every protocol, for the mock's recording; return those that the relay accepted."""
+    questions = list(_questions(mock, targets))
+    others = {IDENTIFY, *protocols()} - {protocol for protocol, _ in questions} - {wire.LINK}
+    questions += [(each, []) for each in sorted(others)]
+
+    def ask(protocol: str, frames: list[bytes]) -> bytes | None:
+        answers = frames and protocol not in {*MESHSUB, members.MEMBERS}
+        return mock.ask(relay, protocol, frames, 30.0 if answers else 1.0)
+
+    with ThreadPoolExecutor(_AT_ONCE) as threads:
+        answers = list(threads.map(ask, *zip(*questions, strict=True)))
+    for each in targets:
+        mock.call(relay, wire.encode(Kind.OFFER, [each.entry.encode()]), 1.0)
+    return {x for (x, _), answer in zip(questions, answers, strict=True) if answer is not None}
+
+
+def answers_about(mock: MockPartner, relay: str, target: Target, shared: str) -> dict[str, object]:
+    """Return the answers that depend on one message, also when it is said to be of ``shared``.
+
+    They show nothing of a message if they equal those about one that was never published.
+    """
+    header, entry, answers = target.header, target.entry, {}
+    for number, (protocol, frames) in enumerate(_blob_questions(header)):
+        answers[f"{protocol} {number // 3}"] = mock.ask(relay, protocol, frames)
+    for name, parent in (("its topic", entry.parent), ("a shared topic", topic_namespace(shared))):
+        offer = wire.encode(Kind.OFFER, [entry._replace(parent=parent).encode()])
+        answers[f"an offer in {name}"] = mock.call(relay, offer)
+        answers[f"a receipt in {name}"] = mock.ask(relay, *_storage_question(parent, header))
+    key = entry.encode()[len(entry.parent) :]
+    before = (int.from_bytes(key) - 1).to_bytes(len(key))
+    comparison = wire.encode(Kind.COMPARE, [before, key, wire.digest([key])])
+    return answers | {"a comparison": mock.call(relay, comparison)}
+
+
+def count_compared(mock: MockPartner, relay: str) -> int:
+    """Return how many messages the relay says it has, in answer to a comparison of all."""
+    answer = mock.call(relay, wire.encode(Kind.COMPARE, [bytes(8), _END, bytes(32)]))
+    return int.from_bytes(answer[1:5])
