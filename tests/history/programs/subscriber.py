@@ -7,7 +7,7 @@ import anyio
 from luxrelay import Client, Last, Subscriber
 from luxrelay.client import Beyond, Dropped, Gap, Withheld
 from luxrelay.client._core.reader.machine import Reader
-from luxrelay.client._core.reader.search import Found
+from luxrelay.client._core.reader.search import Fetched
 from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client._state import position_log
 
@@ -30,7 +30,7 @@ def jump(reader, name, last, parent):
     lane = reader.table.get(name, parent)
     lane.seq = max(lane.seq, last)
     yield from ()
-    return Found()
+    return Fetched()
 
 
 def take_out(defences):
