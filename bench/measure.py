@@ -23,6 +23,7 @@ PARTS = {
     "release": ("client.release",),
     "packs": ("client.packs",),
     "mesh": ("network.mesh",),
+    "consortium": ("network.consortium",),
     "large-store": ("relay.large_store",),
     "group": ("client.group",),
     "crowd": ("client.crowd",),

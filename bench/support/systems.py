@@ -161,17 +161,17 @@ async def timed(count: int, work: Call, pids: Sequence[int] = ()) -> Figure:
     return Figure(count / took_s, 1e6 * client_s / count, 1e6 * servers_s / count)
 
 
-def _free_port() -> int:
-    """Return the gateway's port of the first of three relays, below those the system gives out."""
+def free_port(relays: int = 3) -> int:
+    """Return the gateway's port of the first of some relays, below those the system gives out."""
     for port in range(12_000 + os.getpid() % 200 * 64, 32_000, 64):
         with suppress(OSError), ExitStack() as held:
-            for each in range(port - 3, port + 42):
+            for each in range(port - 3, port + 20 * relays - 18):
                 held.enter_context(socket.create_server(("127.0.0.1", each)))
             return port
     raise SystemExit("no free ports for a cluster")
 
 
-def _start(relay: RelayProcess) -> str:
+def start_ready(relay: RelayProcess) -> str:
     """Return the address of a relay's gateway once the relay is ready; before, clients leave it."""
     runtime, until = relay.start()[0], time.monotonic() + WAIT_S
     while time.monotonic() < until:
@@ -187,7 +187,7 @@ def _start(relay: RelayProcess) -> str:
 def our_servers(folder: Path, *, replicated: bool, source: Path | None = None) -> Iterator[Ours]:
     """Run the three relays that ``luxrelay cluster init`` writes, or the first without peers."""
     command = [sys.executable, "-m", "luxrelay", "cluster", "init", "--out", str(folder)]
-    command += ["--port", str(_free_port()), *(f"--topic=/bench/1/{each}" for each in TOPICS)]
+    command += ["--port", str(free_port()), *(f"--topic=/bench/1/{each}" for each in TOPICS)]
     command += [] if replicated else ["--relays=2", "--pattern=/bench/**"]
     relays = [RelayProcess(folder / f"relay-{x}", source) for x in ("123" if replicated else "1")]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=relays[0].variables)
@@ -196,7 +196,7 @@ def our_servers(folder: Path, *, replicated: bool, source: Path | None = None) -
         path.write_text(re.sub(r"(?m)^peers = .*\n", "", path.read_text()))
     try:
         with ThreadPoolExecutor() as threads:
-            addresses = list(threads.map(_start, relays))
+            addresses = list(threads.map(start_ready, relays))
         token = (folder / "app.token").read_text().strip()
         for address in addresses:  # each reaches all the others
             with Client(address, token, replicas=len(relays)) as client:
