@@ -8,7 +8,7 @@ import type { Page } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
 import { cursorOf, Message } from "./message.js";
-import { OwnerCheck, type Owners } from "./owners/check.js";
+import { ABSENT_RELAY, OwnerCheck, type Owners } from "./owners/check.js";
 import type { MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
 import { requireCount } from "./start.js";
@@ -40,7 +40,10 @@ export interface HistoryPage {
   readonly cursor: string | undefined;
   /** What is left out because no relay has its payload yet, or it cannot be verified. */
   readonly unavailable: Header[];
-  /** Why messages may be missing: a gap is `missing`, or the relay is impaired and no other could do better. */
+  /**
+   * Why messages may be missing: a gap is `missing`, the relay is impaired and no other could do better, or a relay that
+   * has not answered may overturn one of `refused`.
+   */
   readonly incomplete?: string;
   /** What no relay has between two messages of one lane: `missing`, or `expired` or `evicted` if all have deleted it. */
   readonly gaps: Gap[];
@@ -65,7 +68,7 @@ export async function readHistory(
   const wanted = async (records: MessageRecord[]): Promise<MessageRecord[]> => {
     const [found, arrivedAt] = [[] as MessageRecord[], performance.now()];
     for (const record of records) {
-      await senders.owners?.settle(record, arrivedAt);
+      await senders.owners?.settle(record, arrivedAt, false);
       const refused = senders.refusal(record);
       if (refused) refusals.set(cursorOf(record.header), refused);
       else if (senders.accepts(record)) found.push(record);
@@ -114,7 +117,8 @@ export async function readHistory(
     }
   });
   if (impairment) cursor ??= messages[0]?.cursor; // older ones may yet come
-  const incomplete = impairment || (gaps.some(({ reason }) => reason === "missing") ? HAS_HOLES : "");
+  const doubt = [...refusals.values()].some(({ reason }) => reason.endsWith(ABSENT_RELAY)) ? ABSENT_RELAY : "";
+  const incomplete = impairment || (gaps.some(({ reason }) => reason === "missing") ? HAS_HOLES : doubt);
   const { url, state } = relays.current.http;
   if (incomplete && state.probe.needsWarning(incomplete)) {
     logWarning(new Error(`${url}: history may lack messages: ${incomplete}`));

@@ -23,7 +23,7 @@ export function addressFrom(given: unknown, who = "a sender"): string {
 /** Who may write, by the topics' owners; `OwnerCheck` has the details. */
 export interface Writers {
   open(topic: string): Promise<void>;
-  settle(record: MessageRecord, since: number): Promise<void>;
+  settle(record: MessageRecord, since: number, waits?: boolean): Promise<void>;
   counts(record: MessageRecord): boolean;
   refusal(record: MessageRecord): Refused | undefined;
   hides(lane: string): boolean;

@@ -4,9 +4,11 @@ import { createHash } from "node:crypto";
 import { test } from "node:test";
 
 import { ArgumentError, connect, PolicyError } from "../dist/index.js";
+import { Failover } from "../dist/failover.js";
 import { topicNamespace } from "../dist/namespace.js";
 import { Client } from "../dist/node.js";
-import { a, direct, eventually, keyNumber, openSubscriber, put, signed, take, topicOf } from "./support.js";
+import { OwnerCheck } from "../dist/owners/check.js";
+import { a, direct, eventually, frameOf, keyNumber, openSubscriber, put, signed, take, topicOf } from "./support.js";
 
 const [owner, alice, bob] = [keyNumber(1), keyNumber(2), keyNumber(3)];
 const ownersOf = (t) => ({ [topicOf(t)]: owner.address });
@@ -38,6 +40,83 @@ async function serving(t, timeoutMs = 60_000) {
     String(url).includes("/policy/documents") ? (served.asked++, served.answer()) : fetch(url, ...rest);
   return [connect(a.url, a.token, { timeoutMs, connectMs: 60_000, fetch: intercept }), served];
 }
+
+/** Returns readers of two mock relays in virtual time. Only `far` has a policy, and both have a message of alice. */
+function apart(t) {
+  let now = 0;
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  t.mock.method(performance, "now", () => now);
+  t.mock.method(console, "warn", () => undefined);
+  const [far, stop, message] = [{ state: "up" }, new AbortController(), signed(t, alice, 1, "pay 10")];
+  t.after(() => stop.abort());
+  const answer = async (url, { signal }) => {
+    const isFar = String(url).includes("127.0.0.1:2/");
+    if (isFar && far.state === "dead") throw new TypeError("fetch failed");
+    while (isFar && far.state === "silent" && !signal.aborted) await new Promise((wake) => setTimeout(wake, 500));
+    signal.throwIfAborted();
+    if (String(url).includes("/v1/history")) {
+      return new Response(frameOf(message), { headers: { "luxrelay-page": "{}" } });
+    }
+    const documents = isFar ? [version(t, "test", 1, alice)] : [];
+    return Response.json({ documents, nextCursor: "", network: "test", bodyBytesMax: 9999, publishItemsMax: 9 });
+  };
+  const relay = connect(["127.0.0.1:1", "127.0.0.1:2"], "", { fetch: answer, webSocket: () => assert.fail() });
+  const relays = Object.assign(new Failover(relay, topicOf(t), stop.signal), { opened: true });
+  return {
+    far,
+    relay,
+    record: (key) => ({ ...signed(t, key, 1, ""), topic: { name: topicOf(t), namespace: message.namespace } }),
+    check: (owners = ownersOf(t), store) => new OwnerCheck(relay, relays, owners, store),
+    /** Returns the seconds until a promise has settled. */
+    async seconds(promise) {
+      const [began, state] = [now, {}];
+      const done = promise.finally(() => (state.isDone = true));
+      done.catch(() => undefined);
+      while ((await new Promise(setImmediate), !state.isDone)) {
+        assert.ok(now - began < 600_000);
+        now += 50;
+        t.mock.timers.tick(50);
+      }
+      await done;
+      return (now - began) / 1000;
+    },
+  };
+}
+
+for (const state of ["dead", "silent"]) {
+  test(`virtual: a refusal waits for a ${state} relay`, async (t) => {
+    const { far, record, check, seconds } = apart(t);
+    const owners = check();
+    far.state = state;
+    setTimeout(() => (far.state = "up"), 50_000);
+    await seconds(owners.settle(record(alice), 0));
+    assert.equal(owners.refusal(record(alice)), undefined);
+  });
+
+  test(`virtual: a ${state} relay costs one turn, and a page none`, async (t) => {
+    const { far, relay, record, check, seconds } = apart(t);
+    const owners = check();
+    far.state = state;
+    const reading = new Client(relay, { owners: ownersOf(t) }).history(topicOf(t));
+    assert.ok((await seconds(reading)) < 15);
+    assert.match((await reading).incomplete, /has not answered/);
+    const waited = await seconds(owners.settle(record(bob), performance.now()));
+    assert.ok(waited >= 60 && waited < 68, `${waited} s`);
+    assert.match(owners.refusal(record(bob)).reason, /has not answered/);
+    assert.ok((await seconds(owners.settle(record(keyNumber(4)), performance.now()))) < 2);
+  });
+}
+
+test("virtual: another owner's policy is a warning, and an error if the store has it", async (t) => {
+  const { check, seconds } = apart(t);
+  const [values, mistyped] = [new Map(), { [topicOf(t)]: bob.address }];
+  const store = { get: async (name) => values.get(name), set: async (name, value) => void values.set(name, value) };
+  const both = new RegExp(`${owner.address}.*${bob.address}`);
+  await seconds(check(mistyped, store).open(topicOf(t)));
+  await seconds(check(ownersOf(t), store).open(topicOf(t)));
+  await assert.rejects(seconds(check(mistyped, store).open(topicOf(t))), both);
+  assert.equal(console.warn.mock.calls.filter((call) => both.test(call.arguments[1])).length, 1);
+});
 
 test("an added writer counts at once, and a flood costs few requests", async (t) => {
   const [relay, served] = await serving(t);

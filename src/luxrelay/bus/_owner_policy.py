@@ -14,8 +14,7 @@ Source: vectors/owners/FORMAT.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
@@ -53,16 +52,20 @@ class OwnerPolicy:
         """Return it with the documents that count; itself if none is news."""
         if self.newest is not None:  # or relays could lead it back by naming another network
             network = self.newest.document.network
-        decoded: list[Document] = []
-        for each in documents:
-            with suppress(PolicyError):  # an honest relay of a later release may have other kinds
-                decoded.append(decode_document(each))
+        decoded = list(_decoded(documents))
         found, versions = self, [x for x in decoded if isinstance(x, Version)]
         while (version := found._successor(versions, network)) is not None:
             found = found.with_newest(version)
         for part in decoded:
             found = found._with_part(part, network) if isinstance(part, ClosurePart) else found  # noqa: SLF001
         return found
+
+    def other_owner(self, documents: Iterable[bytes], network: str) -> bytes | None:
+        """Return who has signed the first version of the topic, if the named owner has none."""
+        for each in () if self.newest else _decoded(documents):
+            if isinstance(each, Version) and self._is_in_scope(each, network):
+                return key_address(each.document.signer) if each.document.verify() else None
+        return None
 
     def with_newest(self, version: Version) -> OwnerPolicy:
         """Return it with a version that was verified before, unless it has a later one."""
@@ -92,8 +95,12 @@ class OwnerPolicy:
     def _is_own(self, document: Document, network: str) -> bool:
         """Whether a document claims the owner's signature, for this topic and network."""
         signed = document.document if isinstance(document, Version) else document
-        in_scope = (signed.network, signed.namespace_id) == (network, self.topic)
+        in_scope = self._is_in_scope(document, network)
         return in_scope and bool(identity_access(self.owner, signed.signer))
+
+    def _is_in_scope(self, document: Document, network: str) -> bool:
+        signed = document.document if isinstance(document, Version) else document
+        return (signed.network, signed.namespace_id) == (network, self.topic)
 
     @cached_property
     def obstacle(self) -> str:
@@ -146,6 +153,14 @@ class OwnerPolicy:
     @cached_property
     def _listed(self) -> frozenset[bytes]:
         return frozenset(content_id for part in self.closures for content_id in part.ids)
+
+
+def _decoded(documents: Iterable[bytes]) -> Iterator[Document]:
+    for each in documents:
+        try:
+            yield decode_document(each)
+        except PolicyError:  # an honest relay of a later release may have other kinds
+            continue
 
 
 def _hands_over(version: Version) -> bool:

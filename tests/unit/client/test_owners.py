@@ -36,6 +36,7 @@ from .test_core import take, virtual
 from .virtual import MemoryRelay, opened, true_ms
 
 TOPIC, PERIOD_S = "/testing/1/line", 5.0
+TURN_S = 12 * PERIOD_S
 ONE, TWO = listing(1, STAYS, LEAVES, start_ms=10), listing(2, STAYS, JOINS, start_ms=20)
 
 
@@ -55,11 +56,14 @@ class Relay(MemoryRelay):
     versions: tuple = (ONE,)
     closures: tuple = ()
     delay_s: float = 0.0
+    is_silent: bool = False
     lacks_route: bool = False
 
     async def policy_page(self, _topic, cursor):
         await self._call("policy")
         await trio.sleep(self.delay_s)
+        while self.is_silent:  # noqa: ASYNC110
+            await trio.sleep(PERIOD_S)
         if self.lacks_route:
             error = ClientRefusedError("there is no such path", where="/v1/namespaces/")
             error.status, error.problem = 404, {"code": "gateway.absent"}
@@ -229,6 +233,7 @@ async def test_the_version_is_saved_and_never_goes_back(tmp_path):
         async with reading([relay], position=position):
             pass
     relay.log.append(signed(OUTSIDER, "own"))
+    relay.versions = ()
     async with reading([relay], OUTSIDER, position=position) as reader:
         assert await reader.gets(1) == ["own"]  # the former owner's version does not bind
 
@@ -268,6 +273,7 @@ async def test_a_flood_costs_few_requests_and_stalls_nothing(flood, third, monke
             await trio.sleep(0.1)
 
     async with reading(relays) as reader, trio.open_nursery() as tasks:
+        await trio.sleep(TURN_S if third == "frozen" else 0)  # refusals wait for it that long
         tasks.start_soon(publish)
         delays = []
         while each := await take(reader.reader, 3 * PERIOD_S):
@@ -323,6 +329,129 @@ async def test_documents_without_an_end_delay_by_a_period():
         assert trio.current_time() < PERIOD_S + 2
         await trio.sleep(600)
     assert liar.asked == PAGES_MAX
+
+
+def set_away(relay, how):
+    relay.up, relay.is_silent = how != "dead", how == "silent"
+
+
+@pytest.mark.parametrize("options", [{}, {"group": "g", "in_flight_max": 8}])
+@pytest.mark.parametrize("known", [(), (ONE,)])
+@pytest.mark.parametrize("how", ["dead", "silent"])
+@virtual
+async def test_a_refusal_waits_for_the_relay_that_has_the_version(how, known, options):
+    near, away = relays = cluster(2, versions=known)
+    away.versions = ONE, TWO
+    near.log += [signed(JOINS, "new", TWO), signed(JOINS, "newer", TWO, 2)]
+    set_away(away, how)
+    async with reading(relays, **options) as reader:
+        assert await reader.gets(TURN_S - 2 * PERIOD_S) == []
+        set_away(away, "back")
+        assert await reader.gets(3 * PERIOD_S) == ["new", "newer"]
+    assert reader.of(Refused, Gap, Withheld) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["dead", "silent"])
+@virtual
+async def test_an_absent_relay_costs_one_turn(how):
+    near, away, _ = relays = cluster(3)
+    away.log = []
+    set_away(away, how)
+    async with reading(relays) as reader:
+        near.log += [signed(STAYS, "10"), signed(OUTSIDER, "99"), signed(STAYS, "20", seq=2)]
+        assert await reader.gets(TURN_S - 1) == ["10"]
+        assert await reader.gets(3) == ["20"]
+        for seq in range(2, 5):
+            await reader.gets(2 * TURN_S)
+            near.log += [signed(OUTSIDER, "99", seq=seq), signed(STAYS, "30", seq=seq + 1)]
+            assert await reader.gets(1) == ["30"]
+        assert ["has not answered" in each.reason for each in reader.of(Refused)] == [True] * 4
+
+        set_away(away, "back")  # and its next outage is waited for again
+        for seq in (5, 6):
+            await reader.gets(5 * TURN_S)
+            near.log.append(signed(OUTSIDER, "99", seq=seq))
+            await reader.gets(PERIOD_S)
+        assert "has not answered" not in reader.of(Refused)[5].reason
+        set_away(away, how)
+        near.log.append(signed(OUTSIDER, "99", seq=7))
+        await reader.gets(TURN_S - 1)
+        assert len(reader.of(Refused, Gap, Withheld)) == 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("away_s", "back_s"), [(55, 2), (3, 1), (20, 20)])
+@virtual
+async def test_a_relay_that_alternates_stalls_a_reader_for_little_of_its_time(away_s, back_s):
+    near, liar = relays = cluster(2, pushes_heads=False)
+    liar.log, stalled_s = [], 0
+
+    async def alternate():
+        while True:
+            liar.up = not liar.up
+            await trio.sleep(back_s if liar.up else away_s)
+
+    async with reading(relays) as reader, trio.open_nursery() as tasks:
+        tasks.start_soon(alternate)
+        for seq in range(1, 301):
+            near.log.append(signed(OUTSIDER, "99", seq=seq))
+            await reader.gets(1)
+            stalled_s += len(reader.of(Refused)) < seq
+        tasks.cancel_scope.cancel()
+    assert TURN_S / 2 < stalled_s <= TURN_S + 300 / 5
+
+
+@pytest.mark.parametrize("how", ["dead", "silent"])
+@virtual
+async def test_a_page_does_not_wait_for_an_absent_relay_and_says_so(how):
+    near, away = relays = cluster(2)
+    near.versions = ()
+    near.log.append(signed(STAYS, "10"))
+    set_away(away, how)
+    async with client(relays) as core:
+        began = trio.current_time()
+        page = await read_history(core, TOPIC, 10, None)
+        assert trio.current_time() - began < 2 * PERIOD_S
+        assert (len(page), len(page.refused)) == (0, 1)
+        assert "has not answered" in page.incomplete
+        set_away(away, "back")
+        await trio.sleep(TURN_S)
+        page = await read_history(core, TOPIC, 10, None)
+        assert ([each.text for each in page], page.incomplete) == (["10"], "")
+
+
+@virtual
+async def test_a_position_of_another_owner_is_an_error_and_keeps_its_backlog(tmp_path):
+    (relay,), position = cluster(1), tmp_path / "position"
+    async with reading([relay], position=position):
+        pass
+    relay.log.append(signed(STAYS, "10"))
+    relay.delay_s = 1  # the backlog arrives before the opening ends
+    with pytest.raises(PolicyError, match=f"{address(OWNER).hex()}.*{address(OUTSIDER).hex()}"):
+        async with reading([relay], OUTSIDER, position=position):
+            pass
+    async with reading([relay], position=position) as reader:
+        assert await reader.gets(5) == ["10"]
+    relay.versions += (listing(2, JOINS, start_ms=20, owner=JOINS),)
+    relay.versions += (third := listing(3, LEAVES, start_ms=30, by=JOINS),)
+    relay.log.append(signed(LEAVES, "20", third))
+    async with reading([relay], JOINS, position=position) as reader:
+        assert await reader.gets(5) == ["20"]
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+@virtual
+async def test_a_policy_of_another_owner_stops_no_reader(has_own, caplog):
+    liar, honest = relays = cluster(2)
+    liar.versions = (listing(1, OUTSIDER, start_ms=10, by=OUTSIDER),)
+    honest.versions, honest.delay_s = (ONE,) * has_own, 1
+    async with reading(relays) as reader:
+        for seq in (1, 2):
+            liar.log.append(signed(STAYS if has_own else OWNER, "10", seq=seq))
+            assert await reader.gets(4 * PERIOD_S) == ["10"]
+    warnings = [each for each in caplog.messages if address(OUTSIDER).hex() in each]
+    assert [address(OWNER).hex() in each for each in warnings] == ([] if has_own else [True])
 
 
 @virtual

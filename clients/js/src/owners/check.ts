@@ -1,7 +1,8 @@
 /**
  * Applies the owners' policies to the messages of one reader, which awaits `settle` and then asks `counts`. Before a
  * refusal all relays are asked again, since the sender may just have been added. One round serves all messages that had
- * arrived when it began, and for a moment those that could not be the first of a new version.
+ * arrived when it began, and for a moment those that could not be the first of a new version. A refusal also
+ * waits for a relay that has not answered, within the allowance that `PolicyWatch` gives it.
  */
 
 import { toHex } from "../bytes.js";
@@ -23,6 +24,8 @@ export type Owners = Readonly<Record<string, string>>;
 const REMEMBERED_MAX = 4096;
 const QUIET_MS = 1000;
 const RETRY_MS = 1000;
+const RETRY_PERIODS = 0.2;
+export const ABSENT_RELAY = "a listed relay has not answered for the owner's policy";
 
 function remember<T>(table: Map<string, T>, key: string, value: T): void {
   table.delete(key);
@@ -58,16 +61,27 @@ export class OwnerCheck {
 
   /** Throws what keeps a topic's policy from being applied. */
   async open(topic: string): Promise<void> {
-    await this.#watch(topic)?.refresh(-Infinity);
+    await this.#watch(topic)?.open();
   }
 
-  /** Learns all that the verdict needs on a message that had arrived by a time. An open reader outlasts an outage. */
-  async settle(record: MessageRecord, since: number): Promise<void> {
+  /**
+   * Learns all that the verdict needs on a message that had arrived by a time. An open reader outlasts an outage, and
+   * one that `waits` also that of a single relay.
+   */
+  async settle(record: MessageRecord, since: number, waits = true): Promise<void> {
     const watch = this.#watch(record.topic.name);
-    for (let failures = 0; watch && (!watch.isFresh() || this.#isDoubtful(watch, record, since));) {
-      const [began, isDoubtful] = [performance.now(), this.#isDoubtful(watch, record, since)];
+    for (let failures = 0; watch;) {
+      const awaited =
+        waits && watch.absent.find(({ allowance }) => allowance > 0 && !watch.policy.counts(record.header));
+      const isDoubtful = !!awaited || this.#isDoubtful(watch, record, since);
+      if (watch.isFresh() && !isDoubtful) return;
+      if (awaited && watch.beganAt >= since) {
+        if (!failures++) logWarning(new Error(`${awaited.gateway.http.url}: ${ABSENT_RELAY}; a refusal waits`));
+        await this.relays.pause(RETRY_PERIODS * this.relays.failoverMs);
+      }
+      const began = performance.now();
       try {
-        await watch.refresh(isDoubtful ? since : -Infinity);
+        await watch.refresh(awaited ? began : isDoubtful ? since : -Infinity);
       } catch (error) {
         if (!this.relays.opened || !mayPass(error)) throw error;
         if (!failures++) logWarning(error as Error);
@@ -96,7 +110,8 @@ export class OwnerCheck {
     const watch = this.#watch(record.topic.name);
     if (!watch || this.counts(record)) return undefined;
     const { namespaceId: lane, seq, contentId, senderPubKey } = record.header;
-    const [sender, reason] = [addressOf(senderPubKey), watch.policy.refusal];
+    const doubt = watch.absent.length ? `; ${ABSENT_RELAY}` : "";
+    const [sender, reason] = [addressOf(senderPubKey), watch.policy.refusal + doubt];
     return { type: "refused", topic: watch.topic, lane, seq, contentId, sender, reason };
   }
 

@@ -108,10 +108,7 @@ export class OwnerPolicy {
 
   /** Returns it with the documents that count; itself if none is news. */
   merged(documents: readonly Uint8Array[], network: string): OwnerPolicy {
-    const inScope = documents.flatMap((bytes) => {
-      const found = decodeDocument(bytes);
-      return found?.network === network && found.namespace === this.namespace ? [found] : [];
-    });
+    const inScope = this.#inScope(documents, network);
     // The first hand-over, or else the highest version.
     const order = (each: Version): string => `${100_000 + (each.handsOver ? each.number : 65_536)}${each.rank}`;
     const versions = inScope.filter((each) => "rank" in each).sort((x, y) => (order(x) < order(y) ? -1 : 1));
@@ -126,6 +123,12 @@ export class OwnerPolicy {
         found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part]);
     }
     return found;
+  }
+
+  /** Returns who has signed the first version of the topic, if the named owner has no version. */
+  otherOwner(documents: readonly Uint8Array[], network: string): string | undefined {
+    const first = this.#inScope(this.newest ? [] : documents, network).find((each) => "rank" in each);
+    return first && verifySignature(first.signature, first.digest, first.signer) ? addressOf(first.signer) : undefined;
   }
 
   /** Returns it with a version that was verified before, unless it has a later one. */
@@ -155,6 +158,13 @@ export class OwnerPolicy {
     return this.newest
       ? `version ${this.newest.number} of the owner's policy does not admit its sender`
       : "its sender is not the owner, and no relay has a policy of the owner";
+  }
+
+  #inScope(documents: readonly Uint8Array[], network: string): (Version | ClosurePart)[] {
+    return documents.flatMap((bytes) => {
+      const found = decodeDocument(bytes);
+      return found?.network === network && found.namespace === this.namespace ? [found] : [];
+    });
   }
 
   #precedes({ number, rank }: Version): boolean {

@@ -2,6 +2,9 @@
  * Keeps one topic's `OwnerPolicy` up to date. A round asks all relays at once, and its documents take effect together
  * at its end, so a relay that is quick to serve an old version decides nothing. A round needs one answer, and waits a
  * period for the others; only briefly for one that has missed that before.
+ *
+ * A relay that has missed a round, or failed as in an outage, is absent. It may have the version that admits a sender,
+ * so refusals wait for it. Its absence uses up an allowance of one turn, which grows back slowly while it answers.
  */
 
 import { fromHex, toHex } from "../bytes.js";
@@ -10,6 +13,7 @@ import { isRelayError, logWarning, PolicyError, RefusedError, RemoteError, Unrea
 import { Failover } from "../failover.js";
 import type { Gateway } from "../gateway.js";
 import { array, string } from "../json.js";
+import { TURN_PERIODS } from "../reader/machine.js";
 import { type Store, storing, valueName } from "../store.js";
 import { Condition, sleep } from "../wait.js";
 import { decodeDocument, OwnerPolicy } from "./policy.js";
@@ -18,6 +22,10 @@ import { decodeDocument, OwnerPolicy } from "./policy.js";
 const FRESH_PERIODS = 3;
 const REST_MS = 200;
 const LATE_SHARE = 0.1;
+/** Of the time for which a relay answers: what its allowance gains. */
+const REGAINED_SHARE = 0.25;
+/** A wait ends with a round, so after the allowance. That excess has to be regained too. */
+const OVERDRAWN_PERIODS = 2;
 const PAGES_MAX = 80;
 const DOCUMENTS_MAX = 256;
 
@@ -26,6 +34,9 @@ interface Known {
   policy: OwnerPolicy;
   readonly cursors: string[];
   readonly isLate: boolean[];
+  /** Whose policy a relay has served while the named owner had none. */
+  otherOwner?: string | undefined;
+  hasWarned?: boolean;
 }
 const knownOf = new WeakMap<Connection, Map<string, Known>>();
 
@@ -38,6 +49,9 @@ interface Source {
   fault?: Error | undefined;
   /** When it last gave a page that was news, and had more. */
   progressAt: number;
+  isAbsent?: boolean;
+  /** In periods. */
+  allowance: number;
 }
 
 /** Returns whether asking again may help. */
@@ -69,8 +83,35 @@ export class PolicyWatch {
     private readonly store: Store | undefined,
   ) {
     const { all, namespace } = new Failover(connection, topic, reader.signal);
-    this.#sources = all.map((gateway, index) => ({ gateway, index, doneFor: -Infinity, progressAt: 0 }));
+    this.#sources = all.map((gateway, index) => ({
+      gateway,
+      index,
+      doneFor: -Infinity,
+      progressAt: 0,
+      allowance: TURN_PERIODS,
+    }));
     this.policy = new OwnerPolicy(namespace, owner);
+  }
+
+  /** The relays whose answer `policy` lacks. A refusal waits for those that have an allowance. */
+  get absent(): Source[] {
+    return this.#sources.filter(({ isAbsent }) => isAbsent);
+  }
+
+  /** Throws what keeps the policy from being applied. Any relay can sign a policy, so that alone is no error. */
+  async open(): Promise<void> {
+    await this.refresh(-Infinity);
+    const name = this.#nameFor(this.#known?.otherOwner ?? "");
+    if (this.#mismatch && (await storing(name, async () => this.store?.get(name)))) {
+      throw new PolicyError(`${this.#mismatch}; the store was used with the former`);
+    }
+  }
+
+  get #mismatch(): string {
+    const [other, { newest, named }] = [this.#known?.otherOwner, this.policy];
+    return other && !newest
+      ? `${this.topic}: relays serve a policy of ${other}, and none of the named owner ${named}`
+      : "";
   }
 
   /** Whether `policy` may be used. A round begins early, so that nobody has to wait for it. */
@@ -121,21 +162,32 @@ export class PolicyWatch {
     const bytes = policy.newest?.bytes;
     if (store && bytes && bytes !== this.#saved) {
       // As with a position, a store that fails does not end the reading.
-      const save = (): Promise<void> => store.set(this.#name, toHex(bytes));
-      await storing(this.#name, save).then(() => (this.#saved = bytes), logWarning);
+      const name = this.#nameFor(policy.named);
+      const save = (): Promise<void> => store.set(name, toHex(bytes));
+      await storing(name, save).then(() => (this.#saved = bytes), logWarning);
     }
     [this.policy, this.beganAt] = [policy, began];
     this.#freshUntil = Math.max(began + FRESH_PERIODS * failoverMs, performance.now() + failoverMs);
+    const periods = (performance.now() - this.#endedAt) / failoverMs;
+    for (const source of sources) {
+      const left = source.allowance + periods * (source.isAbsent ? -1 : REGAINED_SHARE);
+      source.allowance = Math.min(Math.max(left, -OVERDRAWN_PERIODS), TURN_PERIODS);
+      source.isAbsent = waiting.includes(source) || mayPass(source.fault);
+    }
+    if (this.#mismatch && !known.hasWarned) {
+      known.hasWarned = true;
+      logWarning(new PolicyError(this.#mismatch));
+    }
   }
 
-  get #name(): string {
-    return valueName("policy", this.#network, this.topic, this.policy.named);
+  #nameFor(owner: string): string {
+    return valueName("policy", this.#network, this.topic, owner);
   }
 
   async #restore(): Promise<Known> {
     const { reader, store, connection } = this;
     this.#network = (await reader.knownLimits(reader.current)).network;
-    const name = this.#name;
+    const name = this.#nameFor(this.policy.named);
     const all = knownOf.get(connection) ?? new Map<string, Known>();
     const known = all.get(name) ?? { policy: this.policy, cursors: [], isLate: [] };
     knownOf.set(connection, all.set(name, known));
@@ -185,6 +237,7 @@ export class PolicyWatch {
       });
       const before = known.policy;
       [known.policy, known.cursors[index]] = [before.merged(documents, this.#network), next];
+      known.otherOwner ??= known.policy.otherOwner(documents, this.#network);
       if (!hasMore) return;
       // Only the owner's signatures buy a relay more time.
       if (known.policy !== before) source.progressAt = performance.now();

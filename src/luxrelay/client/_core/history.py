@@ -50,8 +50,9 @@ class HistoryPage:
     unavailable: list[MsgHeader]
     """What is left out because no relay has its payload yet, or it needs ``luxrelay[kzg]``."""
     incomplete: str = ""
-    """Why messages may be missing, here or before ``cursor``: one of ``gaps`` is not final, or the
-    relay is impaired and no other could do better. Ask again later. Empty otherwise."""
+    """Why messages may be missing, here or before ``cursor``: one of ``gaps`` is not final, the
+    relay is impaired and no other could do better, or a relay that has not answered may overturn
+    one of ``refused``. Ask again later. Empty otherwise."""
     gaps: list[Gap] = field(default_factory=list)
     """The sequences between two messages of a sender that no relay has given. The reason is
     ``missing`` unless the relays agree that they are deleted."""
@@ -93,6 +94,8 @@ async def read_history(
     elif gap := next((each for each in gaps if not each.final), None):
         lane = gap.namespace_id.hex()[:12]
         incomplete = f"no relay gives {gap.first} to {gap.last} of lane {lane}"
+        core.report_incomplete(incomplete)
+    elif incomplete := wanted.doubt:
         core.report_incomplete(incomplete)
     whole = [await with_payload(core.runtime, relays, each) for each in found]
     if not incomplete and any(each.payload is None for each in whole):

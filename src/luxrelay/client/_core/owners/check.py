@@ -5,6 +5,7 @@ Before a refusal all relays are asked again, since the sender may just have been
 serves all messages that had arrived when it began. It also serves, for a moment, those that could
 not be the first of a new version: they name a policy that is known, or that their sender was
 refused with. So a flood costs about a round a second, and leaves the stream most of its time.
+A refusal also waits for a relay that has not answered, as long as the `PolicyWatch` awaits it.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client._core.owners.watch import PolicyWatch, SavedPolicies
 from luxrelay.client._core.relay_choice import FAULTS, may_retry
 from luxrelay.client.values import Event, Message
+from luxrelay.errors import ClientUnreachableError, PolicyError
 
 if TYPE_CHECKING:
     from luxrelay.client._core.client import ClientCore
@@ -28,7 +30,9 @@ if TYPE_CHECKING:
 
 REMEMBERED_MAX: Final = 4096
 """Refused senders, and their lanes. Forgetting one costs a round, or the report of a gap."""
+ABSENT_RELAY: Final = "a listed relay has not answered for the owner's policy"
 _QUIET_S: Final = 1.0
+_RETRY_PERIODS: Final = 0.2
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
 
@@ -41,10 +45,15 @@ def _remember(table: OrderedDict[_Key, _Value], key: _Key, value: _Value) -> Non
 
 
 class OwnerCheck:
-    """Takes verified messages whose parent is proven; those of other topics all count."""
+    """Takes verified messages whose parent is proven; those of other topics all count.
 
-    def __init__(self, core: ClientCore[ReadRelay]) -> None:
-        self._core, self._runtime = core, core.runtime
+    Args:
+        core: Has the watches.
+        waits: Whether `settle` outlasts an outage, of all relays or of one.
+    """
+
+    def __init__(self, core: ClientCore[ReadRelay], *, waits: bool = True) -> None:
+        self._core, self._runtime, self._waits = core, core.runtime, waits
         self._watches: Mapping[NamespaceId, PolicyWatch] = core.owners
         self._quiet_until: dict[NamespaceId, float] = {}
         self._asked: OrderedDict[tuple[bytes, bytes, bytes], None] = OrderedDict()
@@ -63,8 +72,21 @@ class OwnerCheck:
 
     async def open(self, topics: Iterable[NamespaceId]) -> None:
         """Raise what keeps the policies of some topics from being applied."""
-        for watch in filter(None, map(self._watches.get, topics)):
+        former = {
+            topic: owner
+            for topic, (owner, _) in (self._saved or {}).items()
+            if topic in self._watches and owner != self._watches[topic].policy.named
+        }
+        for watch in filter(None, map(self._watches.get, [*topics, *former])):
             await self._core.first(partial(self._refresh, watch, -math.inf))
+            policy = watch.policy
+            if policy.topic in former and policy.newest is None and watch.other_owner:
+                raise PolicyError(
+                    f"the position was saved with the owner {former[policy.topic].hex()}, "
+                    f"and no relay serves a policy of {policy.named.hex()}",
+                    where=watch.name,
+                    hint="correct the address, or have the new owner publish a version",
+                )
 
     def is_unsettled(self, message: Message, since: float) -> bool:
         """Return whether `settle` has to come first, for a message that had arrived by a time."""
@@ -72,26 +94,31 @@ class OwnerCheck:
             return False
         if not watch.is_fresh() or watch.policy.obstacle or self._is_unsaved(watch):
             return True
-        return self._is_doubtful(watch, message, since)
+        return bool(self._awaited(watch, message)) or self._is_doubtful(watch, message, since)
 
-    async def settle(
-        self, messages: Iterable[Message], since: float, *, waits: bool = True
-    ) -> None:
-        """Learn all that the verdicts on some messages need; ``waits`` outlasts an outage."""
+    async def settle(self, messages: Iterable[Message], since: float) -> None:
+        """Learn all that the verdicts on some messages need."""
         for message in messages:
             failures = 0
             while self.is_unsettled(message, since):
                 try:
                     await self._ask(self._watches[message.parent], message, since)
                 except FAULTS as fault:
-                    if not (waits and may_retry(fault, known=True)):
+                    if not (self._waits and may_retry(fault, known=True)):
                         raise
                     self._core.report_outage(fault)
                     failures += 1
                     await self._runtime.sleep(self._core.pause_s(failures))
 
     async def _ask(self, watch: PolicyWatch, message: Message, since: float) -> None:
-        began, is_doubtful = self._runtime.now(), self._is_doubtful(watch, message, since)
+        if place := self._awaited(watch, message):
+            if watch.began_at >= since:
+                what = "a refusal waits for a relay that has not answered for the owner's policy"
+                self._core.report_outage(ClientUnreachableError(what, where=place))
+                await self._runtime.sleep(_RETRY_PERIODS * self._core.failover_s)
+            since = self._runtime.now()
+        began = self._runtime.now()
+        is_doubtful = bool(place) or self._is_doubtful(watch, message, since)
         await self._refresh(watch, since if is_doubtful else -math.inf)
         if is_doubtful:  # a slow relay gets at most half of the stream's time
             now = self._runtime.now()
@@ -109,6 +136,10 @@ class OwnerCheck:
             return False
         owner, version = self._saved.get(policy.topic, (b"", None))
         return version is None or (owner, version.digest) != (policy.named, policy.newest.digest)
+
+    def _awaited(self, watch: PolicyWatch, message: Message) -> str | None:
+        place = watch.awaited() if self._waits else None
+        return None if place is None or watch.policy.counts(message.header) else place
 
     def _is_doubtful(self, watch: PolicyWatch, message: Message, since: float) -> bool:
         header, policy = message.header, watch.policy
@@ -139,7 +170,8 @@ class OwnerCheck:
         if self.counts(message):
             return None
         header, watch = message.header, self._watches[message.parent]
-        verdict = int(Code.POLICY_VIOLATION), watch.policy.refusal
+        doubt = f"; {ABSENT_RELAY}" if watch.has_absent_relay else ""
+        verdict = int(Code.POLICY_VIOLATION), watch.policy.refusal + doubt
         place = header.namespace_id, header.seq, header.content_id
         return Refused(*place, *verdict, watch.name, header.sender_address)
 

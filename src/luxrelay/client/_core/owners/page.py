@@ -9,7 +9,7 @@ from luxrelay._model.events import Refused
 from luxrelay._model.history import cursor_of
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import EventLog
-from luxrelay.client._core.owners.check import OwnerCheck
+from luxrelay.client._core.owners.check import ABSENT_RELAY, OwnerCheck
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.topics import Topics
@@ -22,7 +22,7 @@ class PageFilter:
     def __init__(
         self, core: ClientCore[ReadRelay], topics: Topics, listed: Iterable[bytes]
     ) -> None:
-        self._core, self._topics, self._owners = core, topics, OwnerCheck(core)
+        self._core, self._topics, self._owners = core, topics, OwnerCheck(core, waits=False)
         self._senders = KnownSenders(listed, self._owners)
         self._refused: dict[str, Refused] = {}
         """By cursor."""
@@ -32,15 +32,19 @@ class PageFilter:
         """Whether many messages may have to be read for a few."""
         return bool(self._senders.listed or self._refused)
 
+    @property
+    def doubt(self) -> str:
+        """Why a message that was refused may count after all; empty if none may."""
+        is_open = any(each.reason.endswith(ABSENT_RELAY) for each in self._refused.values())
+        return ABSENT_RELAY if is_open else ""
+
     async def of(self, verified: Sequence[Message]) -> list[Message]:
         """Return the messages that count, in their order."""
         messages, arrived_at = list(map(self._topics.checked, verified)), self._core.runtime.now()
         found = []
         for each in messages:
             if self._owners.is_unsettled(each, arrived_at):
-                await self._core.first(
-                    partial(self._owners.settle, [each], arrived_at, waits=False)
-                )
+                await self._core.first(partial(self._owners.settle, [each], arrived_at))
             if self._senders.wants(each):
                 found.append(each)
             elif refused := self._senders.refusal(each):

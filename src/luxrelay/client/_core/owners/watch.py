@@ -4,6 +4,11 @@ A *round* asks all relays at once, and its documents take effect together at its
 that is quick to serve an old version decides nothing. A round needs one answer, and waits a period
 (``failover_s``) for the others. A relay that has missed that is *late*: it is still asked, and
 waited for only briefly. Rounds begin when messages arrive, so an idle topic costs no request.
+
+A relay that has missed a round, or failed as in an outage, is *absent*. It may have the version
+that admits a sender, so refusals wait for it. Its absence uses up an allowance of one turn, which
+grows back slowly while it answers. So a dead relay costs one turn, and one that alternates a fifth
+of the time.
 """
 
 from __future__ import annotations
@@ -18,11 +23,12 @@ from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._owner_policy import OwnerPolicy
 from luxrelay.bus._policy_chain import Version
 from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage
-from luxrelay.client._core.activity import Activity
+from luxrelay.client._core.activity import LOG, Activity
 from luxrelay.client._core.backoff import WAIT_S, patiently
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._core.ports import Limits, ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import RelayChoice, may_retry
+from luxrelay.client._core.witnesses.claims import TURN_PERIODS
 from luxrelay.errors import (
     ClientRefusedError,
     ClientRemoteError,
@@ -38,6 +44,10 @@ _REST_S: Final = 0.2
 """Between two rounds."""
 _LATE_SHARE: Final = 0.1
 """Of a period: how long a round waits for a relay that is late."""
+_REGAINED_SHARE: Final = 0.25
+"""Of the time for which a relay answers: what its allowance gains."""
+_OVERDRAWN_PERIODS: Final = 2
+"""A wait ends with a round, so after the allowance. That excess has to be regained too."""
 
 
 class _WatchingClient(Protocol):
@@ -65,6 +75,15 @@ class _Source:
     fault: Exception | None = None
     progress_at: float = -math.inf
     """When it last gave a page that was news, and had more."""
+    is_absent: bool = False
+    allowance_periods: float = TURN_PERIODS
+
+    def account(self, began: float, periods: float) -> None:
+        """Note the end of a round that has an answer, so many periods after the last round's."""
+        left = self.allowance_periods + periods * (-1 if self.is_absent else _REGAINED_SHARE)
+        self.allowance_periods = min(max(left, -_OVERDRAWN_PERIODS), TURN_PERIODS)
+        is_outage = self.fault is not None and may_retry(self.fault, known=True)
+        self.is_absent = self.done_for < began or is_outage
 
 
 class PolicyWatch(Activity):
@@ -82,6 +101,21 @@ class PolicyWatch(Activity):
         self._is_running = False
         self._fault: Exception | None = None
         """Why the last round has failed."""
+        self.other_owner: bytes | None = None
+        """Whose policy a relay has served while the named owner had none."""
+        self._has_warned = False
+
+    @property
+    def has_absent_relay(self) -> bool:
+        """Whether `policy` lacks the answer of a relay."""
+        return any(each.is_absent for each in self._sources)
+
+    def awaited(self) -> str | None:
+        """Return the place of an absent relay for which a refusal has to wait."""
+        for each in self._sources:
+            if each.is_absent and each.allowance_periods > 0:
+                return self._relays.place(self._relays.clients[each.index])
+        return None
 
     def resume(self, saved: Version) -> None:
         """Take a version that an earlier run has verified."""
@@ -147,9 +181,19 @@ class PolicyWatch(Activity):
             else:
                 self.policy, self.began_at, self._fault = self._merged, began, None
                 self.fresh_until = max(began + FRESH_PERIODS * period_s, runtime.now() + period_s)
+                for source in sources:
+                    source.account(began, (runtime.now() - self._ended_at) / period_s)
+                self._warn_of_other_owner()
         finally:
             self._is_running, self._ended_at = False, runtime.now()
             self._changes.notify()
+
+    def _warn_of_other_owner(self) -> None:
+        # No error, since any relay can sign such a policy.
+        if self.other_owner and self.policy.newest is None and not self._has_warned:
+            self._has_warned = True
+            words = "%s: relays serve a policy of %s, and none of the named owner %s"
+            LOG.warning(words, self.name, self.other_owner.hex(), self.policy.named.hex())
 
     def _deadline(self, source: _Source, began: float) -> float:
         # The relay in use has accepted the messages, so it is the first to have their version.
@@ -185,6 +229,8 @@ class PolicyWatch(Activity):
                 self._merged,
                 self._merged.merged(page.documents, core.network.name),
             )
+            if self.other_owner is None:
+                self.other_owner = self._merged.other_owner(page.documents, core.network.name)
             source.cursor = page.cursor
             if not page.has_more:
                 return
