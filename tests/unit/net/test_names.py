@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from luxrelay.errors import AddressError
 from luxrelay.net.addresses import parse_listen_address, parse_peer_address
-from luxrelay.net.names import host_objection, host_port_objection, peer_id_objection
-from luxrelay.node._config.addresses import PEER_ADDRESS
+from luxrelay.net.names import PEER_ADDRESS, host_objection, host_port_objection, peer_id_objection
 from luxrelay.node.config import problems_of
 
 pytestmark = pytest.mark.trial

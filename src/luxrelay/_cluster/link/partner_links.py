@@ -26,15 +26,19 @@ from luxrelay.net.addresses import parse_peer_address
 from luxrelay.net.partners import keep_for_each
 from luxrelay.net.peer_streams import Obstacle, OutboundStream
 
-QUIET_S: Final = 2.0
-"""The start waits no longer for a partner that has sent nothing of its comparison for this long."""
-FIRST_PASS_S: Final = 30.0
-"""Nor longer than this in all, because a partner could compare for ever."""
+CONNECT_S: Final = 2.0
+"""How long the start waits for a partner to connect."""
+FIRST_PASS_S: Final = 60.0
+"""How long it waits for the partners in all, because one could compare for ever."""
 _LOOK_S: Final = 0.05
 
 
 class PartnerLinks:
-    """On the loop; ``redial`` keeps a peer connected at one of its addresses until cancelled."""
+    """On the loop.
+
+    ``redial`` keeps a peer connected at one of its addresses until cancelled. The start waits no
+    longer for a connected partner that has sent nothing of its comparison for ``patience_s``.
+    """
 
     def __init__(
         self,
@@ -43,7 +47,10 @@ class PartnerLinks:
         table: LinkTable,
         server: LinkServer,
         redial: Callable[[Sequence[str], PeerId], Awaitable[None]],
+        *,
+        patience_s: float,
     ) -> None:
+        self._patience_s = patience_s
         self._parts, self._host, self._table, self._server = parts, host, table, server
         self._redial, self._membership = redial, parts.membership
         self.readers: dict[PeerId, LinkReader] = {}
@@ -119,7 +126,8 @@ class PartnerLinks:
         def is_pending(peer: bytes) -> bool:
             link = self._table.link(peer)
             heard_at = max(began, link.worked_at, link.part_at)
-            return not link.compared and (link.working or time.monotonic() - heard_at < QUIET_S)
+            most_s = self._patience_s if self._host.is_connected(PeerId(peer)) else CONNECT_S
+            return not link.compared and (link.working or time.monotonic() - heard_at < most_s)
 
         with trio.move_on_after(FIRST_PASS_S):
             while any(map(is_pending, self._terms)):  # noqa: ASYNC110  no event says that it stalls
@@ -130,4 +138,12 @@ class PartnerLinks:
     async def attempt(self) -> Attempt:
         """Be the step of a refill; a partner that is absent is a warning of its own."""
         await self._passed.wait()
-        return Attempt()
+        links = self._table.partners
+        owing = {peer: x for peer, x in links.items() if x.linked and not x.compared}
+        if not owing:
+            return Attempt()
+        firms = ", ".join(sorted(set(map(self._membership.firm_of, owing))))
+        # Only stored messages mark the history, since a partner's silence proves nothing.
+        is_first = not any(each.compared for each in links.values())
+        unserved = is_first and any(each.is_bringing() for each in owing.values())
+        return Attempt(f"{firms} has not sent all its messages", final=True, unserved=unserved)

@@ -70,7 +70,10 @@ def links_of(
         exchange_policies=exchange_policies,
     )
     server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes)
-    partners = PartnerLinks(parts, base.host, base.links, server, driver.keep_connected)
+    patience_s = config.sync_limits.refill_wait_ms / 1000
+    partners = PartnerLinks(
+        parts, base.host, base.links, server, driver.keep_connected, patience_s=patience_s
+    )
     if base.membership.closed and base.store_is_new:
         partners.passed.subscribe(barrier.require("partners"))
     if base.membership.closed and not names_peers(config):
