@@ -124,7 +124,11 @@ class PartnerLinks:
         began = time.monotonic()
 
         def is_pending(peer: bytes) -> bool:
-            link = self._table.link(peer)
+            link, links = self._table.link(peer), self._table.inbound | self._table.partners
+            if any(each.compared for each in links.values()):
+                # That peer passes on what it has of this one, so only missed messages justify more.
+                brought_at = link.brought_at if link.brought else began
+                return not link.compared and time.monotonic() - brought_at < CONNECT_S
             heard_at = max(began, link.worked_at, link.part_at)
             most_s = self._patience_s if self._host.is_connected(PeerId(peer)) else CONNECT_S
             return not link.compared and (link.working or time.monotonic() - heard_at < most_s)
