@@ -147,7 +147,9 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:
                 pb.FollowedBeyond(namespace_id=lane, held=held, position=position, anew=anew)
             )
         case FollowedRefused():
-            frame.refused.CopyFrom(pb.FollowedRefused(**asdict(event)))
+            fields = asdict(event)
+            del fields["topic"], fields["sender"]  # only a client sets them
+            frame.refused.CopyFrom(pb.FollowedRefused(**fields))
         case FollowedWaiting():
             frame.waiting.CopyFrom(pb.FollowedWaiting(**asdict(event)))
         case FollowedDisplaced():
