@@ -225,7 +225,9 @@ class Trial:
 
     def __init__(self, case: Case, relays: Relays, program: Program, failover_s: float) -> None:
         self._case, self._relays, self._program = case, relays, program
-        self._failover_s, is_owned = failover_s, "owner" in case.options
+        # A join also waits for an election and a disk, which no tick waits for.
+        self._failover_s = failover_s * (2 if case.client == "work" else 1)
+        is_owned = "owner" in case.options
         self._number = next(relays.owned if is_owned else _NUMBERS)
         self._topic, self._signed_ms, self._ended = f"/lies/{self._number}/room", 0, True
         self._version = partial(_version, self._topic, relays.network)
