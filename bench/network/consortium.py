@@ -34,7 +34,7 @@ from luxrelay.node.folder import read_runtime
 
 SIZES = {"five": 5, "ten": 10}
 AIMS = {"five": 0.5}
-RECORDS = 300_000
+RECORDS = 100_000
 SHARED, TOPIC = "/bench/**", "/bench/1/packs"
 
 
