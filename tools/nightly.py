@@ -257,6 +257,11 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-5 'ARGS=--workloads mesh'",
         "SEEDS=1",
     ),
+    "history-consortium": Part(
+        "honest firms agree and keep their private topics, beside a member that lies",
+        "history SEEDS=1-3 'ARGS=--workloads consortium'",
+        "SEEDS=1",
+    ),
     "history-archive": Part(
         "the archive has every acknowledged message once after faults and kills; needs Java",
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'",

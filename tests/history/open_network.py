@@ -33,12 +33,12 @@ def _open_files(pid: int) -> set[str]:
     return found
 
 
-class _Announced(Link):
+class Announced(Link):
     """The one address of a relay. It gives each connection to the link from its caller's site."""
 
-    def __init__(self, target: int, relays: Sequence[Relay]) -> None:
+    def __init__(self, target: int, relays: Sequence[Relay], sites: int = SIZE) -> None:
         self._relays = relays
-        self.ways = [Link(target) for _ in range(SIZE)]
+        self.ways = [Link(target) for _ in range(sites)]
         super().__init__(target)
 
     def _serve(self, near: socket.socket) -> None:
@@ -48,6 +48,16 @@ class _Announced(Link):
                 if relay.runs and sockets & _open_files(relay.pid):
                     way._serve(near)
                     return
+
+
+def links_between(announced: Sequence[Announced], sites: Sequence[int]) -> list[Link]:
+    """Return the links between these sites and the others."""
+    return [
+        way
+        for to, each in enumerate(announced)
+        for source, way in enumerate(each.ways)
+        if (source in sites) != (to in sites)
+    ]
 
 
 class OpenNetwork:
@@ -62,11 +72,11 @@ class OpenNetwork:
         assert made.returncode == 0, made.stderr
         self.token, self.variables = (folder / "app.token").read_text().strip(), {}
         self.relays: list[Relay] = []
-        self._announced: list[_Announced] = []
+        self._announced: list[Announced] = []
         for site in range(SIZE):
             gossip, sync, monitor, gateway = ports = [held_port() for _ in range(4)]
             self.relays.append(relay := Relay(folder / f"relay-{site + 1}", ports, self.token))
-            self._announced.append(announced := _Announced(gossip, self.relays))
+            self._announced.append(announced := Announced(gossip, self.relays))
             relay.set("gossip", peers=None, listen=[f"/ip4/127.0.0.1/tcp/{gossip}"])
             relay.set("gossip", announce=[f"/ip4/127.0.0.1/tcp/{announced.port}"])
             relay.set("sync", peers=None, listen=f"127.0.0.1:{sync}")
@@ -85,13 +95,7 @@ class OpenNetwork:
         return next((n for n, x in enumerate(self.relays) if address.endswith(x.gateway)), None)
 
     def links_between(self, sites: Sequence[int]) -> list[Link]:
-        """Return the links between these sites and the others."""
-        return [
-            way
-            for to, announced in enumerate(self._announced)
-            for source, way in enumerate(announced.ways)
-            if (source in sites) != (to in sites)
-        ]
+        return links_between(self._announced, sites)
 
     def make_new(self, relay: Relay) -> None:
         """Give a stopped relay an empty data folder and a new identity."""

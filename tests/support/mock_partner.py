@@ -131,8 +131,8 @@ class MockPartner:
         self.received: list[Received] = []
         self.subscriptions: dict[PeerId, Selection] = {}
         """What each relay has asked of it."""
-        self.compared: set[tuple[PeerId, str]] = set()
-        """The relays that have offered it everything, each with the link's protocol."""
+        self.compared: set[PeerId] = set()
+        """The relays that have offered it everything."""
         self._records: dict[str, list[bytearray]] = defaultdict(list)
         self._served: dict[PeerId, _Served] = {}
         self._seed, self._ready = bytes([0x4D, number]) * 16, threading.Event()
@@ -180,21 +180,20 @@ class MockPartner:
 
     # As a receiver.
 
-    def visit(self, relay: str, links: Sequence[str] = (wire.LINK,)) -> None:
+    def visit(self, relay: str, pause_s: float = 0.5) -> None:
         """Dial a relay and subscribe there, again and again until the mock is closed."""
-        for protocol in links:
-            self._soon(self._keep_subscribed, relay, peer_of(relay), protocol)
+        self._soon(self._keep_subscribed, relay, peer_of(relay), pause_s)
 
-    async def _keep_subscribed(self, relay: str, peer: PeerId, protocol: str) -> None:
+    async def _keep_subscribed(self, relay: str, peer: PeerId, pause_s: float) -> None:
         while True:
             with suppress(*BROKEN):
                 await self._host.dial(relay)
-                tap = self._tap(await self._host.open_stream(peer, protocol))
+                tap = self._tap(await self._host.open_stream(peer, wire.LINK))
                 try:
                     await self._subscribe(tap)
                 finally:
                     await tap.stream.reset()
-            await trio.sleep(2 * _PAUSE_S)
+            await trio.sleep(pause_s)
 
     def subscription(self, protocol: str) -> bytes:
         """Return the widest frame that subscribes."""
@@ -229,7 +228,7 @@ class MockPartner:
         elif kind is Kind.COMPARE:
             answer = bytes(5)
         elif kind is Kind.COMPARED:
-            self.compared.add((stream.peer, stream.protocol))
+            self.compared.add(stream.peer)
         return wire.encode(Kind.ANSWER, [answer])
 
     def ask(self, relay: str, protocol: str, frames: Iterable[bytes], wait_s: float = WAIT_S):
@@ -250,11 +249,6 @@ class MockPartner:
                 answer, scope.deadline = answer + data, trio.current_time() + _PAUSE_S
         await tap.stream.reset()
         return answer if answer or scope.cancelled_caught else None
-
-    def is_connected(self, relay: str) -> bool:
-        return trio.from_thread.run_sync(
-            self._host.is_connected, peer_of(relay), trio_token=self._token
-        )
 
     # As a sender.
 

@@ -1,4 +1,4 @@
-"""Publishes through its own relay alone: steadily, and a burst whenever a file asks for one."""
+"""Publishes at its own firm alone: steadily, and a burst whenever a file asks for one."""
 
 import time
 from itertools import count
@@ -17,12 +17,14 @@ SIZES = {20: 90, 6_000: 8, 70_000: 2}
 def main():
     name, numbers = f"{SETTINGS['name']}.{SETTINGS['run']}", count(1)
     rng, burst = Random(f"{SETTINGS['seed']} {name}"), Path(SETTINGS["home"], "burst")
-    with Client(relays(), key=Path(SETTINGS["home"], "key.pem")) as client:
+    weights, options = dict(SETTINGS.get("sizes", SIZES)), SETTINGS.get("options", {})
+    with Client(relays(), key=Path(SETTINGS["home"], "key.pem"), **options) as client:
         while not asked_to_stop():
-            sizes = rng.choices(list(SIZES), list(SIZES.values()))
+            sizes = rng.choices(list(weights), list(weights.values()))
             if bursts := burst.exists():
                 sizes = [20] * SETTINGS["burst"]
             payloads = [f"{name}.{next(numbers)} ".encode() + rng.randbytes(x) for x in sizes]
+            tell("sending")
             try:
                 for payload in payloads:
                     client.send(SETTINGS["topic"], payload)
