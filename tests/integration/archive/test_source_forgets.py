@@ -1,6 +1,7 @@
 """A stream beside lanes that come, go and begin again, against real stores; needs no JVM."""
 
 import json
+import time
 from contextlib import ExitStack
 from dataclasses import replace
 from types import SimpleNamespace
@@ -36,7 +37,8 @@ def relays(tmp_path):
 
 @pytest.fixture
 def relay(tmp_path):
-    with bare_relay(tmp_path / "relay", CONFIG) as made:
+    # A stream reads the wall clock, and a long run reaches this more than TTL_MS after the import.
+    with bare_relay(tmp_path / "relay", CONFIG, time.time_ns() // 10**6) as made:
         yield made
 
 
