@@ -1,6 +1,6 @@
 """`Roster`: the members of a consortium, their relays and the shared topics, signed by a steward.
 
-The signature covers a canonical form of the content, so the file may be indented or saved anew.
+The signature covers a canonical form of the content, so the file may be indented or saved again.
 
 Source: docs/reference/wire-formats.md.
 """

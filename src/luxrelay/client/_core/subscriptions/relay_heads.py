@@ -158,7 +158,7 @@ class RelayHeads:
         pages_max: int = 0,
         note: Callable[[int], None] = lambda _: None,
     ) -> Heads:
-        """Return a relay's heads; ``note`` is told after each page how many there are so far.
+        """Return a relay's heads; ``note`` gets the count so far after each page.
 
         A listing may be cut short. A lane that is left out is then read again, and not repeated.
         """
