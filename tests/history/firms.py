@@ -74,6 +74,11 @@ class FirmRelay(Relay):
         key = self.folder.with_name("erase.key")
         return self.command("node", "erase", "--key", key, "--yes", *words)
 
+    def link_to(self, other: FirmRelay) -> str:
+        """Return the state of its subscription at another relay."""
+        rows = self.get("/v1/status")["consortium"]["relays"]
+        return next(each["link"] for each in rows if each["peerId"] == other.peer_id)
+
     def roster_version(self) -> int:
         """Return the version in force; 0 if it does not answer."""
         return int(self.metrics().get("luxrelay_roster_version", 0))

@@ -223,6 +223,8 @@ class MockPartner:
                 claims = wire.claims_of(fields[0], ids)[1] if fields[0] else []
                 held = bytes([self.forges_receipts]) * len(claims)
                 return wire.encode(Kind.STORED, [answer, held, b"s" * 64 * any(held)])
+        elif kind is Kind.CURSOR:
+            answer = wire.WANTS_ROUTES
         elif kind is Kind.OFFER:
             answer = b"\x01" * len(fields)
         elif kind is Kind.COMPARE:

@@ -9,9 +9,8 @@ Eviction takes the oldest messages of the account's largest namespace. One that 
 shrinks to the size of the others before any of them loses a message. Among many namespaces of which
 none stands out, as with a topic for each order, size is chance: the longest unchanged one loses.
 
-A partner has any number of keys, so the lanes of an account are grouped by `LaneHolder`, and all of
-that applies within the largest group. A firm that floods shrinks to the size of the others first.
-Holders are in memory only: after a restart a lane is the relay's own until a partner pushes to it.
+A partner has any number of keys, so the lanes of an account are grouped by their `_routes`, and all
+of that applies within the largest group. A firm that floods first shrinks to the others' size.
 
 There is one entry per namespace. An account has a heap only from an eviction until that has twice
 as many entries as members. Changes here also concern `writing.eviction` and
@@ -26,10 +25,10 @@ import heapq
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from enum import IntEnum
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
+from luxrelay.store._routes import OWN, LaneRoute, LaneRoutes, largest_route
 from luxrelay.store.config import RelayStoreConfig
 
 LOW_WATER_PERCENT: Final = 90
@@ -73,19 +72,6 @@ class Shortage(NamedTuple):
     """The account the message belongs to."""
 
 
-class LaneHolder(NamedTuple):
-    """Whom a lane counts against in a consortium."""
-
-    member: str = ""
-    """The firm of the partner that has brought it; empty for this relay's own firm."""
-    pushed: bool = True
-    """False if it was only passed on. It may then be any firm's, and must not crowd out what that
-    member has published itself."""
-
-
-OWN_LANES: Final = LaneHolder()
-
-
 class Payment(NamedTuple):
     """One eviction step: a namespace loses its oldest messages."""
 
@@ -112,21 +98,24 @@ class _StorageAccount:
     heap: list[tuple[int, NamespaceId]] = field(default_factory=list)
     """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
 
-    groups: dict[LaneHolder, _StorageAccount] = field(default_factory=dict)
-    """The same members by their holder; empty while the relay has held them all."""
+    groups: dict[LaneRoute, _StorageAccount] = field(default_factory=dict)
+    """The same members by their route; empty while all have been the relay's own."""
 
-    def group(self, holder: LaneHolder, namespace: NamespaceId, size_bytes: int) -> None:
-        """Record a size within a holder's group; call it before `resize`."""
+    def group(self, route: LaneRoute, namespace: NamespaceId, size_bytes: int) -> None:
+        """Record a size within a route's group; call it before `resize`."""
         groups = self.groups
         if not groups:
-            groups[OWN_LANES] = _StorageAccount(0, False, self.size_bytes, self.members.copy())
-        groups.setdefault(holder, _StorageAccount(0, False)).resize(namespace, size_bytes)
-        if not groups[holder].members and holder != OWN_LANES:
-            del groups[holder]
+            groups[OWN] = _StorageAccount(0, False, self.size_bytes, self.members.copy())
+        groups.setdefault(route, _StorageAccount(0, False)).resize(namespace, size_bytes)
+        if not groups[route].members and route != OWN:
+            del groups[route]
+
+    def sizes_by_route(self) -> dict[LaneRoute, int]:
+        return {route: each.size_bytes for route, each in self.groups.items()}
 
     def largest_group(self) -> _StorageAccount:
         """Return the members that are evicted from first."""
-        return max(self.groups.values(), key=attrgetter("size_bytes"), default=self)
+        return self.groups[largest_route(self.sizes_by_route())] if self.groups else self
 
     def resize(self, namespace: NamespaceId, size_bytes: int) -> None:
         self.size_bytes += size_bytes - self.members.pop(namespace, 0)
@@ -161,10 +150,11 @@ class QuotaAccounts:
         "_config",
         "_default",
         "_full",
-        "_held",
         "_homes",
         "_patterns",
-        "holders",
+        "lanes_by_route",
+        "rerouted",
+        "routes",
     )
 
     def __init__(self, config: RelayStoreConfig) -> None:
@@ -174,9 +164,11 @@ class QuotaAccounts:
         self._accounts: dict[NamespaceId, _StorageAccount] = {}
         self._homes: dict[NamespaceId, NamespaceId] = {}
         self._full: set[NamespaceId] = set()
-        self._held = Counter[LaneHolder]()
-        self.holders: dict[NamespaceId, LaneHolder] = {}
-        """Of the lanes that have messages or are being written, and are not `OWN_LANES`."""
+        self.routes: dict[NamespaceId, LaneRoutes] = {}
+        """Of the lanes that have messages or are being written, and are not the relay's own."""
+        self.rerouted: set[NamespaceId] = set()
+        """The lanes whose routes are not saved yet."""
+        self.lanes_by_route = Counter[LaneRoute]()
 
     def account_of(self, namespace: NamespaceId, parent: NamespaceId) -> NamespaceId:
         """Return the account whose quota ``namespace`` uses."""
@@ -219,29 +211,47 @@ class QuotaAccounts:
             self._homes.pop(namespace, None)
         self._resize(account, namespace, size_bytes)
         if home is not None and not size_bytes:
-            self.holders.pop(namespace, None)
+            self.reroute(namespace, (OWN,))
 
     def has_messages(self, namespace: NamespaceId) -> bool:
         """Return whether a namespace takes one of the store's lanes."""
         return namespace in self._homes
 
-    def hold(self, namespace: NamespaceId, holder: LaneHolder) -> None:
-        """Count a lane against a holder from now on."""
-        if self.holders.get(namespace, OWN_LANES) == holder:
-            return
-        home = self._homes.get(namespace)
-        size_bytes = 0 if home is None else self._accounts[home].members[namespace]
-        if home is not None:
-            self._resize(home, namespace, 0)
-        self.holders[namespace] = holder
-        if holder == OWN_LANES:
-            del self.holders[namespace]
-        if home is not None:
-            self._resize(home, namespace, size_bytes)
+    def routes_of(self, namespace: NamespaceId) -> LaneRoutes:
+        """Return a lane's routes; it counts against the first."""
+        return self.routes.get(namespace, (OWN,))
 
-    def lanes_of(self, holder: LaneHolder) -> int:
-        """Return how many lanes with messages a partner holds."""
-        return self._held[holder]
+    def reroute(self, namespace: NamespaceId, routes: LaneRoutes) -> None:
+        """Replace a lane's routes."""
+        if (before := self.routes_of(namespace)) == routes:
+            return
+        old, new = before[0], routes[0]
+        self.rerouted.add(namespace)
+        self.routes[namespace] = routes
+        if new == OWN:
+            del self.routes[namespace]
+        for route, change in (new, 1), (old, -1):
+            self.lanes_by_route[route] += change * (route != OWN)
+            if not self.lanes_by_route[route]:
+                del self.lanes_by_route[route]
+        if old != new and (home := self._homes.get(namespace)) is not None:
+            known = self._accounts[home]
+            known.group(old, namespace, 0)
+            known.group(new, namespace, known.members[namespace])
+
+    def is_shared(self, account: NamespaceId) -> bool:
+        """Return whether an account has had a partner's lane since it was last empty."""
+        return account in self._accounts and bool(self._accounts[account].groups)
+
+    def sizes_by_route(self, account: NamespaceId) -> dict[LaneRoute, int]:
+        """Return the bytes of a shared account's routes."""
+        return known.sizes_by_route() if (known := self._accounts.get(account)) else {}
+
+    def take_next_route(self, namespace: NamespaceId) -> bool:
+        """Spare a lane that is due for eviction if it has another route; return whether it has."""
+        if others := self.routes_of(namespace)[1:]:
+            self.reroute(namespace, others)
+        return bool(others)
 
     def over(self) -> NamespaceId | None:
         """Return an account above its quota that is no queue, None without one.
@@ -292,11 +302,8 @@ class QuotaAccounts:
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
             self._accounts[account] = known
-        if known.groups or namespace in self.holders:
-            holder = self.holders.get(namespace, OWN_LANES)
-            if holder != OWN_LANES:
-                self._held[holder] += bool(size_bytes) - (namespace in known.members)
-            known.group(holder, namespace, size_bytes)
+        if known.groups or namespace in self.routes:
+            known.group(self.routes_of(namespace)[0], namespace, size_bytes)
         known.resize(namespace, size_bytes)
         if known.size_bytes > known.quota:
             self._full.add(account)

@@ -52,6 +52,7 @@ default               ``layout``                             version, u32
                       ``mark/``, ``marked/``, ``absence/``…  see `luxrelay.store._horizons`
                       ``hold/``…                             see `luxrelay.store._handoff`
                       ``released/``…                         see `luxrelay.store._released`
+                      ``routes/`` ‖ namespace (20)           its `_routes`, with spaces between them
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
                                                              each range that was erased
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
@@ -127,6 +128,7 @@ MARKED_PREFIX: Final = b"marked/"
 ABSENCE_PREFIX: Final = b"absence/"
 HOLD_PREFIX: Final = b"hold/"
 RELEASED_PREFIX: Final = b"released/"
+ROUTES_PREFIX: Final = b"routes/"
 ERASED_PREFIX: Final = b"erased/"
 
 SLOT_BYTES: Final = c.NAMESPACE_BYTES + 8

@@ -23,6 +23,7 @@ from luxrelay.store._horizons import Horizons
 from luxrelay.store._hot_cache import HotCache
 from luxrelay.store._quotas import QuotaAccounts
 from luxrelay.store._released import ReleasedRuns
+from luxrelay.store._routes import decode_route
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.index import DisplacedIndex
 from luxrelay.store.merkle import MerkleTree
@@ -136,6 +137,7 @@ class Ledger:
         ledger = cls(slices, config)
         states = [read_state(database, *row) for row in database.scan(layout.NAMESPACES, b"", b"")]
         ledger.released.load({x.namespace_id: x for x in states}, read_only=read_only)
+        ledger._load_routes(database, {each.namespace_id for each in states if each.messages})
         # Eviction and unlisting take the lanes in the order of their last change.
         for state in sorted(states, key=lambda each: each.newest_ms):
             if state.latest > state.contiguous:
@@ -154,6 +156,15 @@ class Ledger:
                 ledger.holding.update(layout.split_slot(key)[0] for key in held)
             ledger.tree.add(each.tree)
         return ledger
+
+    def _load_routes(self, database: Database, stored: set[NamespaceId]) -> None:
+        prefix = layout.ROUTES_PREFIX
+        for key, value in database.scan(layout.META, prefix, layout.after(prefix)):
+            if (lane := NamespaceId(key.removeprefix(prefix))) in stored:
+                self.quotas.reroute(lane, tuple(map(decode_route, value.split(b" "))))
+                self.quotas.rerouted.discard(lane)
+            else:
+                self.quotas.rerouted.add(lane)  # so that the next write deletes the row
 
     def watermark(self, state: NamespaceState) -> int | None:
         """Return how far the archive has read a namespace; None if no archive reads it.

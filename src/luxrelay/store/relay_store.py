@@ -30,7 +30,8 @@ from luxrelay.store._horizons import DeletedMark, Horizons
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._queues import QueueReleases
-from luxrelay.store._quotas import OWN_LANES, Lack, LaneHolder
+from luxrelay.store._quotas import Lack
+from luxrelay.store._routes import LaneRoute, Provenance
 from luxrelay.store._slots import Equivocation
 from luxrelay.store._topic_rows import TopicRows, read_names
 from luxrelay.store.config import Durability, RelayStoreConfig, with_names
@@ -287,18 +288,23 @@ class RelayStore(StoreReading):
         Source: LP-6421 §3.2; P3, P9, P14, P27, J11.
 
         """
-        return self._put_held(messages, now_ms, OWN_LANES)
+        return self._put_routed(messages, now_ms, None)
 
-    def _put_held(
-        self, messages: Sequence[IncomingMessage], now_ms: int, holder: LaneHolder
+    def _put_routed(
+        self, messages: Sequence[IncomingMessage], now_ms: int, provenance: Provenance | None
     ) -> list[PutOutcome]:
         """Do as `put_many` does, and count the lanes against a member of a consortium."""
         require_ms("now_ms", now_ms)
         self._recovery.try_again()
         with self._gate.passage():
-            outcomes = self._writer.put(messages, now_ms, holder)
+            outcomes = self._writer.put(messages, now_ms, provenance)
             self._make_durable()
         return outcomes
+
+    def _note_routes(self, routes: Mapping[NamespaceId, LaneRoute]) -> None:
+        """Add routes by which stored lanes could have come too; raises `StoreError`."""
+        with self._gate.passage():
+            self._writer.note_routes(routes)
 
     def sync_messages(self, content_ids: Sequence[ContentId], now_ms: int) -> list[int]:
         """Return the positions of those messages that are whole, once they are on the disk.

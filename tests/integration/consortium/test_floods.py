@@ -5,7 +5,7 @@ from random import Random
 
 import psutil
 import pytest
-from partner_lies import FLOODS
+from partner_lies import FLOODS, frame, signed
 from tests.history.relays import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -47,6 +47,57 @@ def test_a_flood_evicts_nothing_of_others_and_leaves_them_room(firms, new_partne
         honest = {b"history", b"of the shipper", b"of the carrier", b"later"}
         assert honest - relay.payloads(ORDERS) == set(), relay.name
         assert relay.health()[0] == 200
+
+
+def small_lanes(count):
+    """Return a frame of lanes that are each smaller than an honest one."""
+    return frame([signed(ORDERS, b"flood " * 2_000) for _ in range(count)])
+
+
+@pytest.mark.parametrize("first", ["carrier", "liar"])
+def test_a_flood_evicts_no_refilled_lane_whoever_brings_either(firms, new_partner, first):
+    (shipper,), (carrier,), liar = firms.found("shipper"), firms.found("carrier"), new_partner()
+    third, old = new_partner("third"), signed(ORDERS, b"history " * 7_000)
+    for relay in firms.relays:
+        relay.set("store", max_storage_bytes=8 * MIB, namespace_quota_bytes=4 * MIB)
+    firms.start(carrier)
+    third.call(carrier.address, frame([old]))
+    if first == "liar":
+        carrier.end()
+        firms.start(shipper)
+        liar.call(shipper.address, frame([old]))
+    firms.start(carrier if first == "liar" else shipper)
+    wait_for(lambda: shipper.link_to(carrier) == "live", "the comparison")
+
+    entry = shipper if first == "liar" else carrier
+    for number in range(6):
+        last = signed(ORDERS, b"round %d" % number)
+        liar.call(entry.address, small_lanes(100) + last.packed())
+        wait_for(lambda x=last: x.payload in shipper.payloads(ORDERS), "the flood")
+    assert len(shipper.messages(ORDERS)) < 400
+    assert all(old.payload in each.payloads(ORDERS) for each in firms.relays)
+
+
+def test_a_partner_cannot_fill_a_queue_and_its_jobs_wait_for_the_workers(firms, new_partner):
+    (shipper,), (carrier,), liar = firms.found("shipper"), firms.found("carrier"), new_partner()
+    shipper.carry(ORDERS)
+    with shipper.config.open("a") as file:
+        file.write(f'queue_groups = ["workers"]\nquota_bytes = {2 * MIB}\n')
+    firms.start(shipper, carrier)
+    for relay in (shipper, carrier):
+        liar.call(relay.address, small_lanes(100))
+        liar.call(relay.address, small_lanes(100))
+    reaches(shipper, shipper, ORDERS, b"own " * 10_000)
+    reaches(carrier, shipper, ORDERS, b"honest " * 5_000)
+
+    due = {b"%d " % number * 10_000 for number in range(80)}  # more than the queue holds
+    with carrier.application() as client:
+        for each in due:
+            client.send(ORDERS, each)
+    with shipper.application() as client, client.subscribe(ORDERS, group="workers") as jobs:
+        while due:
+            due.discard((job := jobs.receive(90)).payload)
+            job.ack()
 
 
 @pytest.mark.parametrize("flood", ["false-signatures", "endless-comparison"])

@@ -207,7 +207,8 @@ class PeerBacklog:
             pushed, offered = (
                 [x for x in rows if is_whole(batch, x)] for rows in (pushed, offered)
             )
-        has_room = pushed and not batch.holder.member and self.attached and self._pushes.has_room
+        is_own = batch.provenance is None or not any(batch.provenance.routes.values())
+        has_room = pushed and is_own and self.attached and self._pushes.has_room
         frames = pushes_of(batch, pushed, terms, now) if has_room else []
         with self._lock:
             if not self.attached:

@@ -31,6 +31,7 @@ from luxrelay._relay.log import field_log
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.errors import StoreError
 from luxrelay.store import StoredMessage
+from luxrelay.store._routes import OWN, encode_route
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
 
@@ -76,6 +77,7 @@ class PeerCalls:
         self._under_way: deque[_Call] = deque()
         self._offered_max = wire.ENTRIES_MAX
         """Twice what the last turn could send; to list more would waste a slow link."""
+        self._wants_routes = False
         self._window = AnswerWindow(_UNDER_WAY_MAX * wire.BATCH_BYTES)
 
     @property
@@ -95,6 +97,11 @@ class PeerCalls:
         if call.kind is not Kind.OFFER or call.size_bytes > LEAST_BYTES:
             self._window.answered(call.window_bytes, trio.current_time() - call.at)
         call.done.set()
+
+    async def open(self) -> None:
+        """Send the first frame of a link."""
+        answer = await self.call(Kind.CURSOR, [self._backlog.cursor])
+        self._wants_routes = answer.startswith(wire.WANTS_ROUTES)
 
     async def call(self, kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
         """Send a frame, and return the field of its answer."""
@@ -124,6 +131,18 @@ class PeerCalls:
         for at in range(0, len(names), wire.NAMES_MAX):
             await self.call(Kind.NAMES, names[at : at + wire.NAMES_MAX])
 
+    async def confirm(self, entries: Iterable[Entry]) -> None:
+        """State the routes of messages that the peer has, because a liar may have brought them."""
+        if self._wants_routes:
+            async with self._offering:
+                await self._send_routes(entries)
+
+    async def _send_routes(self, entries: Iterable[Entry], if_own: Iterable[Entry] = ()) -> None:
+        route_of = self._parts.store._route_of  # noqa: SLF001  no user needs it
+        lanes = {x.lane for x in entries} | {x.lane for x in if_own if route_of(x.lane) == OWN}
+        if fields := [lane + encode_route(route_of(lane)) for lane in lanes]:
+            await self._begin(Kind.ROUTES, wire.packed(fields))
+
     async def offer(self, kind: Kind, entries: Sequence[Entry]) -> set[Entry]:
         """Send those of some messages that the peer wants; return those that it has refused."""
         sent = list[_Call]()
@@ -135,6 +154,9 @@ class PeerCalls:
                 if len(answer) != len(part):
                     raise wire.malformed()
                 wanted = list(compress(part, answer))
+                if self._wants_routes:
+                    # Most live offers repeat what a third firm has pushed, which needs no route.
+                    await self._send_routes(part if kind is Kind.HISTORY else wanted, if_own=part)
                 calls, left = await self._send(kind, wanted, until=time.monotonic() + TURN_S)
             sent += calls
             if left:

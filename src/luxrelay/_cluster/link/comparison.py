@@ -64,6 +64,7 @@ class Comparison:
         calls, digest = self._calls, wire.digest(key for _, key in rows)
         answer = await calls.call(Kind.COMPARE, [after, last, digest])
         if answer.startswith(b"\x01"):
+            await calls.confirm(Entry.decode(parent + key) for parent, key in rows)
             return
         # On a slow link, to list what the peer mostly has would cost more than what it lacks.
         if len(rows) > max(_LISTED, calls.entries_max // _PARTS) and int.from_bytes(answer[1:5]):

@@ -191,7 +191,7 @@ class LinkReader:
 
     async def _answer(self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]) -> bytes:
         shared, peer = self._shared, self._peer.id
-        if kind not in {Kind.LIVE, Kind.HISTORY, Kind.NAMES}:
+        if kind not in {Kind.LIVE, Kind.HISTORY, Kind.NAMES, Kind.ROUTES}:
             shared.promised.pop(peer, None)
         if kind is not Kind.OFFER:
             return await self._answer_in_turn(receiver, kind, fields)
@@ -217,7 +217,7 @@ class LinkReader:
             self._awaited = sum(answer)
             wanted = {each for each, wants in zip(fields, answer, strict=True) if wants}
             promised[peer] = wanted, until
-        elif kind is not Kind.NAMES and peer in promised:
+        elif kind in {Kind.LIVE, Kind.HISTORY} and peer in promised:
             self._awaited -= len(fields) // 4
             promised[peer] = promised[peer][0], until if self._awaited > 0 else 0.0
 

@@ -19,7 +19,7 @@ from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
-from luxrelay.bus import Code, NamespaceId, topic_namespace
+from luxrelay.bus import Code, topic_namespace
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
 from luxrelay.errors import PolicyError
 
@@ -57,19 +57,14 @@ class PartnerReceiver(Receiver):
             parts.declined.policy(self._peer.member, name)
 
     def _left_out(self, batch: Batch) -> dict[int, Disposition]:
-        store, holders = self._parts.store, 2 * len(self._parts.membership.members)
-        spare = store._spare_lanes_of(batch.holder, holders)  # noqa: SLF001  no user needs it
-        left_out, lanes = dict[int, Disposition](), set[NamespaceId]()
+        beyond_share = self._parts.store._lanes_beyond_share  # noqa: SLF001  no user needs it
+        refused = beyond_share(*batch.provenance) if batch.provenance else set()
+        left_out = dict[int, Disposition]()
         for row, header in enumerate(batch.headers):
             # A header alone could withhold its payload for good, or name a private message's.
             if not is_whole(batch, row):
                 left_out[row] = Disposition.SETTLED
-            elif spare >= len(batch) or (lane := header.namespace_id) in lanes:
-                continue
-            elif (is_open := store.head(lane).messages > 0) or spare > 0:
-                spare -= not is_open
-                lanes.add(lane)
-            else:
+            elif header.namespace_id in refused:
                 left_out[row] = Disposition.AGAIN
         return left_out
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
+from luxrelay._cluster.link.routes import StatedRoutes
 from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._relay.blobs.missing import SENDER_MAX
@@ -32,7 +33,6 @@ from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import LuxRelayError
 from luxrelay.net.addresses import peer_text
-from luxrelay.store._quotas import LaneHolder
 from luxrelay.store.config import WhenFull
 from luxrelay.sync import WireMessage
 
@@ -76,6 +76,7 @@ class Receiver:
 
     def __init__(self, parts: StreamParts, peer: LinkPeer, *, linked: bool) -> None:
         self._parts, self._peer, self._linked = parts, peer, linked
+        self._routes = StatedRoutes(parts, peer)
         self._declined = 0
         self.lacking = 0
         """Messages of patterns that the last comparison found, and that could not be stored yet."""
@@ -110,7 +111,9 @@ class Receiver:
             case Kind.LOSSES, _ if self._linked:
                 self._parts.take_losses(list(map(wire.loss_of, fields)))
             case Kind.CURSOR, [_] if self._linked:
-                pass
+                return wire.WANTS_ROUTES * self._parts.membership.closed
+            case Kind.ROUTES, _ if self._parts.membership.closed:
+                self._routes.take(fields)
             case _:
                 raise wire.malformed()
         return b""
@@ -182,13 +185,12 @@ class Receiver:
                 topics[field] = topic
                 names.append(name)
         batch, rows = Batch(fresh=fresh, unlisted=bool(self._peer.member)), list[int | None]()
-        if self._peer.member or (parts.membership.closed and not pushed):
-            batch.holder = LaneHolder(self._peer.member, pushed)
         for field, message in messages:
             row = len(batch.headers)
             if field in topics:
                 batch.add_served(topics[field], message, source=self._peer.id)
             rows.append(row if len(batch.headers) > row else None)
+        batch.provenance = self._routes.provenance(batch, pushed=pushed)
         if left_out := self._left_out(batch):
             kept = [row for row in range(len(batch)) if row not in left_out]
             places: dict[int | None, int] = {row: at for at, row in enumerate(kept)}
@@ -196,6 +198,7 @@ class Receiver:
             batch, rows = batch.select(kept), list(map(places.get, rows))
         with parts.names.giving(names):
             commit = self._commit(batch)
+        self._routes.committed(commit)
         parts.metrics.received += len(messages)
         parts.metrics.stored += len(commit.stored)
         if fresh and commit.stored:

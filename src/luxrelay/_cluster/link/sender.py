@@ -67,7 +67,7 @@ class LinkSender:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read)
                 if linked:
-                    await self._calls.call(Kind.CURSOR, [self._backlog.cursor])
+                    await self._calls.open()
                 await self._send_policies()
                 nursery.start_soon(self._commits.run if linked else self._keep_pushing)
                 await self._send_names()  # first, because the peer compares only topics it knows

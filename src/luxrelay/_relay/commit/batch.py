@@ -18,7 +18,7 @@ from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.verdict import reject
 from luxrelay.errors import HeaderError
-from luxrelay.store._quotas import OWN_LANES, LaneHolder
+from luxrelay.store._routes import Provenance
 
 
 class Origin(StrEnum):
@@ -81,7 +81,7 @@ class Batch:
     """A client's header may come without its sidecar if that is stored with another message."""
     unlisted: bool = False
     """History from a peer that the configuration does not list; it must be admitted too."""
-    holder: LaneHolder = OWN_LANES
+    provenance: Provenance | None = None
     """Who has brought it, in a consortium."""
     own: bool = False
     """The relay has signed the messages itself, and pays itself no fee."""
@@ -214,7 +214,7 @@ class Batch:
             proofs_checked=self.proofs_checked,
             borrows_sidecars=self.borrows_sidecars,
             unlisted=self.unlisted,
-            holder=self.holder,
+            provenance=self.provenance,
             own=self.own,
             fresh=self.fresh,
             claims=self.claims,

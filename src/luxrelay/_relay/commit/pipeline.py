@@ -38,7 +38,7 @@ from luxrelay.bus import (
 from luxrelay.bus.verdict import ignore
 from luxrelay.errors import StoreError
 from luxrelay.store import IncomingMessage, PutOutcome
-from luxrelay.store._quotas import OWN_LANES, LaneHolder
+from luxrelay.store._routes import Provenance
 from luxrelay.store.messages import ClientMessage
 
 log = field_log(logging.getLogger("luxrelay.node.ingress"))
@@ -61,8 +61,8 @@ class IngestStore(Protocol):
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         """Store a group; durable when it returns."""
 
-    def _put_held(
-        self, messages: Sequence[IncomingMessage], now_ms: int, holder: LaneHolder
+    def _put_routed(
+        self, messages: Sequence[IncomingMessage], now_ms: int, provenance: Provenance
     ) -> list[PutOutcome]:
         """Do the same, and count the lanes against a member of a consortium."""
 
@@ -239,10 +239,10 @@ class Ingest:
             return NO_MESSAGES
         displaced = NO_MESSAGES
         try:
-            if batch.holder is OWN_LANES:
+            if batch.provenance is None:
                 outcomes = self._store.put_many(incoming, now_ms)
             else:
-                outcomes = self._store._put_held(incoming, now_ms, batch.holder)  # noqa: SLF001
+                outcomes = self._store._put_routed(incoming, now_ms, batch.provenance)  # noqa: SLF001
             # Another relay may have acknowledged a loser. A refused client signs it again.
             if replicated and PutOutcome.LOST_SLOT in outcomes:
                 lost = [at for at, each in enumerate(outcomes) if each is PutOutcome.LOST_SLOT]

@@ -21,7 +21,8 @@ from luxrelay.store._head_log import Changed
 from luxrelay.store._horizons import ForgottenLane
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT, LaneHolder
+from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
+from luxrelay.store._routes import LaneRoute, spare_of
 from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.blobs import (
     header_lacking,
@@ -540,15 +541,24 @@ class StoreReading:
         with self._ledger.lock:
             return self._ledger.quotas.namespaces(account)
 
-    def _spare_lanes_of(self, holder: LaneHolder, holders: int) -> int:
-        """Return how many more lanes one of so many holders may open.
+    def _route_of(self, lane: NamespaceId) -> LaneRoute:
+        """Return whom a lane counts against in a consortium; reads no disk."""
+        return self._ledger.quotas.routes_of(lane)[0]
 
-        Any may up to half of the limit. The next quarter is divided among them, so that a flood of
-        keys keeps no other firm out, and the last stays for this relay's own clients.
-        """
-        quotas, most = self._ledger.quotas, self.config.namespaces_max
-        own = min(most // 4 // holders - quotas.lanes_of(holder), 3 * most // 4 - quotas.lanes)
-        return max(most // 2 - quotas.lanes, own, 0)
+    def _lanes_beyond_share(
+        self, routes: Mapping[NamespaceId, LaneRoute], firms: int
+    ) -> set[NamespaceId]:
+        """Return those of a partner's lanes that are new, and that it may not open now."""
+        quotas, most, refused = self._ledger.quotas, self.config.namespaces_max, set()
+        used, taken = quotas.lanes_by_route.copy(), quotas.lanes
+        for lane, route in routes.items():
+            if quotas.has_messages(lane):
+                continue
+            if spare_of(route, used, taken=taken, limit=most, firms=firms):
+                used[route], taken = used[route] + 1, taken + 1
+            else:
+                refused.add(lane)
+        return refused
 
     def has_spare_lanes(self, more: int) -> bool:
         """Return whether a quarter of the lane limit stays free after ``more`` new lanes."""

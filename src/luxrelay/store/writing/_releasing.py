@@ -94,6 +94,11 @@ class Releaser:
         quota = self._ledger.quotas.quota
         return _first(self._of(x, low_water(quota(x)), limit) for x in sorted(queues))
 
+    def for_share(self, queue: NamespaceId) -> Victims:
+        """Return finished messages of a queue in which a partner has used up its share."""
+        kept_bytes = low_water(self._ledger.quotas.size_bytes(queue))
+        return self._of(queue, kept_bytes, self._config.gc_chunk_size)
+
     def for_disk(self, limit: int) -> Victims:
         """Return up to ``limit`` finished messages of any queue."""
         return _first(self._of(queue, 0, limit) for queue in sorted(self._config.queues))

@@ -24,7 +24,7 @@ from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import StoreError
 from luxrelay.store import blobs, layout
 from luxrelay.store._queues import QueueReleases
-from luxrelay.store._quotas import OWN_LANES, Lack, Shortage
+from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._released import RunChanges
 from luxrelay.store._slots import Equivocation, SlotCandidate, settle
 from luxrelay.store.config import RelayStoreConfig
@@ -215,10 +215,7 @@ class PendingWrite:
         charge = layout.charge_bytes(row)
         # The contents that lose the slot free their bytes, so only the difference must fit.
         freed = sum([layout.charge_bytes(layout.decode_row(rows[gone])) for gone in leaving])
-        # A peer has acknowledged the job, but a partner could fill the store with that excuse.
-        exempt = (
-            state.parent in self.overfull and message.replicated and not self._is_partners(state)
-        )
+        exempt = state.parent in self.overfull and message.replicated  # a peer has acknowledged it
         if not self._fits(state, charge - freed, exempt=exempt):
             self.equivocations = known_equivocations  # the message may come again and fit
             del self.evidence[known_equivocations:]
@@ -575,9 +572,6 @@ class PendingWrite:
             name, content = state.namespace_id, header.content_id
             is_copy = not self._queues.is_other(state.parent, name, header.seq, content)
         return is_copy or (header.seq <= state.contiguous and self._is_thinned(slot))
-
-    def _is_partners(self, state: NamespaceState) -> bool:
-        return bool(self._ledger.quotas.holders.get(state.namespace_id, OWN_LANES).member)
 
     def _is_thinned(self, slot: bytes) -> bool:
         return self._slices.get(layout.THINNED, slot) is not None

@@ -156,14 +156,15 @@ class Evictor:
         self, account: NamespaceId, header: MsgHeader | None, limit: int
     ) -> list[bytes]:
         """Return the oldest messages of the account's largest namespace, for its low-water mark."""
-        payment = self._ledger.quotas.payment(account)
-        if payment is None:
-            # Below the mark but still full: the message is larger than the space above it.
-            payer, needed = self._ledger.quotas.largest(account), 1
-            if header is None or payer is None:
+        quotas = self._ledger.quotas
+        while True:
+            # Below the mark it may still be full: the message is larger than the space above it.
+            payment = quotas.payment(account)
+            payer, needed = payment or (None if header is None else quotas.largest(account), 1)
+            if payer is None:
                 return []
-        else:
-            payer, needed = payment
+            if not quotas.take_next_route(payer):
+                break
         state = self._ledger.states[payer]
         if header is not None and payer == header.namespace_id and header.seq <= state.earliest:
             return []

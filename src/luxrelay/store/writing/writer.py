@@ -31,7 +31,8 @@ from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store._locks import FairLock
 from luxrelay.store._queues import QueueReleases
-from luxrelay.store._quotas import OWN_LANES, Lack, LaneHolder, Shortage
+from luxrelay.store._quotas import Lack, Shortage
+from luxrelay.store._routes import LaneRoute, Provenance
 from luxrelay.store._slots import Equivocation
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.durability.marks import HEADS_MAX, HighWaterMark
@@ -46,9 +47,9 @@ from luxrelay.store.writing._blob_cache import BlobCapacity, BlobGroup
 from luxrelay.store.writing._empty_heads import EmptyHeads
 from luxrelay.store.writing._erasing import EraseGroup
 from luxrelay.store.writing._finality import FinalGroup
-from luxrelay.store.writing._holders import put_held
 from luxrelay.store.writing._losers import LoserGroup
 from luxrelay.store.writing._releasing import ReleaseGroup, Releaser, Victims
+from luxrelay.store.writing._routed import RoutedWrites
 from luxrelay.store.writing._thinning import ThinGroup, Thinner
 from luxrelay.store.writing.append import Append
 from luxrelay.store.writing.batch import PendingWrite
@@ -155,6 +156,7 @@ class StoreWriter:
         self._config = config
         self._queues = queues
         self._evictor = Evictor(ledger, config)
+        self._routed = RoutedWrites(database, ledger.quotas, config, self._release_for_share)
         self._releaser = Releaser(ledger, config, queues)
         self._blobs = BlobCapacity(ledger, config)
         self._bounds_blobs = config.bounds_blobs()
@@ -184,7 +186,7 @@ class StoreWriter:
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
     def put(
-        self, messages: Sequence[IncomingMessage], now_ms: int, holder: LaneHolder = OWN_LANES
+        self, messages: Sequence[IncomingMessage], now_ms: int, provenance: Provenance | None = None
     ) -> list[PutOutcome]:
         """Write the messages and return their outcomes; not yet durable."""
         outcomes: list[PutOutcome] = []
@@ -195,13 +197,16 @@ class StoreWriter:
         ):
             with self.lock:
                 put = self._put_unless_erased if self.erasures.count else self._put
-                if holder is OWN_LANES and not self._ledger.quotas.holders:
-                    outcomes += put(part, now_ms)
+                if provenance or self._ledger.quotas.routes or self._ledger.quotas.rerouted:
+                    outcomes += self._routed.put(part, provenance, partial(put, now_ms=now_ms))
                 else:
-                    outcomes += put_held(
-                        self._ledger.quotas, holder, part, partial(put, part, now_ms)
-                    )
+                    outcomes += put(part, now_ms)
         return outcomes
+
+    def note_routes(self, routes: Mapping[NamespaceId, LaneRoute]) -> None:
+        """See `RoutedWrites.note`; not yet durable."""
+        with self.lock:
+            self._routed.note(routes)
 
     def is_erased(self, header: MsgHeader, parent: NamespaceId, blob: bytes | None) -> bool:
         """Return whether a message is refused as erased; it takes no lock and reads no disk."""
@@ -600,6 +605,9 @@ class StoreWriter:
         if outcome is PutOutcome.FULL and shortage is not None:
             self.counters.refused[shortage.lack] += 1
         return group, outcome
+
+    def _release_for_share(self, queue: NamespaceId) -> int:
+        return self._release(self._releaser.for_share(queue)).removed
 
     def _release(self, victims: Victims) -> WriterRun:
         group, count = self._begin_release(), len(victims.keys)
