@@ -77,7 +77,7 @@ class FirmRelay(Relay):
     def link_to(self, other: FirmRelay) -> str:
         """Return the state of its subscription at another relay."""
         rows = self.get("/v1/status")["consortium"]["relays"]
-        return next(each["link"] for each in rows if each["peerId"] == other.peer_id)
+        return next(each["link"] for each in rows if each["peer_id"] == other.peer_id)
 
     def roster_version(self) -> int:
         """Return the version in force; 0 if it does not answer."""

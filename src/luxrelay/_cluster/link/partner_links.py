@@ -1,6 +1,7 @@
 """`PartnerLinks`: dials each partner and subscribes there, as the roster comes and goes.
 
-Nothing else in the relay waits for these links, except its start, and that only for a bounded time.
+Nothing else in the relay waits for these links, except its start. A liar can invent missed messages
+for ever, so no progress extends that wait; the relay's history is marked while they arrive.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 import trio
@@ -27,17 +29,18 @@ from luxrelay.net.partners import keep_for_each
 from luxrelay.net.peer_streams import Obstacle, OutboundStream
 
 CONNECT_S: Final = 2.0
-"""How long the start waits for a partner to connect."""
-FIRST_PASS_S: Final = 60.0
-"""How long it waits for the partners in all, because one could compare for ever."""
+"""How long the start waits for a partner to connect; with an intact store, for all that they do."""
+DOUBT_S: Final = 60.0
+"""For how long one partner's missed messages mark the history after another has sent all its own.
+Either of the two may be lying."""
 _LOOK_S: Final = 0.05
 
 
 class PartnerLinks:
     """On the loop.
 
-    ``redial`` keeps a peer connected at one of its addresses until cancelled. The start waits no
-    longer for a connected partner that has sent nothing of its comparison for ``patience_s``.
+    ``redial`` keeps a peer connected at one of its addresses until cancelled. A relay that
+    ``refills`` a new store waits for its partners for ``patience_s`` at most.
     """
 
     def __init__(
@@ -49,8 +52,10 @@ class PartnerLinks:
         redial: Callable[[Sequence[str], PeerId], Awaitable[None]],
         *,
         patience_s: float,
+        refills: bool,
     ) -> None:
-        self._patience_s = patience_s
+        self._patience_s, self._began = patience_s, time.monotonic()
+        self._wait_s = patience_s if refills else min(patience_s, CONNECT_S)
         self._parts, self._host, self._table, self._server = parts, host, table, server
         self._redial, self._membership = redial, parts.membership
         self.readers: dict[PeerId, LinkReader] = {}
@@ -120,34 +125,39 @@ class PartnerLinks:
         link.state = state
         self.changed.notify()
 
+    def _owing(self) -> dict[PeerId, InboundLink]:
+        """Return the links that have not ended their first comparison."""
+        links = {PeerId(peer): self._table.link(peer) for peer in self._terms}
+        return {peer: link for peer, link in links.items() if not link.compared}
+
+    def _is_served(self) -> bool:
+        """Return whether some peer has sent all it has, which includes the others' messages."""
+        return any(x.compared for x in (self._table.inbound | self._table.partners).values())
+
+    def _is_awaited(self, peer: PeerId, link: InboundLink) -> bool:
+        since = max(self._began, link.brought_at) if link.brought else self._began
+        is_needed = self._host.is_connected(peer) and not self._is_served()
+        return is_needed or time.monotonic() - since < CONNECT_S
+
     async def _first_pass(self) -> None:
-        began = time.monotonic()
-
-        def is_pending(peer: bytes) -> bool:
-            link, links = self._table.link(peer), self._table.inbound | self._table.partners
-            if any(each.compared for each in links.values()):
-                # That peer passes on what it has of this one, so only missed messages justify more.
-                brought_at = link.brought_at if link.brought else began
-                return not link.compared and time.monotonic() - brought_at < CONNECT_S
-            heard_at = max(began, link.worked_at, link.part_at)
-            most_s = self._patience_s if self._host.is_connected(PeerId(peer)) else CONNECT_S
-            return not link.compared and (link.working or time.monotonic() - heard_at < most_s)
-
-        with trio.move_on_after(FIRST_PASS_S):
-            while any(map(is_pending, self._terms)):  # noqa: ASYNC110  no event says that it stalls
-                await trio.sleep(_LOOK_S)
+        self._began = time.monotonic()
+        with trio.move_on_after(self._wait_s):
+            while any(starmap(self._is_awaited, self._owing().items())):  # noqa: ASYNC110
+                await trio.sleep(_LOOK_S)  # no event says that a link stalls
         self._passed.set()
         self.passed.notify()
 
     async def attempt(self) -> Attempt:
         """Be the step of a refill; a partner that is absent is a warning of its own."""
         await self._passed.wait()
-        links = self._table.partners
-        owing = {peer: x for peer, x in links.items() if x.linked and not x.compared}
+        owing = {peer: x for peer, x in self._owing().items() if self._host.is_connected(peer)}
         if not owing:
             return Attempt()
         firms = ", ".join(sorted(set(map(self._membership.firm_of, owing))))
-        # Only stored messages mark the history, since a partner's silence proves nothing.
-        is_first = not any(each.compared for each in links.values())
-        unserved = is_first and any(each.is_bringing() for each in owing.values())
+        age_s = time.monotonic() - self._began
+        bringing = any(each.brought and each.is_bringing() for each in owing.values())
+        if self._is_served():
+            unserved = bringing and age_s < DOUBT_S
+        else:
+            unserved = bringing or age_s < self._patience_s
         return Attempt(f"{firms} has not sent all its messages", final=True, unserved=unserved)

@@ -72,7 +72,13 @@ def links_of(
     server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes)
     patience_s = config.sync_limits.refill_wait_ms / 1000
     partners = PartnerLinks(
-        parts, base.host, base.links, server, driver.keep_connected, patience_s=patience_s
+        parts,
+        base.host,
+        base.links,
+        server,
+        driver.keep_connected,
+        patience_s=patience_s,
+        refills=base.store_is_new,
     )
     if base.membership.closed and base.store_is_new:
         partners.passed.subscribe(barrier.require("partners"))
