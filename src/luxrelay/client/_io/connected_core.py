@@ -14,6 +14,7 @@ from luxrelay.client._io.multiplexed_relay import MultiplexedRelay, SocketUse, W
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client.connection import Connection, explain_token
 from luxrelay.client.http import AsyncRelayClient
+from luxrelay.errors import ClientRefusedError
 
 
 class ConnectedCore(ClientCore[ReadRelay]):
@@ -33,8 +34,19 @@ class ConnectedCore(ClientCore[ReadRelay]):
             self.sockets.append(found := MultiplexedRelay(client, runtime, use))
             return found
 
+        self._withholds = relay.withhold_topics
         explain = partial(explain_token, source=relay.token_source)
         super().__init__(runtime, choice.map(port), relay.connect_s, relay.failover_s, explain)
+
+    async def not_carried(self, topic: str) -> ClientRefusedError:
+        """See `ClientCore.not_carried`; one of the patterns that it lists may match the topic."""
+        error = await super().not_carried(topic)
+        if self._withholds:
+            error.hint = (
+                "no pattern matches a topic whose name is withheld: leave out --withhold-topics "
+                "(withhold_topics=), or have the operator add a [[namespace]] for this topic"
+            )
+        return error
 
     def name_owners(self, owners: Mapping[str, bytes]) -> None:
         """Have the readers that are made from now on check the writers of some topics."""
