@@ -8,11 +8,14 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from luxrelay.bus._envelope import MessageEnvelope, read_envelope
+from luxrelay.bus._envelope import RETRY_MARKS, MessageEnvelope, read_envelope
 from luxrelay.bus.header import MsgHeader
 
 ORIGINALS_MAX: Final = 16
 """Of one retry: the sender's own message, and the latest retries of it."""
+ONLY: Final = "only"
+"""Among the names of a retry's cluster: relays send it to no partner. The signer decides that,
+because in a lane with other messages it would leave a gap at every partner."""
 _TEXT: Final = re.compile(r"([0-9a-f]{64}):" * 2 + r"([0-9a-f]{40}):" * 2 + r"([0-9]{1,20})")
 
 
@@ -32,6 +35,12 @@ def originals_after(header: MsgHeader, envelope: MessageEnvelope) -> tuple[str, 
     own = ":".join([*(each.hex() for each in ids), str(header.timestamp)])
     first, *later = *filter(_TEXT.fullmatch, envelope.originals), own
     return first, *later[1 - ORIGINALS_MAX :]
+
+
+def is_private_retry(blob: bytes | None) -> bool:
+    """Return whether a blob is a retry that stays within its firm."""
+    found = read_envelope(blob) if blob and blob.startswith(RETRY_MARKS) else None
+    return found is not None and ONLY in found[0].cluster
 
 
 def originals_of(blob: bytes) -> list[Original]:

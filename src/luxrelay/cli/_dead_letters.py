@@ -5,15 +5,16 @@ from __future__ import annotations
 import argparse
 import base64
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
 from luxrelay._model.dead_letter import REFUSED_JOB, DeadLetter
 from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._parsing.wire import to_hex
-from luxrelay.bus import lane, topic_namespace
+from luxrelay.bus import SigningKey, lane, topic_namespace
 from luxrelay.bus._pack import rows_of
+from luxrelay.bus._retry import is_private_retry
 from luxrelay.cli._envelope import labelled
 from luxrelay.cli._owners import add_owner, admitted, chosen_owners
 from luxrelay.cli._retried import PublishedLetter, RetryRecord, signer_of
@@ -79,7 +80,8 @@ def register(actions: SubParsers) -> None:
         "--key",
         type=local_path,
         metavar="FILE",
-        help="key file of the sender (default: sender.pem next to the contexts file)",
+        help="key file of the sender (default: sender.pem next to the contexts file; "
+        "retry.pem for a topic that a consortium shares)",
     )
     add_owner(retry, "publish only jobs")
     add_passphrase_file(retry)
@@ -91,13 +93,17 @@ def _source(arguments: argparse.Namespace) -> str:
     return topic
 
 
+def _bound_network(limits: Mapping[str, object]) -> str:
+    return str(limits.get("network")) if limits.get("signing") == "bound" else ""
+
+
 def _letters(arguments: argparse.Namespace) -> Iterator[PublishedLetter]:
     """Yield the dead letters of the topic; anything else in their topic is counted in a warning."""
     source, invalid = topic_namespace(_source(arguments)), 0
     parent, gone = topic_namespace(arguments.topic), 0
     with chosen_relays(arguments).client() as client:
         limits = client.described("/v1/limits")
-        bound = str(limits.get("network")) if limits.get("signing") == "bound" else ""
+        bound = _bound_network(limits)
         client.checks = Checks(bound_network=bound)
         relays = {limits.get("peerId"), *limits.get("replicaRelays", ()), *arguments.trust}
         for head in client.heads(source):
@@ -215,13 +221,31 @@ def _without_refused(
     return kept
 
 
+def _key_for_retries(arguments: argparse.Namespace) -> SigningKey:
+    """Return a key whose lane no partner reads, because retries would be gaps in it there."""
+    key = chosen_key(arguments, "retry.pem")
+    if arguments.key is None:
+        return key
+    query = Query(namespace_id=lane(topic_namespace(arguments.topic), key.public_field))
+    with chosen_relays(arguments).client() as client:
+        client.checks = Checks(bound_network=_bound_network(client.described("/v1/limits")))
+        if all(is_private_retry(each.payload) for each in client.messages(query)):
+            return key
+    raise UsageError(
+        "partners read this key's messages and get no retries, so they would see gaps",
+        where="--key",
+        hint="give a key that signs only retries; `luxrelay keys new` makes one",
+    )
+
+
 def _retry(arguments: argparse.Namespace) -> int:
     if bool(arguments.ids) == arguments.all or not all(arguments.ids):
         raise UsageError("give either ids or --all", where="ID")
     relays = chosen_relays(arguments)
     record = RetryRecord(relays, _source(arguments))
     jobs, copies = _chosen(arguments, record), RetryCopies(relays, arguments.topic)
-    key, done, unrecorded = chosen_key(arguments), list[str](), list[PublishedLetter]()
+    key = _key_for_retries(arguments) if copies.is_shared else chosen_key(arguments)
+    done, unrecorded = list[str](), list[PublishedLetter]()
     config, fee = PublisherConfig(remember=True), chosen_fee(arguments, key)
     try:
         with Publisher(arguments.topic, key, relay=relays, fee=fee, config=config) as publisher:

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
-from luxrelay.bus._retry import originals_after
+from luxrelay.bus._retry import ONLY, originals_after
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._retried import PublishedLetter, signer_of
 from luxrelay.cli.output import printable
@@ -35,6 +36,10 @@ class RetryCopies:
         self._topic, self._groups, self._warned = topic, dict[str, _Group](), set[str]()
         with relays.client() as client:
             limits = client.described("/v1/limits")
+            self.is_shared = "shared" in client.described(
+                f"/v1/topics?content_topic={quote(topic)}"
+            )
+            """Whether the topic crosses to the partners of a consortium."""
             with suppress(ClientRefusedError):  # a limited token may not list groups
                 self._groups = client.call(Call(target="/v1/groups", read=self._read))
         peers = limits.get("peerId"), *limits.get("replicaRelays", ())[:_PEERS_MAX]
@@ -66,6 +71,8 @@ class RetryCopies:
         named = replace(bare, groups=tuple(names))
         cluster = self._peers | {signer_of(each.header) for each in letters}
         cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
+        if self.is_shared:
+            cluster.add(ONLY)
         originals = originals_after(letter.header, sent)
         whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
         for envelope in whole, named:

@@ -336,13 +336,13 @@ def _at_exit(counts: str) -> str:
     return re.sub(r" queued$", " not stored", counts)
 
 
-def chosen_key(arguments: argparse.Namespace) -> SigningKey:
+def chosen_key(arguments: argparse.Namespace, default: str = "sender.pem") -> SigningKey:
     """Return the key that --key names, else the user's default one."""
     if arguments.key is not None:
         return open_key(arguments.key, arguments.passphrase_file)
     with file_errors(config_folder(), "the default key"):
         make_folder(config_folder())
-    return sender_key(config_folder() / "sender.pem")
+    return sender_key(config_folder() / default)
 
 
 def _payloads(arguments: argparse.Namespace) -> Iterable[list[bytes]]:

@@ -1,5 +1,7 @@
 """Honest firms: what crosses between them, and who is let in while the roster changes."""
 
+import time
+from itertools import count
 from random import Random
 
 import pytest
@@ -11,6 +13,7 @@ from tests.history.firms import Firms, allowing
 from tests.history.relays import wait_for
 from traces import Traces
 
+from luxrelay._cluster.link.wire import Kind
 from luxrelay.bus import topic_namespace
 from luxrelay.keyfile import create_key_file, read_key_file
 
@@ -26,6 +29,11 @@ def publish(relay, *payloads, topic=ORDERS, **options):
 
 def until_stored(payloads, *relays, topic=ORDERS):
     wait_for(lambda: all(x.payloads(topic) >= set(payloads) for x in relays), "the arrival")
+
+
+def command(firms, relay, *words):
+    variables = {"LUXRELAY_TOKEN": firms.token, "XDG_CONFIG_HOME": str(firms.folder / "config")}
+    return run_command(*words, "--gateway", relay.gateway, variables=variables)
 
 
 def offer_roster(mock, relay, roster):
@@ -239,3 +247,73 @@ def test_a_closure_holds_at_every_firm_and_a_newcomer_gets_what_it_lists(firms, 
     for relay in firms.relays:
         send_every_way(liar, relay.address, [backdated])
         assert relay.payloads(CONTRACTS) == {b"listed"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wiped", [False, True])
+def test_a_partner_that_makes_up_history_does_not_prolong_a_start(firms, new_partner, wiped):
+    (shipper,), liar = firms.found("shipper"), new_partner()
+    firms.start(shipper)
+    publish(shipper, b"kept")
+    shipper.end()
+    if wiped:
+        shipper.wipe()
+    # Only a new store waits so long, and the flood never pauses for as much.
+    shipper.set("sync", refill_wait_ms=3_000 if wiped else 3_600_000)
+    liar.ends_comparisons = False
+    frames = (time.sleep(0.1) or frame([signed(ORDERS, b"old")], Kind.HISTORY) for _ in count())
+    with liar.flooding(shipper.address, frames) as answered:
+        firms.start(shipper)
+        assert len(answered) < 300
+        wait_for(lambda: "history may lack" in str(shipper.health()), "the mark")
+
+
+@pytest.mark.long
+def test_a_retry_stays_within_its_firm(firms, new_partner):
+    (first, second), partner, late = firms.found("shipper", 2), new_partner(), new_partner("late")
+    firms.start(first, second)
+    for relay in (first, second):
+        partner.visit(relay.address)
+    create_key_file(key := firms.folder / "orders.pem", writer := new_sender())
+    publish(first, *(payloads := {b"small", b"large" * 20_000}), key=writer)
+    with first.application() as client, client.subscribe(ORDERS, group="night-shift") as jobs:
+        for _ in payloads:
+            jobs.receive(60).reject("no")
+        wait_for(lambda: len(first.messages(f"{ORDERS}/dead-letters")) == 2, "the dead letters")
+        retry = "group", "retry", ORDERS, "--all"
+        assert "would see gaps" in command(firms, first, *retry, "--key", key).stderr
+        assert command(firms, first, *retry).returncode == 0
+        assert {jobs.receive(60).payload for _ in payloads} == payloads
+    until_stored(first.payloads(ORDERS), second)
+    assert command(firms, first, "pub", ORDERS, "later").returncode == 0
+    late.visit(second.address)
+    for mock in (partner, late):
+        wait_for(lambda x=mock: x.compared and b"later" in x.payloads(), "the later message")
+        assert mock.payloads() == payloads | {b"later"}
+        assert {each.header.seq for each in mock.received if each.payload == b"later"} == {1}
+
+
+@pytest.mark.long
+def test_a_lone_relay_with_its_orders_restored_takes_no_erased_message_back(firms):
+    (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
+    firms.start(shipper, carrier)
+    publish(carrier, b"secret", b"other")
+    until_stored([b"secret", b"other"], shipper)
+    done = shipper.erase("--message", shipper.messages(ORDERS)[0].header.content_id.hex())
+    assert done.returncode == 0, done.stderr
+    shipper.end()
+    orders = (file := shipper.data / "erasures.jsonl").read_bytes()
+    shipper.wipe()
+    shipper.data.mkdir(0o700)
+    file.write_bytes(orders)
+    firms.start(shipper)
+    until_stored([b"other"], shipper)
+    assert shipper.payloads(ORDERS) == {b"other"}
+
+
+def test_the_refusal_of_a_withheld_name_says_why_no_pattern_matches(firms):
+    (shipper,) = firms.found("shipper")
+    firms.start(shipper)
+    for words in (("pub", ORDERS, "text"), ("sub", ORDERS, "--count", 1)):
+        done = command(firms, shipper, *words, "--withhold-topics")
+        assert "leave out --withhold-topics" in done.stderr

@@ -31,6 +31,7 @@ from luxrelay._cluster.replicas.replicas import shortfall_error
 from luxrelay._model.fitness import Service
 from luxrelay._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay._parsing.wire import to_hex
+from luxrelay._relay.access.auth import Scope
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.fitness.assessment import IMPAIRED, Fitness
 from luxrelay._relay.history.store_and_archive import Found
@@ -287,9 +288,11 @@ class Handlers:
         return as_json(policies_json(found))
 
     async def topic(self, request: HttpRequest) -> Response:
-        """Return the namespace of a content topic."""
+        """Return the namespace of a content topic, and to a publisher whether partners get it."""
         topic: str = request.values["content_topic"]
-        return as_json({"namespaceId": to_hex(topic_namespace(topic)), "contentTopic": topic})
+        named = {"namespaceId": to_hex(topic_namespace(topic)), "contentTopic": topic}
+        shared = Scope.PUBLISH in request.caller.scopes and self._relay.parts.is_shared(topic)
+        return as_json({**named, "shared": True} if shared else named)
 
     async def status(self, request: HttpRequest) -> Response:
         """Return the status document."""

@@ -344,7 +344,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "Policies": _object(
         {"policies": list_of(ref("Policy")), "patterns": list_of({"type": "string"})}
     ),
-    "Namespace": _object({"namespaceId": bytes_in_hex(20), "contentTopic": _TEXT}),
+    "Namespace": _object(
+        {"namespaceId": bytes_in_hex(20), "contentTopic": _TEXT, "shared": _FLAG}, "shared"
+    ),
     "Status": {"type": "object"},
     "Limits": {
         "type": "object",

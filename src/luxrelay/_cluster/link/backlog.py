@@ -27,6 +27,7 @@ from luxrelay._cluster.link.wire import Disposition, Entry
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import CommitClaims
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus._retry import is_private_retry
 from luxrelay.pause import doubled
 
 OFFER_DELAY_S: Final = 1.0
@@ -205,7 +206,7 @@ class PeerBacklog:
                 (pushed if fresh and source not in self.sources else offered).append(row)
         if self.is_partner:  # `completed` has the others once their payloads are here
             pushed, offered = (
-                [x for x in rows if is_whole(batch, x)] for rows in (pushed, offered)
+                [x for x in rows if _crosses(batch, x)] for rows in (pushed, offered)
             )
         is_own = batch.provenance is None or not any(batch.provenance.routes.values())
         has_room = pushed and is_own and self.attached and self._pushes.has_room
@@ -225,6 +226,7 @@ class PeerBacklog:
         """Offer a partner the messages whose payloads have arrived after their headers."""
         if self.is_partner and (terms := self.terms(set(batch.parents), now)):
             rows = [row for row, parent in enumerate(batch.parents) if parent in terms]
+            rows = [row for row in rows if not is_private_retry(batch.blobs[row])]
             self.offer_again(_entries(batch, rows))
 
     def _push(self, frames: Sequence[Push], claims: CommitClaims | None) -> None:
@@ -359,6 +361,10 @@ class PeerBacklog:
             if not from_ms:
                 self._unnamed.clear()  # the comparison meets those that are still stored
             return from_ms, now
+
+
+def _crosses(batch: Batch, row: int) -> bool:
+    return is_whole(batch, row) and not is_private_retry(batch.blobs[row])
 
 
 def _entries(batch: Batch, rows: Iterable[int]) -> Iterator[Entry]:

@@ -29,6 +29,7 @@ from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._limits.cost import price_of_bytes
 from luxrelay._relay.log import field_log
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus._retry import is_private_retry
 from luxrelay.errors import StoreError
 from luxrelay.store import StoredMessage
 from luxrelay.store._routes import OWN, encode_route
@@ -230,7 +231,8 @@ class PeerCalls:
             lacks = (message.header.blob_len and not message.blob) or (
                 message.header.tfhe_sidecar and not sidecar
             )
-            own = None if lacks and self._backlog.is_partner else terms.get(entry.parent)
+            stays = self._backlog.is_partner and (lacks or is_private_retry(message.blob))
+            own = None if stays else terms.get(entry.parent)
             if own is not None:
                 if unlimited and own.payload_max:
                     own = own._replace(payload_max=wire.FRAME_BYTES_MAX)
