@@ -414,7 +414,8 @@ class Node:
                 for topic in followed_topics(self._config, names):
                     parts.driver.subscribe(topic)
                 # The ports for readers open after this, so they serve nothing that was erased.
-                if parts.store.lanes or self._config.gateway.archive:
+                # An archive or a partner may have that even if the store is empty.
+                if parts.store.lanes or self._config.gateway.archive or parts.membership.closed:
                     await parts.erasure_streams.wait_for_peers()
                 ready.started(None)
 

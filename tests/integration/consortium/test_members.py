@@ -311,6 +311,15 @@ def test_a_lone_relay_with_its_orders_restored_takes_no_erased_message_back(firm
     assert shipper.payloads(ORDERS) == {b"other"}
 
 
+@pytest.mark.long
+def test_a_wiped_relay_waits_for_its_clusters_orders_before_it_serves_what_partners_send(firms):
+    wiped, _ = firms.found("shipper", 2)
+    firms.hand_to(wiped)
+    wiped.launch()
+    wait_for(lambda: '"event": "ready"' in wiped.log.read_text(), "its open ports")
+    assert "no peer has sent its erasure orders yet" in wiped.log.read_text()
+
+
 def test_the_refusal_of_a_withheld_name_says_why_no_pattern_matches(firms):
     (shipper,) = firms.found("shipper")
     firms.start(shipper)
