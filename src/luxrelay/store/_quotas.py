@@ -239,10 +239,6 @@ class QuotaAccounts:
             known.group(old, namespace, 0)
             known.group(new, namespace, known.members[namespace])
 
-    def is_shared(self, account: NamespaceId) -> bool:
-        """Return whether an account has had a partner's lane since it was last empty."""
-        return account in self._accounts and bool(self._accounts[account].groups)
-
     def sizes_by_route(self, account: NamespaceId) -> dict[LaneRoute, int]:
         """Return the bytes of a shared account's routes."""
         return known.sizes_by_route() if (known := self._accounts.get(account)) else {}

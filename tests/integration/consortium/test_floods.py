@@ -71,9 +71,9 @@ def test_a_flood_evicts_no_refilled_lane_whoever_brings_either(firms, new_partne
 
     entry = shipper if first == "liar" else carrier
     for number in range(6):
-        last = signed(ORDERS, b"round %d" % number)
+        last = signed(f"{ORDERS}-rounds", b"round %d" % number)
         liar.call(entry.address, small_lanes(100) + last.packed())
-        wait_for(lambda x=last: x.payload in shipper.payloads(ORDERS), "the flood")
+        wait_for(lambda x=last: x.payload in shipper.payloads(x.topic), "the flood")
     assert len(shipper.messages(ORDERS)) < 400
     assert all(old.payload in each.payloads(ORDERS) for each in firms.relays)
 

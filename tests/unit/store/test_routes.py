@@ -7,7 +7,7 @@ import pytest
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
-from luxrelay.store._routes import OWN, Provenance
+from luxrelay.store._routes import OWN, UNKNOWN, Provenance
 
 NOW, TOPIC, QUOTA = 1_700_000_000_000, topic_namespace("/freight/orders"), 200_000
 CARRIER, LIAR = ("carrier",), ("liar",)
@@ -112,12 +112,12 @@ def test_a_lane_that_a_liar_has_brought_first_outlasts_its_flood_and_a_restart(o
         assert (own.kept(store), honest.kept(store)) == (20, 20)
 
 
-def test_a_catch_up_does_not_make_a_flood_the_relays_own(opened):
+def test_a_lane_of_a_catch_up_takes_the_route_that_a_link_states_later(opened):
     own = Sender(1)
     with opened() as store:
-        store.put_many(own.sign(20), NOW)
-        put(store, Sender(2).sign(), LIAR)
-        store.put_many([Sender(100 + number).sign()[0] for number in range(400)], NOW)
+        put(store, own.sign(20), UNKNOWN, firms=0)
+        store._note_routes(lanes(own.sent, OWN))
+        flood(store, UNKNOWN)
         assert own.kept(store) == 20
 
 

@@ -38,7 +38,7 @@ from luxrelay.bus import (
 from luxrelay.bus.verdict import ignore
 from luxrelay.errors import StoreError
 from luxrelay.store import IncomingMessage, PutOutcome
-from luxrelay.store._routes import Provenance
+from luxrelay.store._routes import UNKNOWN, Provenance
 from luxrelay.store.messages import ClientMessage
 
 log = field_log(logging.getLogger("luxrelay.node.ingress"))
@@ -91,6 +91,15 @@ class IngestStore(Protocol):
         """Return True when the sidecar of a commitment is stored."""
 
 
+def _provenance(batch: Batch, is_shared: Callable[[NamespaceId], bool]) -> Provenance:
+    """Complete the routes of replicated messages: a catch-up may bring any firm's."""
+    stated, firms = batch.provenance or Provenance({})
+    shared = set(filter(is_shared, set(batch.parents)))
+    rows = zip(batch.headers, batch.parents, strict=True)
+    unknown = {header.namespace_id: UNKNOWN for header, parent in rows if parent in shared}
+    return Provenance({**unknown, **stated}, firms)
+
+
 class Ingest:
     """Validates and stores batches of messages; any thread may call it.
 
@@ -103,6 +112,7 @@ class Ingest:
         is_unlisted: Whether the relay at an address is in neither list of configured peers.
         traces: Records a span for each batch, if there is one and it is on.
         clock_ms: The wall clock, Unix milliseconds.
+        is_shared: Whether partners get a topic; None without a roster.
 
     """
 
@@ -117,8 +127,10 @@ class Ingest:
         is_unlisted: Callable[[str], bool],
         traces: Traces | None,
         clock_ms: Callable[[], int],
+        is_shared: Callable[[NamespaceId], bool] | None = None,
     ) -> None:
         self._store = store
+        self._is_shared = is_shared
         self.validator = validator
         self.wanted = wanted
         self._fees = fees
@@ -239,10 +251,11 @@ class Ingest:
             return NO_MESSAGES
         displaced = NO_MESSAGES
         try:
-            if batch.provenance is None:
+            if not replicated or self._is_shared is None:
                 outcomes = self._store.put_many(incoming, now_ms)
             else:
-                outcomes = self._store._put_routed(incoming, now_ms, batch.provenance)  # noqa: SLF001
+                provenance = _provenance(batch, self._is_shared)
+                outcomes = self._store._put_routed(incoming, now_ms, provenance)  # noqa: SLF001
             # Another relay may have acknowledged a loser. A refused client signs it again.
             if replicated and PutOutcome.LOST_SLOT in outcomes:
                 lost = [at for at, each in enumerate(outcomes) if each is PutOutcome.LOST_SLOT]

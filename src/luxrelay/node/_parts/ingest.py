@@ -87,6 +87,10 @@ def ingest_of(
 ) -> Ingest:
     """Return what validates and stores the messages of every origin."""
     config, store, clock_ms = base.config, base.store, base.clock.now_ms
+
+    def is_shared(topic: NamespaceId) -> bool:
+        return base.membership.shares(base.names.name_of(topic))
+
     return Ingest(
         store,
         validator_of(config, store, base.policies, guards, clock_ms, refilling=catch_up.refills),
@@ -96,6 +100,7 @@ def ingest_of(
         is_unlisted=partial(is_unlisted, config),
         traces=traces,
         clock_ms=clock_ms,
+        is_shared=is_shared if base.membership.closed else None,
     )
 
 

@@ -46,9 +46,9 @@ class RoutedWrites:
     ) -> list[PutOutcome]:
         """Call ``put`` with the messages that their routes have room for; return all outcomes."""
         quotas, (stated, firms) = self._quotas, provenance or Provenance({})
-        lanes = {each.header.namespace_id: each for each in messages}
+        lanes = {each.header.namespace_id for each in messages}
         before = {lane: quotas.routes_of(lane) for lane in lanes}
-        after = {lane: self._routes_after(x, stated.get(lane)) for lane, x in lanes.items()}
+        after = {lane: self._routes_after(lane, stated.get(lane, OWN)) for lane in lanes}
         stored = set[NamespaceId]()
         try:
             refused = self._make_room(messages, after, firms)
@@ -72,11 +72,8 @@ class RoutedWrites:
             self._quotas.reroute(lane, with_route(self._quotas.routes_of(lane), route))
         self._save()
 
-    def _routes_after(self, message: IncomingMessage, route: LaneRoute | None) -> LaneRoutes:
-        quotas, lane = self._quotas, message.header.namespace_id
-        if route is None:  # a client's, or of a catch-up, which may bring any firm's
-            is_shared = quotas.is_shared(quotas.account_of(lane, message.parent))
-            route = UNKNOWN if message.replicated and is_shared else OWN
+    def _routes_after(self, lane: NamespaceId, route: LaneRoute) -> LaneRoutes:
+        quotas = self._quotas
         alone: LaneRoutes = (route,)
         if not quotas.has_messages(lane):
             return alone
