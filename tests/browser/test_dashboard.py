@@ -386,7 +386,7 @@ def test_the_members_of_a_consortium_are_listed(node: Any, browser: Browser) -> 
     browser.open(f"http://{node.start().gateway}/", dark=False)
     browser.until(says("consortium-title", "freight"))
     cells = browser.evaluate(texts("#consortium-rows td:not(.mono)"))
-    assert cells == ["carrier", "away", "0", "–", "–", "harbour", "self", "0", "–", "7"]
+    assert cells == ["carrier", "away", "?", "–", "–", "harbour", "self", "0", "–", "7"]
     assert browser.errors == []
 
 
