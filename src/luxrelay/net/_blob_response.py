@@ -67,6 +67,9 @@ class BlobAnswerStream:
             if data:
                 self._counters.fetched += not self._left
                 self.chunks.notify(data)
+                if not self._left:
+                    # The caller's next request would find this one still in its slot at the peer.
+                    await self._stream.reset()
                 return data
         return b""
 

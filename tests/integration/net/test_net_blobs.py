@@ -137,6 +137,18 @@ async def test_peer_without_the_protocol_has_failed(world: Any) -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_the_last_byte_frees_the_slot_for_the_next_request(world):
+    """A fetcher asks again while it still stores a blob, and closes that response afterwards."""
+    async with trio.open_nursery() as nursery:
+        host, served = await server(nursery, world, b"a", config=BlobConfig(peer_streams_max=1))
+        ours = await asker(nursery, world, host)
+        for _ in range(20):
+            answer = await ours.open(host.peer_id, request(b"a"))
+            assert (answer.status, await answer.read()) == (BlobStatus.FOUND, b"a")
+        await world.until(lambda: served.counters.served == 20)
+        nursery.cancel_scope.cancel()
+
+
 async def test_one_peer_has_its_share(world: Any) -> None:
     """Questions of one peer above its rate are answered busy, another peer's are served (P34)."""
     config = BlobConfig(peer_requests_per_s=1, burst_s=2)
