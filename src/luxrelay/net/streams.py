@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Protocol
@@ -26,6 +27,7 @@ from libp2p.abc import INetStream
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.network.stream.net_stream import NetStream
+from libp2p.stream_muxer.exceptions import MuxedStreamError
 
 from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId
@@ -87,6 +89,12 @@ class RelayStream:
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Return the next bytes; empty once the stream is closed, reset or disconnected."""
+        muxed = getattr(self._stream, "muxed_stream", None)
+        if isinstance(muxed, GuardedStream) and not muxed.buffer:
+            # This waits anyway, so the library's lock would only add a turn of the loop. The
+            # library must still see the stream's end.
+            with suppress(MuxedStreamError):
+                return await muxed.read(max_bytes)
         try:
             return await self._stream.read(max_bytes)
         except (StreamEOF, BaseLibp2pError):

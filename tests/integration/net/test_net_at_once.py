@@ -52,19 +52,60 @@ async def test_the_rest_of_a_noise_message_follows_without_another(
 
     async with trio.open_nursery() as nursery:
         one, two = await pair(world, nursery, keepalive_interval_s=3_600.0)
-        monkeypatch.setattr(transport, "os", SimpleNamespace(write=write))
-        (socket,) = one.host._sockets(two.host.peer_id)
+        monkeypatch.setattr(transport, "os", SimpleNamespace(write=write, read=os.read))
         sent = [world.envelope(seq) for seq in range(1, 11)]
         for count, data in enumerate(sent[:5], 1):
             one.driver.publish_now([(world.topic, data)])
-            (connection,) = one.host.connections(two.host.peer_id)
-            mux = connection.muxed_conn
-            assert mux._ahead or mux._write_lock.locked() or not socket._unsent, "the rest stays"
             await world.until(lambda count=count: len(two.delivered) == count)
         for data in sent[5:]:
             one.driver.publish_now([(world.topic, data)])
         await world.until(lambda: len(two.delivered) == len(sent))
         assert (two.delivered, any(cut)) == (sent, True)
+        nursery.cancel_scope.cancel()
+
+
+class Steps(trio.abc.Instrument):
+    count = 0
+
+    def before_task_step(self, _task):
+        self.count += 1
+
+
+async def echoing(world, nursery):
+    """Return a stream to an echo, between hosts that send nothing else."""
+
+    async def echo(stream):
+        while data := await stream.receive_some(100):
+            await stream.send_all(data)
+
+    one, two = [await world.host(nursery, x, keepalive_interval_s=3_600.0) for x in ("one", "two")]
+    two.handle("/lux/echo", echo)
+    return await one.open_stream(await one.dial(two.addresses[0]), "/lux/echo")
+
+
+async def round_trips(stream, count):
+    for _ in range(count):
+        await stream.send_all(b"ping")
+        assert await stream.receive_some(100) == b"ping"
+
+
+async def test_the_rest_of_a_frame_is_sent_on_a_silent_connection(world, monkeypatch):
+    async with trio.open_nursery() as nursery:
+        stream = await echoing(world, nursery)
+        cut = SimpleNamespace(write=lambda fd, data: os.write(fd, data[:5]), read=os.read)
+        monkeypatch.setattr(transport, "os", cut)
+        with trio.fail_after(20):
+            await round_trips(stream, 20)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_frame_takes_four_task_steps_from_its_writer_to_its_reader(world):
+    async with trio.open_nursery() as nursery:
+        stream = await echoing(world, nursery)
+        await round_trips(stream, 50)
+        trio.lowlevel.add_instrument(steps := Steps())
+        await round_trips(stream, 100)
+        assert steps.count / 200 < 4.5
         nursery.cancel_scope.cancel()
 
 

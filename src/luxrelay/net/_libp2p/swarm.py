@@ -398,6 +398,11 @@ class RelaySwarm(Swarm):
         self._on_change()
         await super().notify_connected(conn)
 
+    async def _notify(self, method: str, *args: object) -> None:
+        # The library starts a task for each of its watchers, and none of them watches streams.
+        if method not in {"opened_stream", "closed_stream"}:
+            await super()._notify(method, *args)
+
     def _trim_connections(self, peer_id: ID) -> None:
         """Do nothing: `add_conn` chooses among a peer's connections."""
 

@@ -133,8 +133,8 @@ class RelayTcpStream(ReadWriteCloser):
         if self.before_read is not None:
             await self.before_read()
         try:
-            chunk = bytes(await self._stream.receive_some(_READ_BYTES))
-        except trio.BrokenResourceError as error:
+            chunk = await self._read_when_ready()
+        except OSError as error:
             raise ConnectionClosedError("the peer broke the connection", transport="tcp") from error
         except trio.ClosedResourceError:
             return b""
@@ -143,6 +143,16 @@ class RelayTcpStream(ReadWriteCloser):
             first, self.on_first = self.on_first, None
             first()
         return chunk
+
+    async def _read_when_ready(self) -> bytes:
+        # Trio would try to read before it waits, which nearly always fails here.
+        sock = self._stream.socket
+        while sock.fileno() >= 0:
+            await trio.lowlevel.wait_readable(sock)
+            if sock.fileno() >= 0:
+                with suppress(BlockingIOError):
+                    return os.read(sock.fileno(), _READ_BYTES)
+        return b""
 
     async def write(self, data: bytes) -> None:
         """Write all of ``data`` to the socket's buffer.

@@ -15,8 +15,8 @@ It works around these faults of the library:
 what is unread, plus what was read and not yet credited. Credit is granted in pieces of
 `CREDIT_BYTES`; only then does the window grow, up to ``receive_window_max``, and only while
 connection and node use less than half of their budgets. Up to `_AHEAD_BYTES` of small frames
-overtake those that wait for a slow link. `write_now` encrypts and writes in one call when nothing
-has to wait, because the lock, the deadline and the task switch cost more than the write.
+overtake those that wait for a slow link. A frame that need not wait is encrypted and written in one
+call, because the locks, the deadline and the task switches cost more than the write.
 
 Limits on unread bytes: ``negotiation_unread_max`` per stream before its protocol is known,
 ``connection_unread_max``, and the host's `UnreadBudget`. On streams: ``connection_streams_max`` and
@@ -287,8 +287,8 @@ _AHEAD_BYTES: Final = 4_096
 """Bytes of such frames that wait together; further ones take their turn."""
 _STALLED_S: Final = 0.005
 """A write that takes this long is assumed to be blocked by the link."""
-_WRAPPED_BYTES: Final = HEADER_SIZE + 2 + 16
-"""Bytes around data on the wire: the frame's header, and length and tag of its Noise message."""
+_NOISE_BYTES: Final = 2 + 16
+"""Bytes around a frame on the wire: the length and the tag of its Noise message."""
 _KNOWN_FLAGS: Final = FLAG_SYN | FLAG_ACK | FLAG_FIN | FLAG_RST
 
 
@@ -600,10 +600,14 @@ class GuardedYamux(Yamux):
                 waits behind others does not count that, because each of them moves.
 
         """
-        small = len(data) <= min(_SMALL_FRAME, _AHEAD_BYTES - len(self._ahead))
-        stalled = small and trio.current_time() - self._writing_since >= _STALLED_S
+        await trio.lowlevel.checkpoint_if_cancelled()
         # The socket is closed after a farewell, which therefore has to be in it.
         ending = data[1] == TYPE_GO_AWAY or self.event_shutting_down.is_set()
+        if not ending and self._write_at_once(data):
+            await trio.lowlevel.cancel_shielded_checkpoint()
+            return
+        small = len(data) <= min(_SMALL_FRAME, _AHEAD_BYTES - len(self._ahead))
+        stalled = small and trio.current_time() - self._writing_since >= _STALLED_S
         if not stalled or ending or self._nursery is None:
             await self._write_in_turn(data)
             return
@@ -627,6 +631,8 @@ class GuardedYamux(Yamux):
                 try:
                     for part in filter(None, (ahead, data) if apart else (ahead + data,)):
                         await self.secured_conn.write(part)
+                    if not (ahead or data) and self._below is not None:
+                        await self._below[1].write(b"")  # what a write at once has left
                 except BaseLibp2pError as error:
                     raise ConnectionClosedError("the connection is gone") from error
                 except trio.Cancelled:
@@ -659,18 +665,18 @@ class GuardedYamux(Yamux):
             data: `COALESCED_BYTES` at most.
 
         """
+        return self._write_at_once(_frame(TYPE_DATA, 0, stream_id, len(data)) + data)
+
+    def _write_at_once(self, frame: bytes) -> bool:
         if self._below is None or self._nursery is None or self.event_shutting_down.is_set():
             return False
         noise, socket = self._below
         # A task that waits for the lock has an earlier frame, and its holder an earlier nonce.
         waiting = self._ahead or self._write_lock.locked()
-        if waiting or not socket.has_room(len(data) + _WRAPPED_BYTES):
+        if waiting or not socket.has_room(len(frame) + _NOISE_BYTES):
             return False
-        message = noise.encrypt(_frame(TYPE_DATA, 0, stream_id, len(data)) + data)
-        if not socket.write_now(noise.read_writer.encode_msg(message)):
-            # The rest leaves with the next write, within its deadline: a frame that says nothing.
-            self._nursery.start_soon(self._flush)
-            self._ahead = _frame(TYPE_WINDOW_UPDATE, 0, stream_id)
+        if not socket.write_now(noise.read_writer.encode_msg(noise.encrypt(frame))):
+            self._nursery.start_soon(self._flush)  # the transport has kept the rest
         return True
 
     async def _write_frame(self, data: bytes) -> None:
