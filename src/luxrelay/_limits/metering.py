@@ -169,7 +169,7 @@ class SharedMeter:
         """Returns this machine's slowness relative to the reference machine."""
         self._known = {Payer.at(host).name for host in known_hosts} - {UNKNOWN}
         self._lock = threading.Lock()
-        self._refused = self._waited = 0
+        self._refused = self._waited = self.stored_bytes = 0
         self._waiting: Counter[str] = Counter()
         """The number of threads in `wait_turn`, by payer."""
         self._say_at: dict[str, float] = {}
@@ -192,6 +192,7 @@ class SharedMeter:
         earned_us = price_of_delivery(messages, size_bytes) * self.pace()
         with self._lock:
             self._meter.stored(earned_us)
+            self.stored_bytes += size_bytes
 
     @contextmanager
     def subscription(self, payer: Payer) -> Iterator[Payer]:

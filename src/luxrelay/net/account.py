@@ -6,8 +6,9 @@ and the messages accepted.
 *Rule*: each message of the connection that is accepted as new refunds `ACCEPTED_US`. Each frame
 refunds `COPY_US`, for at most `FRAMES_PER_MESSAGE` frames per message that the node has accepted
 from any peer, or published, since the connection began. That is because an honest peer sends a copy
-of each message and one control frame about it. A peer that sends only useless data pays for all of
-it.
+of each message and one control frame about it. It also fetches each large payload once, so each
+byte of our answers refunds `SERVED_BYTE_US`, for as many bytes as the node has stored since. A peer
+that sends only useless data pays for all of it.
 
 *Bounds*: refunds never exceed the charges; up to `EARNED_MAX_US` more is kept as credit.
 
@@ -38,6 +39,10 @@ FRAMES_PER_MESSAGE: Final = 2
 """Refundable frames for each message that the node has accepted: a copy and a control frame."""
 FRAMES_MAX: Final = 4_096
 """The most refundable frames that are saved up."""
+SERVED_BYTE_US: Final = 0.1
+"""The refund for a byte of an answer, in microseconds; a blob of 100 KB is charged about 0.08."""
+SERVED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The most refundable bytes that are saved up."""
 EARNED_MAX_US: Final = 250_000.0
 """The most credit that a connection keeps beyond its cost, in microseconds."""
 
@@ -62,7 +67,10 @@ class Account:
     """Nothing was read from the connection yet."""
     held: bool = False
     """Reading is paused, because its payer is in debt."""
+    seen_bytes: int = 0
+    """The node's count of stored bytes at the last `stored`."""
     _frames_left: int = 0
+    _bytes_left: int = 0
 
     @property
     def open_us(self) -> float:
@@ -91,6 +99,17 @@ class Account:
         paid = min(frames, self._frames_left)
         self._frames_left -= paid
         self.earned_us += paid * COPY_US
+
+    def stored(self, total_bytes: int) -> None:
+        """Take the node's total of stored bytes."""
+        self._bytes_left = min(SERVED_BYTES_MAX, self._bytes_left + total_bytes - self.seen_bytes)
+        self.seen_bytes = total_bytes
+
+    def served(self, size: int) -> None:
+        """Count bytes that were written at the peer's request."""
+        paid = min(size, self._bytes_left)
+        self._bytes_left -= paid
+        self.earned_us += paid * SERVED_BYTE_US
 
     def due(self) -> float:
         """Settle; return the amount to charge in microseconds, negative for a refund."""

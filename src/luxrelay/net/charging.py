@@ -46,6 +46,8 @@ class Meter(Protocol):
 
     pace: Callable[[], float]
     """Returns this machine's slowness relative to the reference machine."""
+    stored_bytes: int
+    """Of all payloads that the node has stored since its start."""
 
     def take(self, payer: Payer, cost_us: float) -> float:
         """Charge, or return the seconds to wait."""
@@ -111,7 +113,7 @@ class Charges(trio.abc.Instrument):
         if self.meter is None or not self.meter.limits(payer):
             yield None
             return
-        opened = Account(payer, seen=self.accepted)
+        opened = Account(payer, seen=self.accepted, seen_bytes=self.meter.stored_bytes)
         self._open.add(opened)
         trio.lowlevel.add_instrument(self)  # only now, because it slows every step of every task
         token = _ACCOUNT.set(opened)
@@ -149,6 +151,8 @@ class Charges(trio.abc.Instrument):
 
     async def turn(self, opened: Account, closed: Callable[[], bool]) -> None:
         """Wait until the connection may be read again, or is closed."""
+        assert self.meter is not None  # or there were no accounts
+        opened.stored(self.meter.stored_bytes)
         if not opened.fresh and opened.settled:
             return
         opened.fresh = False

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 import trio
 
+from luxrelay._limits.cost import CostConfig
+from luxrelay._limits.metering import SharedMeter
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import FrameError, StoreError
 from luxrelay.net._blob_response import BlobAnswerStream
@@ -146,6 +148,30 @@ async def test_the_last_byte_frees_the_slot_for_the_next_request(world):
             answer = await ours.open(host.peer_id, request(b"a"))
             assert (answer.status, await answer.read()) == (BlobStatus.FOUND, b"a")
         await world.until(lambda: served.counters.served == 20)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_peer_that_dialled_fetches_new_blobs_beyond_its_cpu_budget(world):
+    blob, config = LARGEST[:100_000], BlobConfig(peer_requests_per_s=1e6, peer_bytes_per_s=1e9)
+    async with trio.open_nursery() as nursery:
+        host, _ = await server(nursery, world, blob, config=config)
+        # The budget never refills, and a blob is charged 5 ms on any machine.
+        meter = SharedMeter(CostConfig(stranger_burst_us=50_000), clock=lambda: 0.0)
+        host.charges.meter, host.charges._clock = meter, lambda: host.bytes_moved * 2e-8
+        ours = await asker(nursery, world, host)
+        await ours.ask(host.peer_id, request(b"unknown"))
+        meter.stored(30, 30 * len(blob))
+
+        for _ in range(30):
+            assert await ours.ask(host.peer_id, request(blob)) == (BlobStatus.FOUND, blob)
+        assert not host.charges.held
+
+        async def ask_again():
+            for _ in range(100):
+                await ours.ask(host.peer_id, request(blob))
+
+        nursery.start_soon(ask_again)
+        await world.until(lambda: host.charges.held)
         nursery.cancel_scope.cancel()
 
 

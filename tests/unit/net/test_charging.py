@@ -16,6 +16,8 @@ from luxrelay.net.account import (
     FRAMES_PER_MESSAGE,
     OPENED_US,
     REFUSED_US,
+    SERVED_BYTE_US,
+    SERVED_BYTES_MAX,
     STEP_FACTOR,
     STEP_US,
     Account,
@@ -65,6 +67,17 @@ def test_copies_are_free_as_often_as_the_node_accepted_something() -> None:
     made.spend(1)
     made.read(100, accepted=10)
     assert made.due() == 1e6 * STEP_FACTOR
+
+
+@pytest.mark.parametrize("stored", [0, 100_000, 2 * SERVED_BYTES_MAX])
+def test_answers_are_free_for_one_copy_of_what_the_node_has_stored(stored):
+    made = opened()
+    made.spend(100)
+    for _ in range(3):
+        made.stored(stored)
+        made.served(SERVED_BYTES_MAX)
+    refund = min(stored, SERVED_BYTES_MAX) * SERVED_BYTE_US
+    assert made.due() == pytest.approx(100e6 * STEP_FACTOR - refund)
 
 
 def test_what_is_left_open_is_little() -> None:

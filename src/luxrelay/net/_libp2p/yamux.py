@@ -655,6 +655,8 @@ class GuardedYamux(Yamux):
             ConnectionClosedError: It was gone, or took longer than `write_timeout_s`.
 
         """
+        if (charged := account()) is not None:
+            charged.served(len(data))
         await self.write_frame(_frame(TYPE_DATA, 0, stream_id, len(data)) + data)
 
     def write_now(self, stream_id: int, data: bytes) -> bool:
