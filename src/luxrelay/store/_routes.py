@@ -64,7 +64,7 @@ def largest_route(sizes: Mapping[LaneRoute, int]) -> LaneRoute:
             branches[route[:hops], len(route) > hops] += size
         ((largest, _),) = branches.most_common(1)
         sizes = {k: v for k, v in sizes.items() if (k[:hops], len(k) > hops) == largest}
-    return next(iter(sizes))
+    return largest[0]
 
 
 def spare_of(
