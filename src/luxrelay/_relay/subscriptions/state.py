@@ -453,7 +453,10 @@ class SubscriptionMachine:
             return
         lane.waits_until, lane.cursor, latest = None, b"", page.latest_seq
         self._outbox.events += lane.skip_deleted(page, max(page.floor, latest or 0))
-        if latest is not None and latest < lane.position and not lane.beyond:
+        if latest is None or latest >= lane.position or lane.beyond:
+            return
+        # A commit's rows can be read, and sent, a moment before its head is published.
+        if not self._sent(lane.namespace_id, lane.position):
             # The position comes from another relay, or from this one before it lost its store.
             lane.beyond = True
             self._outbox.events.append(Beyond(lane.namespace_id, latest, lane.position))

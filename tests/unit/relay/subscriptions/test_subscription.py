@@ -500,6 +500,16 @@ def test_late_messages_that_did_not_fit_are_wanted_again() -> None:
     assert followed.next_late() == [wanted[1], wanted[3]]
 
 
+def test_a_head_that_lags_behind_its_rows_is_no_lost_store() -> None:
+    """A commit's rows can be read a moment before its head."""
+    shelf, place = Shelf(held=1), subscription(LANE)
+    for header in LINE[:3]:
+        shelf.put(header)
+
+    told = shelf.serve(place, 0.0, 0)
+    assert (seqs(told), told[3:]) == ([1, 2, 3], [Live({LANE: 3})])
+
+
 def test_a_position_above_everything_held_is_told_once() -> None:
     """Not when it is the latest itself; the lane goes on when messages pass the position."""
     shelf = Shelf(held=2)
