@@ -187,3 +187,30 @@ def test_spark_leaves_out_what_a_relay_adds_and_never_goes_back(new_node, tmp_pa
     publish(connect(home.at.gateway, home.token), JOINS, TOPIC, "pay 20")
     stream.options |= options
     assert stream.run() == [(1, "pay 20")]
+
+
+def test_spark_refuses_nothing_while_the_relay_with_the_version_is_away(new_node):
+    first = listing(1, STAYS, start_ms=1)
+    home = Relay(new_node("home"), first, sync={"listen": f"127.0.0.1:{held_port()}"})
+    home.publish(listing(2, STAYS, JOINS, start_ms=now_ms()))
+    home.node.stop()
+    other = new_node("other")
+    other.topics, other.sections["gateway"] = [TOPIC], {"listen": "127.0.0.1:0"}
+    at = other.start()
+    token, _ = TokenFile(other.folder / "data", 10).new("app", ["publish", "read"], now_ms())
+    options = {"relays": f"{at.sync},{home.at.sync}", "topics": TOPIC, "rows": "messages"}
+    options |= {"owners": json.dumps({TOPIC: address(OWNER).hex()}), "outageTimeoutMs": "0"}
+    publish(connect(at.gateway, token), OWNER, TOPIC, "pay 1")
+    stream = PlannedStream(options)
+    assert stream.run() == [(1, "pay 1")]
+
+    publish(connect(at.gateway, token), JOINS, TOPIC, "pay 20")
+    publish(connect(at.gateway, token), OUTSIDER, TOPIC, "pay 99")
+    assert not PlannedStream(options | {"failOnDataLoss": "false"}, stream.offset).run()
+    with pytest.raises(LuxRelayError, match="has not answered for the owner's policy"):
+        stream.run()
+    stream.options |= {"outageTimeoutMs": "120000"}
+    reader = stream.reader()
+    tasks = reader.partitions(stream.offset, reader.latestOffset(stream.offset, None))
+    home.start()
+    assert rows(reader, tasks) == [(1, "pay 20")]

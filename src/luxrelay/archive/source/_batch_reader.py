@@ -90,7 +90,7 @@ class RelayBatchReader(DataSourceReader):
                 survey.down, options.starting_position.policies
             )
         whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
-        return with_policies(whole, owners.policies)
+        return with_policies(whole, owners)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the raw rows of one task as Arrow batches."""

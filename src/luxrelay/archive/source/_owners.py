@@ -3,13 +3,16 @@
 The planner asks all relays after it has fixed a batch's end. So no message of the batch is refused
 for a version that a relay already had, and a removal counts from the next batch. A stream keeps the
 highest version in its offsets, and waits while no relay has that one or a later one.
+
+A relay that has not answered may have the version that admits a sender, and a refused row never
+comes again. So a task waits for that relay before its first refusal, as for one that has its rows.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import pyarrow as pa
@@ -18,6 +21,7 @@ from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay.archive.rows.rules import lane_of
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._client import SourceClient
+from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import sender_address, topic_namespace
 from luxrelay.bus._owner_policy import OwnerPolicy
@@ -56,7 +60,8 @@ class OwnerPolicies:
             for topic, (_, owner) in zip(self._names, options.owners, strict=True)
         }
         self.faults: Faults = {}
-        """Of the last `refresh`."""
+        self.absent: frozenset[str] = frozenset()
+        """Both are of the last `refresh`; an absent relay was not asked, or not reached."""
 
     def refresh(self, down: Collection[str], saved: Mapping[str, int]) -> dict[str, int]:
         """Ask the relays that are not ``down``, and return the versions to save.
@@ -70,6 +75,8 @@ class OwnerPolicies:
         options = self._options
         relays = [each for each in options.relays if each not in down] or options.relays
         answers, self.faults = ask_each(options, relays, self._ask)
+        refusing = (x for x, y in self.faults.items() if isinstance(y, SyncRemoteError))
+        self.absent = frozenset(options.relays).difference(answers, refusing)
         versions = dict(saved)
         for topic, name in self._names.items():
             said = {relay: found[topic] for relay, found in answers.items() if topic in found}
@@ -121,6 +128,25 @@ class OwnerPolicies:
         return found
 
 
+def await_policies(options: SourceOptions, planned: Policies, absent: frozenset[str]) -> Policies:
+    """Return the policies once the relays have answered that were absent at the planning."""
+    owners, awaited = OwnerPolicies(options), set(absent)
+    owners.policies = dict(planned)
+
+    def ask() -> Policies:
+        owners.refresh((), {})
+        awaited.intersection_update(owners.absent)
+        if awaited:
+            raise SyncUnreachableError(
+                "rows would be refused, but a relay has not answered for the owner's policy",
+                where=", ".join(sorted(awaited)),
+                hint="start it or take it out of relays; failOnDataLoss=false refuses the rows",
+            )
+        return owners.policies
+
+    return Outage(options.outage_ms).outlast(ask)
+
+
 def _read(client: SourceClient, topic: bytes, cursor: bytes) -> _Answer | None:
     documents: list[bytes] = []
     for _ in range(PAGES_MAX):
@@ -142,9 +168,13 @@ class RowScreen:
     Args:
         policies: Of the owned topics.
         topics: All that the task reads. A relay only claims a row's topic, and its lane proves it.
+        confirm: Returns the policies by which rows may be refused, if ``policies`` are in doubt.
     """
 
-    def __init__(self, policies: Policies, topics: Iterable[bytes]) -> None:
+    def __init__(
+        self, policies: Policies, topics: Iterable[bytes], confirm: Callable[[], Policies] | None
+    ) -> None:
+        self._confirm = confirm
         self._policies, self._others = policies, frozenset(topics).difference(policies)
         self._refused: dict[bytes, bytes] = {}
         """Key fields by content id."""
@@ -161,6 +191,9 @@ class RowScreen:
             rule = rules[lane]
             kept.append(rule if isinstance(rule, bool) else rule.lists(content_id))
             if not kept[-1]:
+                if self._confirm is not None:
+                    self._policies, self._confirm = self._confirm(), None
+                    return self(rows)
                 self._refused[content_id] = lane[1]
         return rows.filter(pa.array(kept, pa.bool_()))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import median_low
 from typing import Final
 
@@ -21,7 +22,7 @@ from luxrelay.archive.source._late_contents import (
     without,
 )
 from luxrelay.archive.source._messages import SEQUENCES_AT_ONCE, messages
-from luxrelay.archive.source._owners import Policies, RowScreen
+from luxrelay.archive.source._owners import OwnerPolicies, Policies, RowScreen, await_policies
 from luxrelay.archive.source._position import Content, Newness, Position
 from luxrelay.archive.source._ranges import readable
 from luxrelay.archive.source._raw_rows import raw_rows
@@ -73,6 +74,8 @@ class RelayPartition(InputPartition):
     """Messages of its ranges that the planner has verified because not every relay had them."""
     policies: Policies = field(default_factory=dict)
     """Of the topics in ``owners``."""
+    absent: frozenset[str] = frozenset()
+    """The relays that have not answered for those policies."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -160,11 +163,11 @@ def with_offers(
     return [*tasks, offering] if offers else [*tasks]
 
 
-def with_policies(tasks: list[InputPartition], policies: Policies) -> list[InputPartition]:
+def with_policies(tasks: list[InputPartition], owners: OwnerPolicies) -> list[InputPartition]:
     """Return the tasks, which now apply the owners' policies."""
     for task in tasks:
         assert isinstance(task, RelayPartition)
-        task.policies = dict(policies)
+        task.policies, task.absent = dict(owners.policies), owners.absent
     return tasks
 
 
@@ -232,8 +235,11 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
 
     options, spans, screen = task.options, task.partition.spans, None
     if options.owners:
-        assert len(task.partition.policies) == len(options.owners), "the planner has not set them"
-        screen = RowScreen(task.partition.policies, options.parents or task.partition.topics)
+        policies, absent = task.partition.policies, task.partition.absent
+        assert len(policies) == len(options.owners), "the planner has not set them"
+        waits = absent and options.fail_on_data_loss
+        confirm = partial(await_policies, options, policies, absent) if waits else None
+        screen = RowScreen(policies, options.parents or task.partition.topics, confirm)
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
         with carried():

@@ -444,7 +444,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
         self._policies(start, end, survey)  # an earlier run may have planned it
-        return with_policies(with_offers(tasks, survey, offers, apart), self._owners.policies)
+        return with_policies(with_offers(tasks, survey, offers, apart), self._owners)
 
     def _offers(self, start: Position, end: Position, survey: Survey) -> list[Offer]:
         """Return the contested messages that a batch delivers."""
