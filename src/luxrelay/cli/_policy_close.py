@@ -1,10 +1,16 @@
-"""policy close: sign what removed writers have published, so that they can add nothing."""
+"""policy close: sign what removed writers have published, so that they can add nothing.
+
+A listed message counts for good, also for readers that name the owner, and one that is left out
+becomes invalid. If relays differ, one may have added a message or another may withhold it. Nothing
+shows which, so the owner has to decide.
+"""
 
 from __future__ import annotations
 
 import argparse
+import math
 import sys
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
@@ -45,6 +51,7 @@ def register(actions: SubParsers) -> None:
     )
     add_passphrase_file(close)
     add_gateway(close)
+    close.add_argument("--union", action="store_true", help="also list what only some relays have")
     close.add_argument("--json", action="store_true", help="print JSON, with the rules")
 
 
@@ -67,7 +74,7 @@ def _close(arguments: argparse.Namespace) -> int:
                 raise UsageError(what, where=url, hint="wait until `luxrelay policy show` agrees")
         if not identity_access(policy.owner, key.public_field):
             raise UsageError("the key is not the policy's owner", where=str(arguments.key))
-        closure = _survey(clients.values(), name, policy)
+        closure = _survey(clients, name, policy, union=arguments.union)
         parts = closure.sign(key, str(first.described("/v1/limits")["network"]), name)
         documents = (each.encode() for each in parts)
         while group := list(islice(documents, DOCUMENTS_MAX // 8)):  # within a request's size
@@ -100,30 +107,47 @@ def _settled_policy(client: RelayClient, name: NamespaceId, url: str) -> Namespa
         raise ClientRemoteError("the answer is not a policy", where=url) from error
 
 
-def _survey(clients: Iterable[RelayClient], name: NamespaceId, policy: NamespacePolicy) -> Closure:
-    """Return the closure that keeps valid what any of the relays holds or has held."""
-    policy_hash, since_ms = policy.policy_hash, 0
-    listed: set[bytes] = set()
-    floors: dict[bytes, int] = {}
-    for client in clients:
-        staying = set()
-        lanes = {head.namespace_id for head in client.heads(name)}
-        for lane in lanes:
-            for header in (each.header for each in client.messages(Query(namespace_id=lane))):
-                if stays_open(header, policy):
-                    if lane != name and _is_free(policy):
-                        staying.add(lane)  # it has one sender
-                        break
-                elif header.policy_hash != policy_hash:
-                    listed.add(header.content_id)
-        listed.update(_displaced(client, lanes - staying))
-        # Afterwards, so that these cover what has expired meanwhile.
-        since_ms = max(since_ms, client.head(name).window_start_ms)
-        for head in client.heads(name):
+def _survey(
+    clients: Mapping[str, RelayClient], name: NamespaceId, policy: NamespacePolicy, *, union: bool
+) -> Closure:
+    """Return the closure that keeps valid what the relays hold or have held."""
+    surveys = {url: _closing(client, name, policy) for url, client in clients.items()}
+    combine = set.union if union else set.intersection
+    listed: set[bytes] = combine(*(set(held) for held, _ in surveys.values()))
+    since_ms, floors = 0, dict[bytes, int]()
+    # Afterwards, so that these cover what has expired meanwhile.
+    for url, (held, staying) in surveys.items():
+        window_ms = clients[url].head(name).window_start_ms
+        if count := sum(x not in listed and time_ms >= window_ms for x, time_ms in held.items()):
+            raise UsageError(
+                f"the relay has {count:,} messages of unlisted senders that another relay lacks",
+                where=url,
+                hint="let the relays catch up, or leave out one that you do not trust; "
+                "--union lists the messages of all",
+            )
+        since_ms = max(since_ms, window_ms)
+        for head in clients[url].heads(name):
             lane = head.namespace_id
             if head.floor_seq and head.latest_timestamp >= since_ms and lane not in staying:
                 floors[lane] = max(head.floor_seq, floors.get(lane, 0))
-    return Closure(policy_hash, since_ms, floors, frozenset(listed))
+    return Closure(policy.policy_hash, since_ms, floors, frozenset(listed))
+
+
+def _closing(
+    client: RelayClient, name: NamespaceId, policy: NamespacePolicy
+) -> tuple[dict[bytes, float], set[bytes]]:
+    """Return the timestamps of a relay's messages that need listing, by id, and its open lanes."""
+    policy_hash, held, staying = policy.policy_hash, dict[bytes, float](), set[bytes]()
+    lanes = {head.namespace_id for head in client.heads(name)}
+    for lane in lanes:
+        for header in (each.header for each in client.messages(Query(namespace_id=lane))):
+            if stays_open(header, policy):
+                if lane != name and _is_free(policy):
+                    staying.add(lane)  # it has one sender
+                    break
+            elif header.policy_hash != policy_hash:
+                held[header.content_id] = header.timestamp
+    return dict.fromkeys(_displaced(client, lanes - staying), math.inf) | held, staying
 
 
 def _displaced(client: RelayClient, lanes: Container[bytes]) -> Iterator[bytes]:

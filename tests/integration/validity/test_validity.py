@@ -150,6 +150,33 @@ def test_a_closure_lets_a_newcomer_fetch_the_past_from_an_unlisted_peer(
     assert contents(new) == contents(home)
 
 
+def test_one_relay_cannot_have_its_own_message_listed(new_node, tmp_path):
+    start_ms = now_ms() - 600_000
+    true, added = ((header(x, None, start_ms - 1), b"hello") for x in (LEAVES, OUTSIDER))
+    relays = []
+    for name, messages in (("home", [true]), ("liar", [true, added]), ("third", [true])):
+        node = new_node(name)
+        assert imported(node, *messages).returncode == 0
+        relays.append(relay := Relay(node, first=listing(1, STAYS, start_ms=start_ms)))
+        (node.folder / "token").write_text(relay.token)
+        (node.folder / "token").chmod(0o600)
+    home, liar, third = relays
+    create_key_file(key := tmp_path / "owner.pem", signing_key())
+
+    def close(named, *more):
+        tokens = ",".join(str(each.node.folder / "token") for each in named)
+        where = "--gateway", ",".join(each.at.gateway for each in named), "--token-file", tokens
+        return run_command("policy", "close", "--topic", TOPIC, "--key", key, *where, *more)
+
+    refused = close(relays)
+    assert refused.returncode
+    assert f"another relay lacks; {liar.at.gateway}" in refused.stderr
+    with RelayClient(home.at.gateway, token=home.token) as client:
+        assert not client.policy(NAMESPACE)["closures"]
+    assert "1 messages at 2 relays" in close([home, third]).stderr
+    assert "2 messages at 3 relays" in close(relays, "--union").stderr
+
+
 def test_both_administrators_see_a_conflict(new_node, eventually):
     first = listing(1, STAYS, LEAVES, start_ms=1)
     left, right = (Relay(new_node(name), first=first) for name in ("left", "right"))
