@@ -4,7 +4,7 @@ import type { Connection } from "./connection.js";
 import { ArgumentError, logWarning, RemoteError } from "./errors.js";
 import { type Gap, logEvent, type Refused } from "./events.js";
 import { Failover, orNothing } from "./failover.js";
-import type { Page } from "./gateway.js";
+import type { Gateway, Page } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
 import { cursorOf, Message } from "./message.js";
@@ -22,6 +22,9 @@ const AT_ONCE = 100;
 /** With `senders`, a call ends once it has passed over so many messages of other keys. */
 const PASSED_MAX = 10_000;
 const HAS_HOLES = "no relay has some messages between two of one sender";
+
+/** What one relay has answered. */
+type Part = [records: MessageRecord[], cursor: string | undefined, impaired: string];
 
 export interface HistoryOptions {
   /** How many messages: 50, and 10,000 at most. */
@@ -78,13 +81,16 @@ export async function readHistory(
   const messages: Message[] = [];
   const unavailable: Header[] = [];
   let [impairment, gaps] = ["", [] as Gap[]];
-  const read = (count: number): Promise<[MessageRecord[], string | undefined, string]> =>
+  const ask = async (gateway: Gateway, count: number): Promise<Part> => {
+    const { boundNetwork } = await relays.knownLimits(gateway);
+    const page = await gateway.history(count, cursor, boundNetwork);
+    return [...checked(page, count, cursor), page.impaired];
+  };
+  const read = (count: number): Promise<Part> =>
     relays.retrying(async () => {
       await relays.knownLimits(relays.current);
       relays.move(await relays.better());
-      const { boundNetwork } = await relays.knownLimits(relays.current);
-      const page = await relays.current.history(count, cursor, boundNetwork);
-      return [...checked(page, count, cursor), page.impaired];
+      return ask(relays.current, count);
     });
   await opening(stop, options.signal, async () => {
     let page: MessageRecord[] = [];
@@ -93,6 +99,11 @@ export async function readHistory(
       let [records, next, impaired] = await read(count);
       if (impaired && relays.move(await relays.better("history", impaired)))
         [records, next, impaired] = await read(count);
+      // An empty page has no sequences to check, so it takes more than one relay's word.
+      for (const other of relays.others(relays.current)) {
+        const part = records.length ? undefined : await orNothing(ask(other, count));
+        if (part?.[0].length) [records, next, impaired] = part;
+      }
       impairment ||= impaired;
       const accepted = await wanted(records);
       page.unshift(...accepted);

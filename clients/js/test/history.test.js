@@ -26,6 +26,14 @@ function refusing(network, relay, member) {
   };
 }
 
+test("pages come from a later relay if the first has nothing", async (t) => {
+  await put(b, ...room(t, 3));
+  const client = new Client(new Network().connect([a, b]));
+  const page = await client.history(topicOf(t), { limit: 2 });
+  const older = await client.history(topicOf(t), { before: page.cursor });
+  assert.deepEqual(textsOf([...older.messages, ...page.messages]), ["line 0", "line 1", "line 2"]);
+});
+
 test("pages go back to the beginning at whichever relay is up", async (t) => {
   const messages = room(t, 130);
   await Promise.all([put(a, ...messages), put(b, ...messages)]);

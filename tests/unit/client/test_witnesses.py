@@ -352,6 +352,16 @@ async def test_other_senders_give_neither_messages_nor_alarms():
 
 
 @virtual
+async def test_pages_come_from_a_later_relay_if_the_first_has_nothing():
+    a, b, c = relays = cluster(3)
+    a.log, b.up, c.log = [], False, Sender().signs(3)
+    core, _ = await opened(*relays)
+    page = await read_history(core, TOPIC, 2, None)
+    older = await read_history(core, TOPIC, 2, page.messages[0].cursor)
+    assert [x.header.seq for x in (*older, *page)] == [1, 2, 3]
+
+
+@virtual
 async def test_a_filled_page_keeps_its_limit_and_its_cursor_leads_on():
     messages, (a, b) = Sender().signs(6), cluster(2)
     a.log, b.log = [messages[0], messages[5]], messages

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
@@ -26,7 +27,7 @@ from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.owners.page import PageFilter
 from luxrelay.client._core.page_holes import PageHoles
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.relay_choice import NotCarriedError, OlderRelayError, RelayChoice
+from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, OlderRelayError, RelayChoice
 from luxrelay.client._core.subscriptions.fetcher import with_payload
 from luxrelay.client._core.topics import Topics, checked_topic
 from luxrelay.client.values import Message, Page
@@ -151,7 +152,12 @@ async def _best_page(
     read = partial(core.first, partial(core.any_relay, relays, ask, doubts=True))
     page = await read()
     if page.impaired and await leave_if_impaired(relays, relays.current, known=page.impaired):
-        return await read()
+        page = await read()
+    # An empty page has no sequences to check, so it takes more than one relay's word.
+    for other in () if page.messages else relays.responsive_others(relays.current):
+        with suppress(*FAULTS):
+            if (found := await ask(other)).messages:
+                return found
     return page
 
 
