@@ -12,6 +12,8 @@ export interface Claim {
   since: number;
   newest: LaneEnd;
   newestSince: number;
+  /** Since when the lane has had a claim; the heads between those two are not kept. */
+  behindSince: number;
   /** The reader's own relay says that it has the message too. */
   isHeld?: boolean;
 }
@@ -40,7 +42,7 @@ export class Claims {
     if (known) {
       if (differ(head, known.newest)) [known.newest, known.newestSince] = [head, since];
     } else if (this.lanes.size >= LANES_MAX || since < this.ignoredUntil) [this.cursor, this.lossy] = [undefined, true];
-    else this.lanes.set(head.lane, { head, since, newest: head, newestSince: since });
+    else this.lanes.set(head.lane, { head, since, newest: head, newestSince: since, behindSince: since });
   }
 
   /** Notes that all heads up to a cursor have been added. */
@@ -49,11 +51,11 @@ export class Claims {
   }
 
   /** Ends a claim; a newer head of its lane follows, with the time that it has waited. */
-  settle({ head, newest, newestSince }: Claim): void {
+  settle({ head, newest, newestSince, behindSince }: Claim): void {
     if (!this.lanes.delete(head.lane) || !differ(head, newest)) return;
     this.add(newest);
     const later = this.lanes.get(head.lane);
-    if (later) later.since = later.newestSince = newestSince;
+    if (later) [later.since, later.newestSince, later.behindSince] = [newestSince, newestSince, behindSince];
   }
 
   /** Ends the claims that were met; returns those of at least this age, the newest first. */

@@ -74,7 +74,7 @@ export class Position {
   update(name: string, changes: Partial<SavedLane>): void {
     const before = this.of(name);
     const lane = { ...before, ...(changes.seq !== before.seq && { candidates: [] }), ...changes };
-    if (!lane.gaps.length) lane.topic = undefined;
+    if (!lane.gaps.length && !lane.doubt) lane.topic = undefined;
     if (lane.quiet.length) lane.quiet = lane.quiet.flatMap((each) => intersect(lane.gaps, ...each));
     this.lanes.delete(name);
     this.lanes.set(name, lane);
@@ -120,7 +120,7 @@ export class Position {
       if (!dateOf(lane) && !lane.quiet.length) {
         this.lanes.set(name, { ...lane, origin: { seq: 0, timestamp: completeMs } });
         this.changed.add(name);
-      } else if (dateOf(lane) <= horizonMs && !lane.gaps.length) this.#drop(name, lane);
+      } else if (dateOf(lane) <= horizonMs && !lane.gaps.length && !lane.doubt) this.#drop(name, lane);
     }
   }
 
@@ -133,9 +133,10 @@ export class Position {
 
   /** Returns a lane as JSON. */
   row(name: string): unknown[] {
-    const { seq, timestamp, gaps, quiet, candidates, origin, topic = "" } = this.of(name);
+    const { seq, timestamp, gaps, quiet, doubt, candidates, origin, topic = "" } = this.of(name);
     const dates = origin.seq ? [origin.timestamp, 0] : [0, origin.timestamp];
-    const rest = [origin.seq, ...dates, topic, ...(quiet.length ? [quiet] : [])];
+    const sought = doubt ? [quiet, doubt.seq, doubt.timestamp] : quiet.length ? [quiet] : [];
+    const rest = [origin.seq, ...dates, topic, ...sought];
     return [name, seq, timestamp, gaps, candidates, ...(rest.some(Boolean) ? rest : [])];
   }
 
@@ -151,12 +152,13 @@ export class Position {
 
   restore(row: unknown): void {
     const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
-    const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = []] = rest;
+    const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], doubtSeq, doubtMs] = rest;
     this.update(hex(name, 20), {
       seq: integer(seq),
       timestamp: integer(timestamp),
       gaps: rangesOf(gaps),
       quiet: rangesOf(quiet),
+      doubt: doubtSeq ? { seq: integer(doubtSeq), timestamp: integer(doubtMs) } : undefined,
       candidates: array(candidates).map((id) => hex(id, 32)),
       origin: { seq: integer(startSeq), timestamp: integer(startMs) || integer(noticedMs) },
       topic: string(topic) || undefined,

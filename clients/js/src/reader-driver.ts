@@ -234,7 +234,8 @@ export class ReaderDriver implements Witnessed {
       if (timestamp === latestTimestamp) return { messages: [record] };
     }
     const head = await this.#heads.head(witness, lane);
-    if (!head?.messages || latestSeq > (answerOfHead(head).deletedTo ?? 0)) return {};
+    const { deletedTo = 0, erased = [] } = head?.messages ? answerOfHead(head) : {};
+    if (latestSeq > deletedTo && !covers(erased, latestSeq)) return {};
     const below = { lane, ranges: [[1, latestSeq - 1] as const], limit: 1, storedOnly: true };
     return fetchRanges(this.relays, this.#heads, witness, below, true);
   }

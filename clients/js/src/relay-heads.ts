@@ -80,18 +80,20 @@ export async function latestStarts(relays: Failover): Promise<Map<string, Mark>>
   for (const lane of new Set(listings.flatMap((heads) => [...(heads?.keys() ?? [])]))) {
     const heads = listings.flatMap((each) => each?.get(lane) ?? []).sort((x, y) => y.latestSeq - x.latestSeq);
     const seq = Math.max(listings[0]?.get(lane)?.latestSeq ?? 0, heads[1]?.latestSeq ?? 0);
-    const dates = heads.flatMap((each) => (each.latestSeq === seq ? each.latestTimestamp : [])).sort((x, y) => y - x);
+    // Of all heads: the highest may be a liar's, with a date that lets old messages in.
+    const dates = heads.map((each) => each.latestTimestamp).sort((x, y) => y - x);
     const newestMs = Math.min(dates[0] ?? 0, gateways[1] ? Date.now() : Infinity);
     if (seq) found.set(lane, { seq, timestamp: Math.max(newestMs, dates[1] ?? 0) });
   }
   for (const [index, gateway] of gateways.entries()) {
     let unproven = 0;
     for (const { lane, latestSeq: seq, latestTimestamp } of listings[index]?.values() ?? []) {
-      const known = found.get(lane) ?? { seq: 0, timestamp: Infinity };
-      if (seq < known.seq || (seq === known.seq && latestTimestamp <= known.timestamp)) continue;
+      const known = found.get(lane) ?? { seq: 0, timestamp: 0 };
+      if (!seq || (seq <= known.seq && latestTimestamp <= known.timestamp)) continue;
       const { boundNetwork } = await relays.knownLimits(gateway);
       const timestamp = (await orNothing(gateway.header(lane, seq, boundNetwork)))?.timestamp;
-      if (timestamp !== undefined) found.set(lane, { seq, timestamp });
+      if (timestamp !== undefined)
+        found.set(lane, { seq: Math.max(seq, known.seq), timestamp: Math.max(timestamp, known.timestamp) });
       else if (gateway.http.state.silent || ++unproven === UNPROVEN_MAX) break;
     }
   }

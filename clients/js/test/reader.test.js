@@ -19,11 +19,12 @@ for (const line of readFileSync(file, "utf8").trim().split("\n")) {
 const topic = { name: "/topic", namespace: "topic" };
 
 const markOf = ({ seq = 0, timestamp = 0 } = {}) => ({ seq, timestamp });
-const laneOf = ({ origin, gaps = [], quiet = [], ...mark }) => ({
+const laneOf = ({ origin, gaps = [], quiet = [], doubt, ...mark }) => ({
   ...markOf(mark),
   origin: markOf(origin),
   gaps,
   quiet,
+  doubt,
 });
 const recordOf = ({ lane, id, seq, timestamp, late = false, contested = false }) => {
   const header = { namespaceId: lane, contentId: id, seq, timestamp };

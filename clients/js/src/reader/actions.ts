@@ -22,6 +22,8 @@ export interface LanePosition extends Mark {
   readonly gaps: readonly Range[];
   /** The parts of them whose end is no news: they were reported as final, or precede the start. */
   readonly quiet: readonly Range[];
+  /** Up to this sequence it may have been signed again after this time, which is asked for. */
+  readonly doubt?: Mark | undefined;
   /** The name of its topic, if that is known. */
   readonly topic?: string | undefined;
 }

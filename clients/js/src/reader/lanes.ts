@@ -46,8 +46,10 @@ export type Lane = { -readonly [Field in keyof LanePosition]: LanePosition[Field
   skippedBy?: number | undefined;
   /** Since when a confirmation is awaited for its gaps, and up to which sequence. */
   wait?: readonly [since: number, last: number] | undefined;
-  /** When it was seen to have begun again, at which sequence, and its newest date before that. */
-  doubt?: readonly [since: number, seq: number, dateMs: number] | undefined;
+  /** When its doubt was first asked for. */
+  doubtedAt?: number | undefined;
+  /** The message at its end is older than one below it, so it may precede a new beginning. */
+  isBackdated?: boolean;
 };
 
 /** What the subscription has read, also what waits in its inbox. */
@@ -82,7 +84,7 @@ export class LaneTable {
   ) {
     for (const [name, lane] of saved) {
       this.lanes.set(name, { ...lane });
-      if (lane.gaps.length) this.unsettled.add(name);
+      if (lane.gaps.length || lane.doubt) this.unsettled.add(name);
     }
     this.#savedForgottenMs = memory.retired.forgottenMs;
   }
@@ -109,8 +111,8 @@ export class LaneTable {
   }
 
   position(name: string): LanePosition {
-    const { seq, timestamp, origin, gaps, quiet, topic } = this.get(name);
-    return { seq, timestamp, origin, gaps, quiet, topic };
+    const { seq, timestamp, origin, gaps, quiet, doubt, topic } = this.get(name);
+    return { seq, timestamp, origin, gaps, quiet, doubt, topic };
   }
 
   save(name: string): void {
@@ -136,11 +138,7 @@ export class LaneTable {
     const lane = this.get(name, record.topic.name);
     if (seq > lane.seq || record.contested || this.has(record) || covers(lane.gaps, seq)) return false;
     if (!isNewer(lane, timestamp) || this.precedesStart(lane, seq, timestamp)) return false;
-    if (seq > 1) {
-      // The relay may have left out the first messages of the new lane.
-      lane.doubt ??= [this.now, seq, dateOf(lane)];
-      this.unsettled.add(name);
-    }
+    this.#doubt(name, lane, seq - 1); // the relay may have left out the first messages of the new lane
     if (record.late) return false;
     const same = Math.min(seq - 1, fetched ? seq : (lane.cursor ?? seq));
     // The stream sends the candidates for one slot one after another.
@@ -148,12 +146,21 @@ export class LaneTable {
     return true;
   }
 
+  /** Has all relays asked for what is newer than the lane, up to a sequence. */
+  #doubt(name: string, lane: Lane, seq: number): void {
+    if (!seq || !dateOf(lane)) return;
+    lane.doubt = { seq: Math.max(seq, lane.doubt?.seq ?? 0), timestamp: lane.doubt?.timestamp ?? dateOf(lane) };
+    lane.doubtedAt = undefined;
+    this.unsettled.add(name);
+    this.save(name);
+  }
+
   /** Forgets what lies above a sequence, because it was signed again. */
   setBack(name: string, seq: number, isNews = true): void {
     const lane = this.get(name);
     if (isNews) this.reportBeyond({ type: "beyond", lane: name, held: seq, position: lane.seq, anew: true });
     expectRepeats(lane);
-    [lane.seq, lane.cursor] = [seq, undefined];
+    [lane.seq, lane.cursor, lane.isBackdated] = [seq, undefined, false];
     [lane.gaps, lane.quiet] = [intersect(lane.gaps, 1, seq), intersect(lane.quiet, 1, seq)];
     this.save(name);
   }
@@ -176,6 +183,8 @@ export class LaneTable {
       (!isMissing && this.#wasRead(lane, record))
     );
     const late = isMissing || (!isNext && (fetched || record.late || seq !== lane.seq || lane.cursor !== undefined));
+    const isNewest = timestamp > lane.timestamp && (isNext || isMissing) && !contested;
+    if (isNewest && !isContinuedBy(lane, seq, fetched)) this.#doubt(name, lane, endOf(lane));
     if (!(fetched || record.late || contested)) lane.cursor = seq < lane.seq ? seq : undefined;
     const isWanted = this.memory.senders.accepts(record) && isNew;
     const refused = isNew && !isWanted && this.memory.senders.refusal(record);
@@ -205,6 +214,8 @@ export class LaneTable {
   #advance(lane: Lane, { header }: MessageRecord): void {
     const { namespaceId: name, seq, timestamp } = header;
     this.memory.ids.add(header);
+    // In a topic's own namespace several keys write, and their timestamps have no order.
+    if (seq > endOf(lane)) lane.isBackdated = timestamp < lane.timestamp && !lane.isShared;
     lane.timestamp = Math.min(Math.max(lane.timestamp, timestamp), Number.MAX_SAFE_INTEGER);
     if (seq > lane.seq) this.#moveTo(name, lane, seq);
     else if (lane.gaps.length) {
@@ -227,7 +238,8 @@ export class LaneTable {
     // If the clock has gone back since the start, new messages are dated before it.
     const startMs = Math.min(this.memory.start.startMs, this.clockMs - CLOCKS_APART_MS);
     const isAbove = seq > Math.max(lane.seq, lane.repeats?.seq ?? 0); // also above where it was set back from
-    const hasBegun = !lane.isFresh && lane.timestamp > startMs && isAbove;
+    // A date before the origin's is only what a relay said at the start.
+    const hasBegun = !lane.isFresh && isAbove && lane.timestamp > startMs && lane.timestamp >= lane.origin.timestamp;
     return timestamp <= startMs && !hasBegun;
   }
 
@@ -323,11 +335,24 @@ export class LaneTable {
 }
 
 /** Returns the sequence behind which the next stream begins, and the timestamp to name with it, or 0. */
-export function resumeAfter({ seq, timestamp, gaps, cursor, isShared }: Lane): Mark {
-  const [first = 0, last] = gaps.at(-1) ?? [];
-  // No signed message follows a gap at the end, so its messages may not even exist yet. A shared slot may have more.
-  const after = last === seq ? first - 1 : Math.max(0, isShared ? seq - 1 : seq);
+export function resumeAfter(lane: Lane): Mark {
+  const { seq, cursor, isShared } = lane;
+  // An undated start may be false, and only a date lets the next relay show that.
+  const timestamp = lane.origin.seq ? dateOf(lane) : lane.timestamp;
+  const after = Math.min(endOf(lane), Math.max(0, isShared ? seq - 1 : seq)); // a shared slot may have more
   return cursor === undefined ? { seq: after, timestamp } : { seq: Math.min(after, cursor), timestamp: 0 };
+}
+
+/** Returns its sequence without a gap at the end, whose messages may not even exist yet. */
+function endOf({ seq, gaps }: Lane): number {
+  const last = gaps.at(-1);
+  return last?.[1] === seq ? last[0] - 1 : seq;
+}
+
+/** Returns false if its newest message may follow other messages than were read. */
+function isContinuedBy(lane: Lane, seq: number, fetched: boolean): boolean {
+  const end = endOf(lane);
+  return seq > end && !lane.isBackdated && (fetched || (lane.cursor ?? end) >= end);
 }
 
 function isNewer(lane: Lane, timestamp: number): boolean {

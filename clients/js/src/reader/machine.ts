@@ -12,7 +12,7 @@ import { type Gap, isDeleted } from "../events.js";
 import { intersect, minus, type Range, union } from "../ranges.js";
 import type { MessageRecord } from "../records.js";
 import { BYTES_PER_MS_MIN } from "../uplink.js";
-import type { Fetch, Input, Progress, Starts, Steps, Subscribed } from "./actions.js";
+import type { Fetch, Input, Mark, Progress, Starts, Steps, Subscribed } from "./actions.js";
 import { CLOCKS_APART_MS, type Lane, type LaneTable } from "./lanes.js";
 import { dateOf } from "./retired.js";
 import { type Answer, answerOfGap, type Answers, judge, type Verdict } from "./verdicts.js";
@@ -384,15 +384,20 @@ export class Reader {
       const [{ source }, found] = [this, new Found()];
       let lane = lanes.get(name);
       if (lane?.gaps.length) yield* this.#refillLane(name, lane, found);
-      if ((lane = lanes.get(name))?.doubt) {
-        const [since, seq, dateMs] = lane.doubt;
-        if (this.#hasWaited(since)) lane.doubt = undefined;
-        const fetch = { lane: name, ranges: [[1, seq - 1] as const], sinceMs: dateMs + 1, isPatient: true };
-        yield* this.#newer(fetch, this.#others, new Found());
-      }
+      if ((lane = lanes.get(name))?.doubt) yield* this.#seekDoubt(name, lane, lane.doubt);
       if (!(lane = lanes.get(name))?.gaps.length && !lane?.doubt) unsettled.delete(name);
       if (lane?.skippedBy === source) yield* this.#name(source, name, found);
     }
+  }
+
+  *#seekDoubt(name: string, lane: Lane, { seq, timestamp }: Mark): Steps {
+    const since = (lane.doubtedAt ??= this.table.now);
+    const fetch = { lane: name, ranges: [[1, seq] as const], sinceMs: timestamp + 1, isPatient: true };
+    // The stream's relay too: the doubt may have arisen at another.
+    yield* this.#newer(fetch, [...this.#others, this.source], new Found());
+    if (this.table.get(name).doubtedAt !== since || !this.#hasWaited(since)) return;
+    lane.doubt = undefined;
+    this.table.save(name);
   }
 
   *#refillLane(name: string, lane: Lane, found: Found): Steps {
@@ -447,7 +452,8 @@ export class Reader {
     if (!longest) this.#patience = TURN_PERIODS;
     else if (!isBehind) {
       const patience = this.#patience * (1000 * taken >= BACKLOG_PER_S * spanMs ? BACKLOG_PATIENCE : 1);
-      if (this.#periods(longest[1].since) < patience || !(yield* this.#proof(...longest))) return;
+      if (this.#periods(longest[1].since) < patience) return;
+      if ((yield* this.#proof(...longest))?.header.seq !== longest[1].head.latestSeq) return;
       this.#patience *= 2;
       yield { type: "leave", witness: longest[0] };
     }
@@ -465,11 +471,11 @@ export class Reader {
   }
 
   /** A stream that brings older messages may be in a backlog, so the lane has to stand for a turn. */
-  #staysAway({ head, since }: Claim, oldestMs: number): boolean {
+  #staysAway({ head, since, behindSince }: Claim, oldestMs: number): boolean {
     if (head.latestTimestamp < oldestMs) return this.#periods(since) >= BUSY_PERIODS;
     const movedAt = this.table.find(head.lane)?.movedAt ?? -Infinity;
     // Unless another lane has moved since, the whole stream has stood.
-    return movedAt < this.#takenAt && this.#periods(Math.max(since, movedAt)) >= TURN_PERIODS;
+    return movedAt < this.#takenAt && this.#periods(Math.max(behindSince, movedAt)) >= TURN_PERIODS;
   }
 
   /** Returns a head of which the stream's relay admits that it lacks it, if one is found. */
@@ -492,6 +498,7 @@ export class Reader {
       if (!table.owes(claim.head)) continue;
       const [proof, found] = [yield* this.#proof(witness, claim), new Found(room)];
       if (!proof) return;
+      if (proof.header.seq !== claim.head.latestSeq) continue;
       yield* this.#fetchUpTo(witness, proof, found);
       if (found.isFull) return;
       this.claims[witness]?.settle(claim);
@@ -500,21 +507,17 @@ export class Reader {
     }
   }
 
+  /** Returns the message of a head, or the one before it: an erased head is no failure. */
   *#proof(witness: number, claim: Claim): Steps<MessageRecord | undefined> {
     const answer = (yield { type: "prove", relay: witness, head: claim.head }) as Answer | undefined;
     const claims = this.claims[witness];
-    let proof = answer?.messages?.[0];
+    const proof = answer?.messages?.[0];
     if (proof && proof.header.seq !== claim.head.latestSeq) {
       // It has to wait too, or a witness could show a message a moment before the stream does.
       const head = { lane: claim.head.lane, latestSeq: proof.header.seq, latestTimestamp: proof.header.timestamp };
-      proof = undefined;
-      if (this.table.owes(head)) {
-        claims?.settle(claim);
-        claims?.add(head);
-        return undefined;
-      }
-    }
-    claims?.answered(claim, answer && !!proof, TURN_PERIODS * this.settings.periodMs);
+      claims?.settle(claim);
+      claims?.add(head);
+    } else claims?.answered(claim, answer && !!proof, TURN_PERIODS * this.settings.periodMs);
     return proof;
   }
 
@@ -528,8 +531,11 @@ export class Reader {
     if (isRepeat || senders.owns(name) === false || table.precedesStart(lane, seq, timestamp)) return;
     // The stream's relay has a vote too: it may be honest and behind, and the witness a liar.
     const relays = [...new Set([witness, ...this.#others, this.source])];
-    if (seq <= lane.seq)
-      yield* this.#newer({ lane: name, ranges: [[1, seq]], sinceMs: dateOf(lane) + 1 }, [witness], found);
+    if (lane.seq && dateOf(lane)) {
+      // If it has begun again and outgrown the position, the message there shows that.
+      const span: Range = seq <= lane.seq ? [1, seq] : [lane.seq, lane.seq];
+      yield* this.#newer({ lane: name, ranges: [span], sinceMs: dateOf(lane) + 1 }, [witness], found);
+    }
     const [first, last] = [table.get(name).seq + 1, seq - 1];
     const hole: Gap = { type: "gap", lane: name, first, last, reason: "missing", topic: proof.topic.name };
     if (first <= last) yield* this.#fill(hole, [[first, last]], relays, [], found);

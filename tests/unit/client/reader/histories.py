@@ -9,6 +9,7 @@ Usage: ``make model-reader``, or ``python -m tests.unit.client.reader.histories 
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import logging
 import math
@@ -469,6 +470,7 @@ def main():
     seeds = range(options.seed, options.seed + options.count)
     if options.count == 1:
         print(play(History(options.seed)))
+    gc.freeze()  # or each collection would read all imported modules again
     with ProcessPoolExecutor(options.jobs) as pool:
         for seed, faults in zip(seeds, pool.map(broken, seeds, chunksize=10), strict=True):
             failed += bool(faults)

@@ -128,6 +128,16 @@ async def test_the_first_messages_of_a_new_beginning_are_sought_at_the_others():
 
 
 @virtual
+async def test_a_new_beginning_is_still_sought_after_a_restart(tmp_path):
+    again = [message(seq, T + 50) for seq in (1, 2)]
+    async with run(ScriptedRelay(), file := tmp_path / "position") as first:
+        await first.gets(*(message(seq, T) for seq in (1, 2, 3)), again[1])
+    async with run(ScriptedRelay(log=again), file) as second:
+        await trio.sleep(2 * PERIOD_S)
+        assert await second.gets() == [1]
+
+
+@virtual
 async def test_a_withheld_sender_is_fetched_although_its_newest_message_is_erased():
     class Erasing(MemoryRelay):
         async def head(self, lane):

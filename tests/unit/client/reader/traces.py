@@ -34,7 +34,10 @@ from luxrelay.client._wire.events import Began
 from .histories import History, play
 
 FILE = Path(__file__).parents[4] / "vectors" / "reader" / "traces.jsonl"
-SEEDS = 7, 33, 40, 50, 63, 71, 74, 78, 124, 129, 133, 140, 172, 197, 209, 244, 247, 262, 270, 738
+SEEDS = (
+    *(7, 33, 40, 50, 63, 71, 74, 78, 124, 129, 133, 140, 172, 197, 209, 244, 247, 262, 270, 738),
+    *(2437, 2782, 8512),
+)
 """Histories of one topic that reach many branches of the machine in few steps."""
 SHIFT_MS = EPOCH_MS - 10**9
 """Is taken off every timestamp, to keep the file short."""
@@ -57,7 +60,8 @@ def head(end):
 
 
 def position(x):
-    return mark(x.seq, x.newest_ms) | {"origin": mark(*x.origin), "gaps": x.gaps, "quiet": x.quiet}
+    sought = {"gaps": x.gaps, "quiet": x.quiet, "doubt": x.doubt and mark(*x.doubt)}
+    return mark(x.seq, x.newest_ms) | {"origin": mark(*x.origin), **sought}
 
 
 def span(x):

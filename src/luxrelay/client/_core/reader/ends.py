@@ -116,7 +116,8 @@ class EndCheck:
             return self._periods(claim.since) >= _BUSY_PERIODS
         lane = self.table.peek(claim.end.lane)
         is_overtaken = lane.moved_at < self._taken_at  # or the whole stream has stood
-        return is_overtaken and self._periods(max(claim.since, lane.moved_at)) >= TURN_PERIODS
+        stood_since = max(claim.behind_since, lane.moved_at)
+        return is_overtaken and self._periods(stood_since) >= TURN_PERIODS
 
     def _admitted(self, claims: Sequence[HeadClaim]) -> Steps[list[HeadClaim]]:
         """Return a head of which the stream's relay admits that it lacks it, if one is found."""
@@ -139,6 +140,8 @@ class EndCheck:
                 continue
             if (proof := (yield from self._proof(witness, claim))) is None:
                 return
+            if proof.header.seq != claim.end.seq:
+                continue
             yield from self._fetch_up_to(witness, proof, found := Fetched(room))
             if found.is_full:
                 return
@@ -150,16 +153,15 @@ class EndCheck:
                 return
 
     def _proof(self, witness: int, claim: HeadClaim) -> Steps[Message | None]:
+        """Return the message of a head, or the one before it: an erased head is no failure."""
         answer: RangeAnswer | None = yield Prove(witness, claim.end)
         proof = answer.messages[0] if answer and answer.messages else None
         if proof is not None and proof.header.seq != claim.end.seq:
             # It has to wait too, or a witness could show a message a moment before the stream does.
             end = claim.end._replace(seq=proof.header.seq, timestamp=proof.header.timestamp)
-            if self.table.owes(end):
-                self.claims.drop(witness, claim, self.table.now)
-                self.claims.add(witness, [end], self.table.now)
-                return None
-            proof = None
+            self.claims.drop(witness, claim, self.table.now)
+            self.claims.add(witness, [end], self.table.now)
+            return proof
         shows, turn_s = None if answer is None else bool(proof), TURN_PERIODS * self._period_s
         self.claims.answered(witness, claim, self.table.now, turn_s, shows=shows)
         return proof
@@ -178,8 +180,10 @@ class EndCheck:
         relays = sorted(
             [*self._search.others, self._search.stream.relay], key=lambda x: x != witness
         )
-        if header.seq <= lane.seq:
-            fetch = FetchRanges(0, name, [(1, header.seq)], 0, lane.date_ms + 1, True)
+        if lane.seq and lane.date_ms:
+            # If it has begun again and outgrown the position, the message there shows that.
+            span = (1, header.seq) if header.seq <= lane.seq else (lane.seq, lane.seq)
+            fetch = FetchRanges(0, name, [span], 0, lane.date_ms + 1, True)
             yield from self._search.newer(fetch, [witness], found)
         if (first := table.get(name).seq + 1) < header.seq:
             hole = Gap(name, first, header.seq - 1, "missing", None, proof.parent)
@@ -189,6 +193,7 @@ class EndCheck:
 
     def _leave_if_slow(self, witness: int, claim: HeadClaim, factor: int) -> Steps[None]:
         is_due = self._periods(claim.since) >= self._patience * factor
-        if is_due and (yield from self._proof(witness, claim)):
+        proof = (yield from self._proof(witness, claim)) if is_due else None
+        if proof and proof.header.seq == claim.end.seq:
             self._patience *= 2
             yield Leave(witness, "it is slow to deliver messages that another relay has")

@@ -65,15 +65,28 @@ class Lane(HandledLane):
     """The relay that has left a hole in it without declaring a gap."""
     wait: tuple[float, int] | None = None
     """Since when a confirmation is awaited for its gaps, and up to which sequence."""
-    doubt: tuple[float, int, int] | None = None
-    """When it was seen to have begun again, at which sequence, and its newest date before that."""
+    doubted_at: float | None = None
+    """When its doubt was first asked for."""
+    is_backdated: bool = False
+    """The message at `end_seq` is older than one below it, so it may precede a new beginning."""
+
+    @property
+    def end_seq(self) -> int:
+        """`seq` without a gap at the end, whose messages may not even exist yet."""
+        return self.gaps[-1][0] - 1 if self.gaps and self.gaps[-1][1] == self.seq else self.seq
 
     @property
     def resume_after(self) -> tuple[int, int]:
         """The sequence behind which the next stream begins, and the timestamp to name; or 0."""
-        # No signed message follows a gap at the end, so its messages may not even exist yet.
-        seq = self.gaps[-1][0] - 1 if self.gaps and self.gaps[-1][1] == self.seq else self.seq
-        return (seq, self.newest_ms) if self.cursor is None else (min(seq, self.cursor), 0)
+        # An undated start may be false, and only a date lets the next relay show that.
+        seq, date_ms = self.end_seq, self.date_ms if self.origin[0] else self.newest_ms
+        return (seq, date_ms) if self.cursor is None else (min(seq, self.cursor), 0)
+
+    def is_continued_by(self, seq: int, *, fetched: bool) -> bool:
+        """Return False if its newest message may follow other messages than were read."""
+        end = self.end_seq
+        has_jumped = not fetched and self.cursor is not None and self.cursor < end
+        return seq > end and not (has_jumped or self.is_backdated)
 
 
 class TopicStart(NamedTuple):
@@ -115,7 +128,7 @@ class LaneTable:
         self.lanes: OrderedDict[NamespaceId, Lane] = OrderedDict(
             (each.name, Lane(*each.fields())) for each in saved
         )
-        self.unsettled = {name: None for name, lane in self.lanes.items() if lane.gaps}
+        self.unsettled = {x.name: None for x in self.lanes.values() if x.gaps or x.doubt}
         """Includes all that have a gap or a doubt."""
         self.topics, self.start_of, self.emit = topics, start_of, emit
         self.ids, self._retired, self.senders = memory
@@ -182,14 +195,21 @@ class LaneTable:
             return False
         if not 0 < lane.date_ms < header.timestamp or self.precedes_start(lane, message):
             return False
-        if seq > 1:  # the relay may have left out the first messages of the new lane
-            lane.doubt, self.unsettled[name] = lane.doubt or (self.now, seq, lane.date_ms), None
+        self._doubt(lane, seq - 1)  # the relay may have left out the first messages of the new lane
         if message.late or message.completes or (lane.is_probed and not fetched):
             return False
         same = seq - 1 if fetched or lane.cursor is None else min(lane.cursor, seq - 1)
         # The stream sends the candidates for one slot one after another.
         self.set_back(name, same, is_news=seq < lane.seq or lane.cursor is not None)
         return True
+
+    def _doubt(self, lane: Lane, seq: int) -> None:
+        """Have all relays asked for what is newer than the lane, up to a sequence."""
+        if seq and lane.date_ms:
+            last, date_ms = lane.doubt or (0, lane.date_ms)
+            lane.doubt, lane.doubted_at = (max(seq, last), date_ms), None
+            self.unsettled[lane.name] = None
+            self.emit(self.position(lane.name))
 
     def set_back(self, name: NamespaceId, seq: int, *, is_news: bool = True) -> None:
         """Forget what lies above a sequence, because it was signed again."""
@@ -198,7 +218,7 @@ class LaneTable:
             self.report_beyond(Beyond(name, seq, lane.seq, anew=True))
         self._expect_repeats(lane)
         lane.set_back(seq)
-        lane.cursor, lane.is_probed = None, False
+        lane.cursor, lane.is_probed, lane.is_backdated = None, False, False
         self.emit(self.position(name))
 
     def take(self, message: Message, *, fetched: bool = False, is_old: bool = False) -> bool:
@@ -220,6 +240,9 @@ class LaneTable:
             or (not is_missing and self._was_read(lane, message))
         )
         is_late = is_missing or (not is_next and self._is_late(lane, message, fetched=fetched))
+        is_newest = time_ms > lane.newest_ms and (is_next or is_missing) and not message.contested
+        if is_newest and not lane.is_continued_by(seq, fetched=fetched):
+            self._doubt(lane, lane.end_seq)
         if not (fetched or message.late or message.completes or message.contested):
             if lane.is_probed and is_new and not (is_next or is_missing):
                 self._read_probed_lanes_again()
@@ -234,18 +257,18 @@ class LaneTable:
             return False
         if message.contested:  # it moves nothing, for the slot's other content may still be owed
             if self.ids.add_contested(short_id(header)):
-                self._pass_on(replace(message, late=True), is_wanted=is_wanted)
+                self._pass_on(message, is_wanted=is_wanted, is_late=True)
             return is_wanted
         if not (is_new or is_next or is_missing):
             return False
-        if is_late != message.late or message.completes:
-            message = replace(message, late=is_late, completes=False)
-        self._pass_on(message, is_wanted=is_wanted)
+        self._pass_on(message, is_wanted=is_wanted, is_late=is_late)
         self._advance(lane, message, fetched=fetched)
         lane.is_fresh &= not is_new
         return is_wanted
 
-    def _pass_on(self, message: Message, *, is_wanted: bool) -> None:
+    def _pass_on(self, message: Message, *, is_wanted: bool, is_late: bool) -> None:
+        if is_late != message.late or message.completes:
+            message = replace(message, late=is_late, completes=False)
         if is_wanted and message.blob is None:
             header = message.header
             place = header.namespace_id, header.seq, header.seq
@@ -256,6 +279,9 @@ class LaneTable:
         header, name, seq = message.header, message.header.namespace_id, message.header.seq
         self.ids.add(short_id(header), header.timestamp)
         is_next, had_gaps = seq > lane.seq, bool(lane.gaps)
+        if is_next or seq > lane.end_seq:
+            # In a topic's own namespace several keys write, and their timestamps have no order.
+            lane.is_backdated = header.timestamp < lane.newest_ms and name != message.parent
         lane.advance(seq, header.timestamp)
         if is_next:
             self.lanes.move_to_end(name)
@@ -283,7 +309,8 @@ class LaneTable:
         # If the clock has gone back since the start, new messages are dated before it.
         start_ms = min(start_ms, self.clock_ms - CLOCK_ERROR_MS)
         is_above = end.seq > max(lane.seq, lane.repeats[0])  # also above where it was set back from
-        has_begun = not lane.is_fresh and lane.newest_ms > start_ms and is_above
+        # A date before the origin's is only what a relay said at the start.
+        has_begun = not lane.is_fresh and is_above and start_ms < lane.newest_ms >= origin_ms
         return end.timestamp <= start_ms and not has_begun
 
     def _was_read(self, lane: Lane, message: Message) -> bool:
@@ -416,7 +443,7 @@ class LaneTable:
         self.horizon_ms = horizon_ms
         if self._sweeps.is_due(len(self.lanes)):
             for name, lane in list(self.lanes.items()):
-                if lane.is_behind(horizon_ms, self.clock_ms) and not lane.doubt:
+                if lane.is_behind(horizon_ms, self.clock_ms):
                     self._retire(name)
 
     def limit(self, lanes_max: int) -> None:

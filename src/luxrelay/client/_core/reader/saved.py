@@ -43,6 +43,8 @@ class HandledLane:
     """Those that are still asked for."""
     quiet: SeqRanges = ()
     """The parts of them whose end is no news: they were reported as final, or precede the start."""
+    doubt: tuple[int, int] | None = None
+    """Up to this sequence it may have been signed again after this time, which is asked for."""
 
     @property
     def date_ms(self) -> int:
@@ -51,8 +53,8 @@ class HandledLane:
 
     def fields(self) -> tuple[Any, ...]:
         """Return the fields of this class, for a copy."""
-        dated = self.dated_seq, self.newest_ms
-        return self.name, self.parent, self.seq, *dated, self.origin, self.gaps, self.quiet
+        dated, sought = (self.dated_seq, self.newest_ms), (self.gaps, self.quiet, self.doubt)
+        return self.name, self.parent, self.seq, *dated, self.origin, *sought
 
     def advance(self, seq: int, time_ms: int) -> None:
         """Move past a message, or take it out of its gap."""
@@ -72,7 +74,7 @@ class HandledLane:
         if not self.date_ms and now_ms and not self.quiet:
             self.origin = 0, now_ms
             return False
-        return 0 < self.date_ms <= horizon_ms and not self.gaps
+        return 0 < self.date_ms <= horizon_ms and not (self.gaps or self.doubt)
 
 
 class RetiredLanes:

@@ -184,15 +184,21 @@ class GapSearch:
             if (lane := table.lanes.get(name)) is not None and lane.gaps:
                 yield from self._refill_lane(name, lane, found)
             if (lane := table.lanes.get(name)) is not None and lane.doubt:
-                since, seq, newest_ms = lane.doubt
-                if self._has_waited(since):
-                    lane.doubt = None
-                fetch = FetchRanges(0, name, [(1, seq - 1)], 0, newest_ms + 1, True, False)
-                yield from self.newer(fetch, self.others, Fetched())
+                yield from self._seek_doubt(lane, *lane.doubt)
             if (lane := table.lanes.get(name)) is None or not (lane.gaps or lane.doubt):
                 del table.unsettled[name]
             if lane is not None and lane.skipped_by == source:
                 yield from self.name(source, name, found)
+
+    def _seek_doubt(self, lane: Lane, seq: int, date_ms: int) -> Steps[None]:
+        table = self.table
+        since = lane.doubted_at = lane.doubted_at or table.now
+        fetch = FetchRanges(0, lane.name, [(1, seq)], 0, date_ms + 1, True, False)
+        # The stream's relay too: the doubt may have arisen at another.
+        yield from self.newer(fetch, [*self.others, self.stream.relay], Fetched())
+        if table.get(lane.name).doubted_at == since and self._has_waited(since):
+            lane.doubt = None
+            table.emit(table.position(lane.name))
 
     def _refill_lane(self, name: NamespaceId, lane: Lane, found: Fetched) -> Steps[None]:
         table, pending = self.table, [0]

@@ -86,7 +86,8 @@ class RangeFetcher:
         """Return the message of a head, or the last before it if the relay has deleted that."""
         if (proof := await proof_of(relay, end)) is None:
             head = await self._heads.head(relay, end.lane)
-            if head.messages and end.seq <= RangeAnswer.of_head(head).deleted_to:
+            said = RangeAnswer.of_head(head)
+            if head.messages and (end.seq <= said.deleted_to or inside(said.erased, end.seq)):
                 below = FetchRanges(0, end.lane, [(1, end.seq - 1)], limit=1, stored_only=True)
                 found = (await self.fetch(relay, below, descending=True)).messages
                 return found[0] if found else None

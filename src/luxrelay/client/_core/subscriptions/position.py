@@ -5,8 +5,8 @@ It is saved as a snapshot followed by records, both JSON:
 - ``[lane, sequence, timestamp, id]``: a message that came in order was handled. Applying it twice,
   or after later ones, changes nothing. Version 2 has no id.
 - ``[lane, sequence, checkpoint, gaps]``: the whole state of one lane, after any other change. The
-  checkpoint is a sequence and a timestamp, followed by the origin and the quiet gaps. A late
-  message adds its id and timestamp.
+  checkpoint is a sequence and a timestamp, followed by the origin, the quiet gaps and any doubt.
+  A late message adds its id and timestamp.
 - ``[id]``: a content of a contested slot was handled.
 - ``[zeros, null, [complete, horizon, topic…], []]``: the topics were read up to a `Progress`.
   Release 0.2.0 takes it for the checkpoint of a lane without a position, and drops it.
@@ -49,7 +49,8 @@ def message_record(header: MsgHeader) -> bytes:
 
 def lane_record(lane: HandledLane, *late: str | int) -> bytes:
     """Return the record of a lane's whole state."""
-    state = lane.seq, [lane.dated_seq, lane.newest_ms, lane.origin, lane.quiet], lane.gaps
+    checkpoint = lane.dated_seq, lane.newest_ms, lane.origin, lane.quiet, *(lane.doubt or ())
+    state = lane.seq, checkpoint, lane.gaps
     return json.dumps([lane.name.hex(), *state, *late], separators=(",", ":")).encode()
 
 
@@ -181,6 +182,7 @@ class SubscriberPosition:
             "since": {topic.hex(): time_ms for topic, time_ms in self.since_ms.items()},
             "starts": {topic.hex(): time_ms for topic, time_ms in self.start_ms.items()},
             "quiet": {name: each.quiet for name, each in lanes.items() if each.quiet},
+            "doubts": {name: each.doubt for name, each in lanes.items() if each.doubt},
             "handled": self.ids.snapshot(),
             "retired": self.retired.snapshot(),
             "progress": {topic.hex(): astuple(each) for topic, each in self.progress.items()},
@@ -189,14 +191,14 @@ class SubscriberPosition:
 
     def restore(self, snapshot: Any, records: Iterable[Any]) -> None:
         """Load a snapshot and the records after it; raises what a wrong form raises."""
-        checkpoints, origins, quiet = (
-            snapshot.get(x, {}) for x in ("checkpoints", "origins", "quiet")
+        checkpoints, origins, quiet, doubts = (
+            snapshot.get(x, {}) for x in ("checkpoints", "origins", "quiet", "doubts")
         )
         gaps: dict[str, list[Any]] = {}
         for name, *gap in snapshot["gaps"]:
             gaps.setdefault(name, []).append(gap)
         for name, seq in snapshot["positions"].items():
-            rest = origins.get(name, (0, 0)), quiet.get(name, ())
+            rest = origins.get(name, (0, 0)), quiet.get(name, ()), *doubts.get(name, ())
             self._restore_lane(
                 name, int(seq), (*checkpoints.get(name, (0, 0)), *rest), gaps.get(name, ())
             )
@@ -246,7 +248,8 @@ class SubscriberPosition:
     def _restore_lane(self, name: str, seq: int | None, checkpoint: Any, gaps: Any) -> None:
         old = self._get(_lane(name))
         dated_seq, newest_ms, *more = checkpoint or (0, 0)
-        (origin_seq, origin_ms), quiet = more or (old.origin, ())
+        (origin_seq, origin_ms), quiet, *doubt = more or (old.origin, ())
         seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
         origin = int(origin_seq), int(origin_ms)
-        self.set(HandledLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet)))
+        sought = _ranges(gaps), _ranges(quiet), (int(doubt[0]), int(doubt[1])) if doubt else None
+        self.set(HandledLane(old.name, None, seq, *dated, origin, *sought))

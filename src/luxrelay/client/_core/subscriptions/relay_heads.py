@@ -126,10 +126,8 @@ class RelayHeads:
         for lane in {lane: None for heads in (own, *listings.values()) for lane in heads}:
             claims = [heads[lane] for heads in listings.values() if lane in heads]
             if head := confirmed_head(own.get(lane), claims):
-                equal = (
-                    x for x in (own.get(lane), *claims) if x and x.latest_seq == head.latest_seq
-                )
-                dates = sorted(each.newest_ms for each in equal)
+                # Of all heads: the highest may be a liar's, with a date that lets old messages in.
+                dates = sorted(each.newest_ms for each in (own.get(lane), *claims) if each)
                 date_ms = max([min(dates[-1], now_ms), *dates[:-1]])
                 found[lane] = replace(head, latest_timestamp=date_ms, newest_timestamp=0)
         for relay, heads in (*listings.items(), (self._relays.current, own)):
@@ -142,12 +140,13 @@ class RelayHeads:
         for lane, claim in claims.items():
             end = ReportedHead(lane, claim.parent_id, claim.latest_seq, claim.latest_timestamp)
             known = found.get(lane, Head(namespace_id=lane, parent_id=lane))
-            if not claim.messages or end[2:] <= (known.latest_seq, known.latest_timestamp):
+            seq, date_ms = max(end.seq, known.latest_seq), max(end.timestamp, known.newest_ms)
+            if not claim.messages or (seq, date_ms) == (known.latest_seq, known.newest_ms):
                 continue
             await self._look_up(relay, claim)
             proof = await patiently(self._runtime, partial(proof_of, relay, end))
             if proof is not None and self._topics.is_parent(proof):
-                found[lane] = replace(claim, newest_timestamp=0)
+                found[lane] = replace(claim, latest_seq=seq, newest_timestamp=date_ms)
             elif (unproven := unproven + 1) == _UNPROVEN_MAX:
                 return
 

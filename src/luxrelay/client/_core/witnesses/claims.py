@@ -35,6 +35,8 @@ class HeadClaim:
     newest: ReportedHead
     """It takes the place of ``end`` later; replacing that at once would restart the wait."""
     newest_since: float
+    behind_since: float
+    """Since when the lane has had a claim; the heads between those two are not kept."""
     is_held: bool = False
     """The reader's own relay says that it has the message too."""
 
@@ -95,7 +97,7 @@ class HeadClaims:
                 if end != known.newest:
                     known.newest, known.newest_since = end, now
             elif len(claims) < CLAIMS_MAX and now >= account.ignored_until:
-                claims[end.lane] = HeadClaim(end, now, end, now)
+                claims[end.lane] = HeadClaim(end, now, end, now, now)
             else:
                 account.lose_claims()
 
@@ -114,6 +116,7 @@ class HeadClaims:
             self.add(witness, [claim.newest], now)
             if later := claims.get(claim.end.lane):
                 later.since = later.newest_since = claim.newest_since
+                later.behind_since = claim.behind_since
 
     def answered(
         self, witness: int, claim: HeadClaim, now: float, turn_s: float, *, shows: bool | None
