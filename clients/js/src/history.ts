@@ -101,7 +101,8 @@ export async function readHistory(
         [records, next, impaired] = await read(count);
       // An empty page has no sequences to check, so it takes more than one relay's word.
       for (const other of relays.others(relays.current)) {
-        const part = records.length ? undefined : await orNothing(ask(other, count));
+        if (records.length) break;
+        const part = await orNothing(ask(other, count));
         if (part?.[0].length) [records, next, impaired] = part;
       }
       impairment ||= impaired;

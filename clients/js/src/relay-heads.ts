@@ -89,7 +89,7 @@ export async function latestStarts(relays: Failover): Promise<Map<string, Mark>>
     let unproven = 0;
     for (const { lane, latestSeq: seq, latestTimestamp } of listings[index]?.values() ?? []) {
       const known = found.get(lane) ?? { seq: 0, timestamp: 0 };
-      if (!seq || (seq <= known.seq && latestTimestamp <= known.timestamp)) continue;
+      if (seq <= known.seq && latestTimestamp <= known.timestamp) continue;
       const { boundNetwork } = await relays.knownLimits(gateway);
       const timestamp = (await orNothing(gateway.header(lane, seq, boundNetwork)))?.timestamp;
       if (timestamp !== undefined)

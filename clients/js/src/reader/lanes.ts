@@ -149,7 +149,8 @@ export class LaneTable {
   /** Has all relays asked for what is newer than the lane, up to a sequence. */
   #doubt(name: string, lane: Lane, seq: number): void {
     if (!seq || !dateOf(lane)) return;
-    lane.doubt = { seq: Math.max(seq, lane.doubt?.seq ?? 0), timestamp: lane.doubt?.timestamp ?? dateOf(lane) };
+    const { doubt = { seq, timestamp: dateOf(lane) } } = lane;
+    lane.doubt = { ...doubt, seq: Math.max(seq, doubt.seq) };
     lane.doubtedAt = undefined;
     this.unsettled.add(name);
     this.save(name);

@@ -533,7 +533,7 @@ export class Reader {
     const relays = [...new Set([witness, ...this.#others, this.source])];
     if (lane.seq && dateOf(lane)) {
       // If it has begun again and outgrown the position, the message there shows that.
-      const span: Range = seq <= lane.seq ? [1, seq] : [lane.seq, lane.seq];
+      const span: Range = seq > lane.seq ? [lane.seq, lane.seq] : [1, seq];
       yield* this.#newer({ lane: name, ranges: [span], sinceMs: dateOf(lane) + 1 }, [witness], found);
     }
     const [first, last] = [table.get(name).seq + 1, seq - 1];

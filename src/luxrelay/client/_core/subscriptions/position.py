@@ -251,5 +251,6 @@ class SubscriberPosition:
         (origin_seq, origin_ms), quiet, *doubt = more or (old.origin, ())
         seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
         origin = int(origin_seq), int(origin_ms)
-        sought = _ranges(gaps), _ranges(quiet), (int(doubt[0]), int(doubt[1])) if doubt else None
-        self.set(HandledLane(old.name, None, seq, *dated, origin, *sought))
+        lane = HandledLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet))
+        lane.doubt = (int(doubt[0]), int(doubt[1])) if doubt else None
+        self.set(lane)
