@@ -152,6 +152,15 @@ async def test_a_refusal_is_reported_once_and_leaves_no_gap():
 
 
 @virtual
+async def test_a_hole_between_refused_messages_is_not_reported():
+    a, *_ = relays = cluster()
+    a.log += [signed(OUTSIDER, "99", seq=seq) for seq in (1, 3)]
+    async with reading(relays) as reader:
+        assert await reader.gets(TURN_S) == []
+    assert [type(each) for each in reader.of(Refused, Gap)] == [Refused] * 2
+
+
+@virtual
 async def test_a_witness_that_shows_its_own_message_gets_nobody_accused():
     honest, liar = cluster(2)
     liar.log = []
