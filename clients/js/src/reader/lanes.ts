@@ -239,8 +239,9 @@ export class LaneTable {
     // If the clock has gone back since the start, new messages are dated before it.
     const startMs = Math.min(this.memory.start.startMs, this.clockMs - CLOCKS_APART_MS);
     const isAbove = seq > Math.max(lane.seq, lane.repeats?.seq ?? 0); // also above where it was set back from
-    // A date before the origin's is only what a relay said at the start.
-    const hasBegun = !lane.isFresh && isAbove && lane.timestamp > startMs && lane.timestamp >= lane.origin.timestamp;
+    // Until the lane has left its origin, its date is only what a relay said at the start.
+    const hasMoved = !lane.isFresh && (lane.seq > lane.origin.seq || lane.timestamp >= lane.origin.timestamp);
+    const hasBegun = hasMoved && lane.timestamp > startMs && isAbove;
     return timestamp <= startMs && !hasBegun;
   }
 

@@ -309,8 +309,9 @@ class LaneTable:
         # If the clock has gone back since the start, new messages are dated before it.
         start_ms = min(start_ms, self.clock_ms - CLOCK_ERROR_MS)
         is_above = end.seq > max(lane.seq, lane.repeats[0])  # also above where it was set back from
-        # A date before the origin's is only what a relay said at the start.
-        has_begun = not lane.is_fresh and is_above and start_ms < lane.newest_ms >= origin_ms
+        # Until the lane has left its origin, its date is only what a relay said at the start.
+        has_moved = not lane.is_fresh and (lane.seq > origin_seq or lane.newest_ms >= origin_ms)
+        has_begun = has_moved and lane.newest_ms > start_ms and is_above
         return end.timestamp <= start_ms and not has_begun
 
     def _was_read(self, lane: Lane, message: Message) -> bool:
