@@ -19,12 +19,14 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import mean, median, quantiles
 from typing import Any
 
 from bench.support.peers_gossipsub import GoNode, go_network
 from bench.support.relays import default_relay
+from bench.support.rounds import Row, print_median_rows
 from luxrelay import Client
 from luxrelay.node.folder import RuntimeInfo
 
@@ -140,11 +142,11 @@ def offer(write: Callable[[str, bytes], object], rate: float, seconds: float) ->
     return total
 
 
-def report(name: str, value: float, unit: str, against: str, ratio: float | None) -> None:
-    """Print one result."""
+def result(name: str, value: float, unit: str, against: str, ratio: float | None) -> Row:
+    """Return one row."""
     row = {"part": "mesh", "name": name, "value": value, "unit": unit, "against": against}
     row["ratio"] = ratio
-    print(json.dumps(row), flush=True)
+    return row
 
 
 def costs(pids: Sequence[int], publish: Callable[[], int], seconds: float) -> list[float]:
@@ -195,8 +197,8 @@ def steady_go(size: int, seconds: float) -> tuple[list[float], list[float]]:
     return [1000 * (x.arrived[name] - at) for x in others for name, at in sent.items()], cpu_ms
 
 
-def steady(sites: Sequence[Site], options: argparse.Namespace) -> None:
-    """Report the latency and the cost of single messages, beside go-libp2p-pubsub."""
+def steady(sites: Sequence[Site], options: argparse.Namespace) -> Iterator[Row]:
+    """Yield the latency and the cost of single messages, beside go-libp2p-pubsub."""
     runs = steady_relays(sites, options.seconds), steady_go(len(sites), options.seconds)
     for name, pick in (
         ("median latency", lambda delays, _: median(delays)),
@@ -204,7 +206,7 @@ def steady(sites: Sequence[Site], options: argparse.Namespace) -> None:
         ("CPU for a message", lambda _, cpu_ms: mean(cpu_ms)),
     ):
         ours, theirs = (pick(*each) for each in runs)
-        report(name, ours, "ms", f"go-libp2p-pubsub: {theirs:.2f} ms", theirs / ours)
+        yield result(name, ours, "ms", f"go-libp2p-pubsub: {theirs:.2f} ms", theirs / ours)
 
 
 def delivery(
@@ -228,19 +230,19 @@ def delivery(
         return count, written_s, time.monotonic() - began, used_s / len(sites)
 
 
-def packed(sites: Sequence[Site], options: argparse.Namespace) -> None:
-    """Report the rate at which all subscribers get packed records, and what those cost."""
+def packed(sites: Sequence[Site], options: argparse.Namespace) -> Iterator[Row]:
+    """Yield the rate at which all subscribers get packed records, and what those cost."""
     for rate in options.rates:
         count, _, took_s, used_s = delivery(
             sites, lambda client, rate=rate: offer(client.send, rate, options.seconds), pack=True
         )
         name, delivered = f"{rate:,} packed records a second", count / took_s
-        report(name, delivered, "records/s", f"offered: {rate:,}/s", delivered / rate)
-        report(f"CPU at {name}", 1e6 * used_s / count, "ms for 1,000", "", None)
+        yield result(name, delivered, "records/s", f"offered: {rate:,}/s", delivered / rate)
+        yield result(f"CPU at {name}", 1e6 * used_s / count, "ms for 1,000", "", None)
 
 
-def blobs(sites: Sequence[Site], _: argparse.Namespace) -> None:
-    """Report the same of a burst of payloads that are too large to travel with their headers."""
+def blobs(sites: Sequence[Site], _: argparse.Namespace) -> Iterator[Row]:
+    """Yield the same of a burst of payloads that are too large to travel with their headers."""
     rng = random.Random(1)
 
     def write(client: Client) -> int:
@@ -250,8 +252,8 @@ def blobs(sites: Sequence[Site], _: argparse.Namespace) -> None:
 
     _, written_s, took_s, used_s = delivery(sites, write, pack=False)
     name = f"{BLOBS} payloads of {BLOB_BYTES // 1000} KB at once"
-    report(name, took_s, "s", f"the last receipt: {written_s:.2f} s", written_s / took_s)
-    report(f"CPU for {name}", 1000 * used_s / BLOBS, "ms each", "", None)
+    yield result(name, took_s, "s", f"the last receipt: {written_s:.2f} s", written_s / took_s)
+    yield result(f"CPU for {name}", 1000 * used_s / BLOBS, "ms each", "", None)
 
 
 SHAPES = {"steady": steady, "packed": packed, "blobs": blobs}
@@ -270,7 +272,7 @@ def main() -> None:
     with network(options.relays) as sites:
         for name, shape in SHAPES.items():
             if name in (options.shapes or SHAPES):
-                shape(sites, options)
+                print_median_rows(partial(shape, sites, options))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ from statistics import median
 from bench.network.mesh import holds_within
 from bench.storage.messages import percentile
 from bench.support.relays import default_relay
+from bench.support.rounds import Row, print_median_rows
 from luxrelay import Client
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Query, RelayClient
@@ -162,30 +163,41 @@ def deleting(at: RuntimeInfo, token: str, size: int) -> tuple[list[float], int]:
     return waits, deleted
 
 
-def report(name: str, value: float, unit: str, against: str, baseline: float) -> None:
-    """Print one result."""
+def result(name: str, value: float, unit: str, against: str, baseline: float) -> Row:
+    """Return one row."""
     row = {"part": "large-store", "name": name, "value": value, "unit": unit}
     is_rate = unit.endswith("/s")
     row["against"] = f"{against}: {baseline:,.0f}/s" if is_rate else f"{against}: {baseline:.1f} ms"
     row["ratio"] = value / baseline if is_rate else baseline / value
-    print(json.dumps(row), flush=True)
+    return row
 
 
-def measure(folder: Path, size: int, small_ms: float, small_rate: float) -> None:
-    """Report all figures of one store, which loses its messages."""
+def measure(folder: Path, size: int, small_ms: float, small_rate: float) -> Iterator[Row]:
+    """Yield all figures of one store, which loses its messages."""
     small, label = f"{SMALL:,} stored", f"{size:,} stored"
     with relay(folder) as (at, token):
-        report(f"query, {label}", query_ms(at, token, size), "ms", small, small_ms)
+        yield result(f"query, {label}", query_ms(at, token, size), "ms", small, small_ms)
         caught_up = catch_up_rate(folder.with_suffix(".newcomer"), at, size)
     with relay(folder) as (at, token):  # again, or it would wait for the newcomer
         calm, rate = waits_ms(at, token, AWAITED), send(at, token, SENT)
-    report(f"writes, {label}", rate, "messages/s", small, small_rate)
-    report(f"catch-up, {label}", caught_up, "messages/s", "the writes", rate)
+    yield result(f"writes, {label}", rate, "messages/s", small, small_rate)
+    yield result(f"catch-up, {label}", caught_up, "messages/s", "the writes", rate)
     with relay(folder, DELETING) as (at, token):
         waits, deleted = deleting(at, token, size)
     for name, pick in (("99th percentile", partial(percentile, share=0.99)), ("longest", max)):
         unit = f"ms while {float(f'{deleted:.2g}'):,.0f} are deleted"
-        report(f"{name} write, {label}", pick(waits), unit, "no deletion", pick(calm))
+        yield result(f"{name} write, {label}", pick(waits), unit, "no deletion", pick(calm))
+
+
+def measure_copies(folders: dict[int, Path], sizes: list[int]) -> Iterator[Row]:
+    """Yield the figures of one round."""
+    with tempfile.TemporaryDirectory(prefix="luxrelay-bench-") as name:
+        copies = {n: Path(shutil.copytree(x, Path(name, x.name))) for n, x in folders.items()}
+        os.sync()  # or the first writes would wait for the copies
+        with relay(copies[SMALL]) as (at, token):
+            baselines = query_ms(at, token, SMALL), send(at, token, SENT)
+        for size in sizes:
+            yield from measure(copies[size], size, *baselines)
 
 
 def main() -> None:
@@ -197,14 +209,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="luxrelay-bench-") as name:
         stores = Path(os.environ.get("LUXRELAY_BENCH_STORES") or Path(name, "stores"))
         folders = {size: filled(stores, size) for size in (SMALL, *options.sizes)}
-        if options.fill:
-            return
-        copies = {n: Path(shutil.copytree(x, Path(name, x.name))) for n, x in folders.items()}
-        os.sync()  # or the first writes would wait for the copies
-        with relay(copies[SMALL]) as (at, token):
-            baselines = query_ms(at, token, SMALL), send(at, token, SENT)
-        for size in options.sizes:
-            measure(copies[size], size, *baselines)
+        if not options.fill:
+            print_median_rows(partial(measure_copies, folders, options.sizes))
 
 
 if __name__ == "__main__":
