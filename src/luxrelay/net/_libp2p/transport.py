@@ -148,7 +148,7 @@ class RelayTcpStream(ReadWriteCloser):
         # Trio would try to read before it waits, which nearly always fails here.
         sock = self._stream.socket
         while sock.fileno() >= 0:
-            await trio.lowlevel.wait_readable(sock)
+            await trio.lowlevel.wait_readable(sock.fileno())
             if sock.fileno() >= 0:
                 with suppress(BlockingIOError):
                     return os.read(sock.fileno(), _READ_BYTES)
