@@ -2,7 +2,7 @@
 
 A listed message counts for good, also for readers that name the owner, and one that is left out
 becomes invalid. If relays differ, one may have added a message or another may withhold it. Nothing
-shows which, so the owner has to decide.
+shows which, so the owner is warned, or asks for a failure.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def register(actions: SubParsers) -> None:
     )
     add_passphrase_file(close)
     add_gateway(close)
-    close.add_argument("--union", action="store_true", help="also list what only some relays have")
+    close.add_argument("--strict", action="store_true", help="sign nothing if the relays differ")
     close.add_argument("--json", action="store_true", help="print JSON, with the rules")
 
 
@@ -74,7 +74,7 @@ def _close(arguments: argparse.Namespace) -> int:
                 raise UsageError(what, where=url, hint="wait until `luxrelay policy show` agrees")
         if not identity_access(policy.owner, key.public_field):
             raise UsageError("the key is not the policy's owner", where=str(arguments.key))
-        closure = _survey(clients, name, policy, union=arguments.union)
+        closure = _survey(clients, name, policy, strict=arguments.strict)
         parts = closure.sign(key, str(first.described("/v1/limits")["network"]), name)
         documents = (each.encode() for each in parts)
         while group := list(islice(documents, DOCUMENTS_MAX // 8)):  # within a request's size
@@ -108,23 +108,23 @@ def _settled_policy(client: RelayClient, name: NamespaceId, url: str) -> Namespa
 
 
 def _survey(
-    clients: Mapping[str, RelayClient], name: NamespaceId, policy: NamespacePolicy, *, union: bool
+    clients: Mapping[str, RelayClient], name: NamespaceId, policy: NamespacePolicy, *, strict: bool
 ) -> Closure:
     """Return the closure that keeps valid what the relays hold or have held."""
     surveys = {url: _closing(client, name, policy) for url, client in clients.items()}
-    combine = set.union if union else set.intersection
-    listed: set[bytes] = combine(*(set(held) for held, _ in surveys.values()))
+    ids = [set(held) for held, _ in surveys.values()]
+    common = set.intersection(*ids)
+    listed = common if strict else set.union(*ids)
     since_ms, floors = 0, dict[bytes, int]()
     # Afterwards, so that these cover what has expired meanwhile.
     for url, (held, staying) in surveys.items():
         window_ms = clients[url].head(name).window_start_ms
-        if count := sum(x not in listed and time_ms >= window_ms for x, time_ms in held.items()):
-            raise UsageError(
-                f"the relay has {count:,} messages of unlisted senders that another relay lacks",
-                where=url,
-                hint="let the relays catch up, or leave out one that you do not trust; "
-                "--union lists the messages of all",
-            )
+        if count := sum(x not in common and time_ms >= window_ms for x, time_ms in held.items()):
+            what = f"the relay has {count:,} messages of unlisted senders that another relay lacks"
+            if strict:
+                hint = "let the relays catch up, or leave out one that you do not trust"
+                raise UsageError(what, where=url, hint=hint)
+            sys.stderr.write(f"warning: {what}; {url}; they are listed, which --strict prevents\n")
         since_ms = max(since_ms, window_ms)
         for head in clients[url].heads(name):
             lane = head.namespace_id

@@ -168,13 +168,16 @@ def test_one_relay_cannot_have_its_own_message_listed(new_node, tmp_path):
         where = "--gateway", ",".join(each.at.gateway for each in named), "--token-file", tokens
         return run_command("policy", "close", "--topic", TOPIC, "--key", key, *where, *more)
 
-    refused = close(relays)
+    refused = close(relays, "--strict")
     assert refused.returncode
     assert f"another relay lacks; {liar.at.gateway}" in refused.stderr
     with RelayClient(home.at.gateway, token=home.token) as client:
         assert not client.policy(NAMESPACE)["closures"]
-    assert "1 messages at 2 relays" in close([home, third]).stderr
-    assert "2 messages at 3 relays" in close(relays, "--union").stderr
+    assert "1 messages at 2 relays" in close([home, third], "--strict").stderr
+    warned = close(relays)
+    assert warned.returncode == 0
+    assert f"another relay lacks; {liar.at.gateway}" in warned.stderr
+    assert "2 messages at 3 relays" in warned.stderr
 
 
 def test_both_administrators_see_a_conflict(new_node, eventually):
