@@ -261,6 +261,12 @@ async def test_large_messages_are_declined_both_ways(lab: Any, language: str) ->
         await lab.until(lambda: len(theirs.received) == 10)
         await lab.until(lambda: len(ours.received) == 20)
 
+        # Its copies may all have come before our verdicts. This one can reach it only through us.
+        behind = await lab.own(nursery)
+        await behind.dial(ours.address)
+        await lab.meshed(behind, ours)
+        await behind.publish([lab.envelope(200, size=6000)])
+
         await lab.until(lambda: told(theirs))
         assert (await ours.stats())["received"]["idontwant"] >= 1
         assert set(ours.received.values()) == {1}
