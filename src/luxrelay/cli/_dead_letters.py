@@ -230,6 +230,8 @@ def _key_for_retries(arguments: argparse.Namespace) -> SigningKey:
     with chosen_relays(arguments).client() as client:
         client.checks = Checks(bound_network=_bound_network(client.described("/v1/limits")))
         if all(is_private_retry(each.payload) for each in client.messages(query)):
+            advice = "sign only retries with this key, or partners will see gaps in its messages"
+            print(f"luxrelay: warning: {advice}", file=sys.stderr)
             return key
     raise UsageError(
         "partners read this key's messages and get no retries, so they would see gaps",
@@ -253,8 +255,10 @@ def _retry(arguments: argparse.Namespace) -> int:
                 if (payload := letters[0].letter.payload) is None:
                     print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
                     continue
+                if (blob := copies.blob(letters, payload)) is None:
+                    continue
                 # Published first, so that a crash repeats a retry and loses none.
-                publisher._publish_blob(copies.blob(letters, payload))  # noqa: SLF001
+                publisher._publish_blob(blob)  # noqa: SLF001
                 done.append(letters[0].id)
                 unrecorded += letters
                 if len(unrecorded) >= _RECORDED_TOGETHER:

@@ -294,6 +294,22 @@ def test_a_retry_stays_within_its_firm(firms, new_partner):
 
 
 @pytest.mark.long
+def test_a_job_without_room_for_the_mark_of_its_firm_stays_a_dead_letter(firms):
+    (shipper,) = firms.found("shipper")
+    firms.start(shipper)
+    publish(shipper, bytes(2**21), b"small")
+    with shipper.application() as client, client.subscribe(ORDERS, group="night-shift") as jobs:
+        for _ in range(2):
+            jobs.receive(60).reject("no")
+        listed = lambda: command(firms, shipper, "group", "dead-letters", ORDERS).stdout  # noqa: E731
+        wait_for(lambda: listed().count("night-shift") == 2, "the dead letters")
+        done = command(firms, shipper, "group", "retry", ORDERS, "--all")
+        assert (done.returncode, "stays a dead letter" in done.stderr) == (1, True)
+        assert jobs.receive(60).payload == b"small"
+    assert len(shipper.messages(ORDERS)) == 3
+
+
+@pytest.mark.long
 def test_a_lone_relay_with_its_orders_restored_takes_no_erased_message_back(firms):
     (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
     firms.start(shipper, carrier)
