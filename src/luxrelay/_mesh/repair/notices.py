@@ -65,10 +65,17 @@ class RepairNotices:
     Args:
         host: Has the connections.
         recipients: Returns the peers that depend on gossip now.
+        is_slow: Returns whether our own link is too slow for gossip.
 
     """
 
-    def __init__(self, host: RelayHost, recipients: Callable[[], Iterable[PeerId]]) -> None:
+    def __init__(
+        self,
+        host: RelayHost,
+        recipients: Callable[[], Iterable[PeerId]],
+        is_slow: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_slow = is_slow
         self._host = host
         self._recipients = recipients
         self._token = trio.lowlevel.current_trio_token()
@@ -111,6 +118,11 @@ class RepairNotices:
         connections = self._host.connections(peer)
         try:
             while outbox.topics and self._host.is_connected(peer):
+                if self._is_slow():
+                    # All messages are fetched then, and a notice and a comparison for each page
+                    # would take a twentieth of 200 kbit/s. The periodic comparisons remain.
+                    await trio.sleep(INTERVAL_S)
+                    continue
                 topics, outbox.topics = outbox.topics, set()
                 try:
                     await self._send(peer, encode(topics))

@@ -38,7 +38,7 @@ def repair_notices_of(base: BaseParts, ingest: Ingest) -> RepairNotices:
             for topic in filterfalse(base.hosted.by_pattern, set(stored.parents)):
                 notices.tell_all(topic)
 
-    notices = RepairNotices(base.host, recipients)
+    notices = RepairNotices(base.host, recipients, gossip.pulls)
     gossip.peer_missed.subscribe(missed)
     ingest.commits.subscribe(committed)
     return notices
