@@ -32,8 +32,9 @@ from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
 from luxrelay.net.addresses import peer_text
+from luxrelay.net.hello import Hello
 from luxrelay.net.peer_clocks import PeerClocks
-from luxrelay.net.peer_streams import InboundStreams, OutboundStream
+from luxrelay.net.peer_streams import BROKEN, InboundStreams, Obstacle, OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class PeerFitness:
         clocks: Gets the time of each answer.
         retention: This relay's.
         names: Of its topics, by their ids in hex.
+        hello_of: Returns what a connected peer has said of itself.
 
     """
 
@@ -83,7 +85,9 @@ class PeerFitness:
         *,
         retention: Retention,
         names: Mapping[str, str],
+        hello_of: Callable[[PeerId], Hello | None],
     ) -> None:
+        self._hello_of = hello_of
         self._retention, self._names = retention, names
         self._differences: dict[PeerId, str] = {}
         self._host, self._topics, self._clocks = host, topics, clocks
@@ -152,7 +156,7 @@ class PeerFitness:
                 self._reached_at[peer] = now
         self._unreached = [x for x, at in self._reached_at.items() if now - at > UNREACHED_S]
 
-    async def _ask(self, stream: RelayStream) -> None:
+    async def _ask(self, stream: RelayStream) -> Obstacle:
         peer, question, most = stream.peer, _ASK_RETENTION, _FIRST_BYTES_MAX
         try:
             while True:
@@ -167,6 +171,11 @@ class PeerFitness:
                 self._offers[peer] = offers if topics == self._topics else frozenset()
                 self._sum_up()
                 await trio.sleep(ASK_S)
+        except BROKEN:
+            # The protocol has no refusal: a peer that does not list us just ends each stream.
+            if peer in self._offers or (hello := self._hello_of(peer)) is None or hello.names_you:
+                raise
+            return Obstacle.REFUSED
         finally:
             self._offers.pop(peer, None)
             self._differences.pop(peer, None)

@@ -52,6 +52,7 @@ def health_parts_of(base: BaseParts) -> HealthParts:
         base.peer_clocks,
         retention=retention_of(config, store.config),
         names={x.namespace_id.hex(): x.content_topic for x in config.namespaces},
+        hello_of=base.gossip.hello_of,
     )
     health.add(peers.problems)
     fitness = FitnessMonitor(
