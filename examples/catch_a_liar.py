@@ -12,10 +12,12 @@ import struct
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Thread
+from urllib.request import ProxyHandler, build_opener
 
 from wsproto import Connection, ConnectionType
 from wsproto.events import BytesMessage, Event
@@ -60,7 +62,18 @@ def start_relays(folder: Path, stack: ExitStack) -> tuple[int, int, str]:
         command = [*luxrelay, "node", "run", "--config", config]
         relay = subprocess.Popen(command, env=os.environ | {"LUXRELAY_NODE_LOG_LEVEL": "error"})
         stack.callback(stack.enter_context(relay).kill)
+    wait_until_ready(port - 1)  # a reader would leave a relay that is starting, and meet no lie
     return port, port + 20, (folder / "app.token").read_text().strip()
+
+
+def wait_until_ready(health_port: int) -> None:
+    """Return once a relay passes its health check."""
+    for _ in range(600):
+        with suppress(OSError):
+            url = f"http://127.0.0.1:{health_port}/healthz"
+            return build_opener(ProxyHandler({})).open(url, timeout=5).close()
+        time.sleep(0.2)
+    sys.exit("The relays did not start.")
 
 
 def start_liar(port: int, lie: Edit) -> str:
