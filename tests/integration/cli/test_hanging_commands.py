@@ -179,7 +179,7 @@ def test_every_command_that_takes_an_address_is_tried() -> None:
         for each in parser._actions:
             named = {"relay", "gateway", "address", "host", "url", "peer_address"} & {each.dest}
             # `cluster` writes its hosts into files and dials none of them.
-            if named and path != ("store", "export") and path[0] != "cluster":
+            if named and each.nargs != 0 and path != ("store", "export") and path[0] != "cluster":
                 assert each.metavar in ADDRESS_WORDS, (path, each.dest)
 
 

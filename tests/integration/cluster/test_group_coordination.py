@@ -142,7 +142,7 @@ def test_members_that_join_at_three_relays_at_once_share_the_jobs(jobs, eventual
 
 @pytest.mark.long
 def test_a_member_that_does_not_read_stops_no_other(jobs):
-    jobs.worker(0).enter()
+    jobs.worker(0, ackWaitMs=600_000).enter()  # a timeout would close the windows for good
     slow, other = jobs.worker(1).enter(), jobs.worker(1).enter()
     jobs.submit(range(24), size=1_000_000, replicas=1)
     slow.send(type="report", stream=slow.stream, window=256)

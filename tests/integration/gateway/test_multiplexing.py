@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import threading
+import time
 from base64 import b64decode
 from collections import defaultdict
 from contextlib import closing
@@ -52,8 +53,9 @@ class Client(BrowserSocket):
             self._sort(self._message())
 
     def _message(self):
-        parts = []
+        parts, until = [], time.monotonic() + 300
         while not isinstance(event := self._event(), CloseConnection):
+            assert time.monotonic() < until, "only pings come"
             if isinstance(event, Message):
                 parts.append(event.data)
                 if event.message_finished:
