@@ -11,7 +11,7 @@ import { type Gap, isDeleted, type SubscriberEvent } from "../events.js";
 import type { LaneEnd } from "../gateway.js";
 import type { RecentIds } from "../handled.js";
 import { isUnverifiable } from "../header.js";
-import { add, covers, intersect, minus, subtract, union } from "../ranges.js";
+import { add, covers, intersect, minus, type Range, subtract, union } from "../ranges.js";
 import type { MessageRecord } from "../records.js";
 import type { Senders } from "../senders.js";
 import type { Item, LanePosition, Mark } from "./actions.js";
@@ -281,6 +281,16 @@ export class LaneTable {
     if (state() !== before) this.save(gap.lane);
   }
 
+  /** Reports as missing what the position has passed as if it was read. */
+  reopen(name: string, ranges: readonly Range[]): void {
+    const lane = this.get(name);
+    for (const [first, last] of minus(intersect(ranges, 1, lane.seq), lane.gaps)) {
+      lane.gaps = add(lane.gaps, first, last).slice(-GAPS_MAX);
+      this.emit({ type: "gap", lane: name, first, last, reason: "missing", topic: lane.topic });
+      this.save(name);
+    }
+  }
+
   /** Notes that the stream is behind a sequence. */
   rewind(name: string, seq: number): void {
     const lane = this.get(name);
@@ -346,7 +356,7 @@ export function resumeAfter(lane: Lane): Mark {
 }
 
 /** Returns its sequence without a gap at the end, whose messages may not even exist yet. */
-function endOf({ seq, gaps }: Lane): number {
+export function endOf({ seq, gaps }: Lane): number {
   const last = gaps.at(-1);
   return last?.[1] === seq ? last[0] - 1 : seq;
 }

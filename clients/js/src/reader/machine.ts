@@ -13,7 +13,7 @@ import { intersect, minus, type Range, union } from "../ranges.js";
 import type { MessageRecord } from "../records.js";
 import { BYTES_PER_MS_MIN } from "../uplink.js";
 import type { Fetch, Input, Mark, Progress, Starts, Steps, Subscribed } from "./actions.js";
-import { CLOCKS_APART_MS, type Lane, type LaneTable } from "./lanes.js";
+import { CLOCKS_APART_MS, endOf, type Lane, type LaneTable } from "./lanes.js";
 import { dateOf } from "./retired.js";
 import { type Answer, answerOfGap, type Answers, judge, type Verdict } from "./verdicts.js";
 
@@ -75,7 +75,7 @@ class StreamState {
 /** The new messages of one search, and the first relay that gave one. */
 class Found {
   count = 0;
-  source: { readonly relay: number; readonly first: number; readonly topic: string } | undefined;
+  source: { readonly relay: number; first: number; readonly topic: string } | undefined;
   last = 0;
   newestMs = 0;
 
@@ -368,13 +368,20 @@ export class Reader {
     this.table.restart(record, true);
     if (seq > this.table.get(name).seq + 1 || !this.table.take(record, true, true)) return;
     found.source ??= { relay, first: seq, topic: record.topic.name };
+    found.source.first = Math.min(found.source.first, seq);
     [found.last, found.newestMs] = [Math.max(found.last, seq), Math.max(found.newestMs, timestamp)];
     found.count++;
   }
 
-  /** Delivers what was signed again in a range; each relay is asked for all of it. */
-  *#newer(fetch: Ranges, relays: readonly number[], found: Found): Steps {
-    for (const relay of relays) yield* this.#search({ ...fetch, storedOnly: true }, [relay], found, () => undefined);
+  /** Delivers what any relay has of a range that was signed again; returns those sequences. */
+  *#newer(fetch: Ranges, relays: readonly number[], found: Found): Steps<Range[]> {
+    let given: Range[] = [];
+    for (const relay of relays) {
+      const lacks: Range[] = [];
+      yield* this.#search({ ...fetch, storedOnly: true }, [relay], found, (first, last) => lacks.push([first, last]));
+      given = union(given, minus(fetch.ranges, lacks));
+    }
+    return given;
   }
 
   /** Asks all relays for the open gaps; those of an earlier run no stream would fill. */
@@ -393,8 +400,15 @@ export class Reader {
   *#seekDoubt(name: string, lane: Lane, { seq, timestamp }: Mark): Steps {
     const since = (lane.doubtedAt ??= this.table.now);
     const fetch = { lane: name, ranges: [[1, seq] as const], sinceMs: timestamp + 1, isPatient: true };
+    const found = new Found();
     // The stream's relay too: the doubt may have arisen at another.
-    yield* this.#newer(fetch, [...this.#others, this.source], new Found());
+    const given = yield* this.#newer(fetch, [...this.#others, this.source], found);
+    if (found.source) {
+      // What follows a new message was not read either, and exists if a newer one is above it.
+      const last = endOf(this.table.get(name)) > seq ? seq : (given.at(-1)?.[1] ?? 0);
+      const holes = minus([[found.source.first, last]], given).filter(([first]) => first <= found.last + 1);
+      this.table.reopen(name, holes);
+    }
     if (this.table.get(name).doubtedAt !== since || !this.#hasWaited(since)) return;
     lane.doubt = undefined;
     this.table.save(name);

@@ -363,8 +363,8 @@ class History:
     def _is_after_start(self, entry):
         return self.start == "earliest" or entry.at > self.started_at
 
-    def _is_owed(self, entry):
-        """A liar can pass off a restarted lane as the old one, once it has outgrown that."""
+    def _is_outgrown(self, entry, due):
+        """A liar can pass off a restarted lane as the old one, if it outgrows that in time."""
         header = entry.message.header
         lane = [y for x, y in self.published.items() if x.namespace_id == header.namespace_id]
         old = [each for each in lane if each.era < entry.era]
@@ -373,12 +373,12 @@ class History:
         old_ends = [
             seq for (era, is_read), seq in ends.items() if is_read or seq > ends.get((era, True), 0)
         ]
-        end = max(seq_of(x.message) for x in lane if 0 <= x.at - entry.at < 20 * PERIOD_S)
-        is_hidden = self.liar and any(header.seq <= each < end for each in old_ends)
-        return self._is_after_start(entry) and not is_hidden
+        until = min(due, entry.at + 20 * PERIOD_S)
+        end = max(seq_of(x.message) for x in lane if entry.at <= x.at < until)
+        return self.liar and any(header.seq <= each < end for each in old_ends)
 
     def _late(self):
-        for entry in filter(self._is_owed, self.published.values()):
+        for entry in filter(self._is_after_start, self.published.values()):
             kept = [y for x, y in entry.kept.items() if entry.message.parent in x.allowed]
             bound = bound_s(len(self.relays), self.liar.lies["chatter"] if self.liar else "none")
             # The message before an erased head waits for its own period.
@@ -388,7 +388,7 @@ class History:
                 for first, last in sorted(self.disturbed):
                     due = max(due, last + bound) if first <= due else due
                 times = [at for at, _ in self.delivered.get(entry, ())]
-                if due < min(until, END_S, *times):
+                if due < min(until, END_S, *times) and not self._is_outgrown(entry, due):
                     yield f"not delivered by {due:.0f} s: {entry}"
                     break
 

@@ -36,7 +36,7 @@ from .histories import History, play
 FILE = Path(__file__).parents[4] / "vectors" / "reader" / "traces.jsonl"
 SEEDS = (
     *(7, 33, 40, 50, 63, 71, 74, 78, 124, 129, 133, 140, 172, 197, 209, 244, 247, 262, 270, 738),
-    *(2437, 2782, 8512),
+    *(2437, 2782, 3825, 8512),
 )
 """Histories of one topic that reach many branches of the machine in few steps."""
 SHIFT_MS = EPOCH_MS - 10**9

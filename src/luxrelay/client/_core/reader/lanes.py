@@ -28,7 +28,7 @@ from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
-from luxrelay.bus.seq_ranges import GAPS_MAX, inside, minus, union, within
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within
 from luxrelay.client._core.reader.actions import Item, Passed
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
 from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
@@ -365,6 +365,14 @@ class LaneTable:
             if gap.final or is_excused:
                 lane.quiet = union(lane.quiet, parts)[-GAPS_MAX:]
         if lane.fields() != before:
+            self.emit(self.position(name))
+
+    def reopen(self, name: NamespaceId, ranges: SeqRanges) -> None:
+        """Report as missing what the position has passed as if it was read."""
+        lane = self.get(name)
+        for first, last in minus(within(ranges, 1, lane.seq), lane.gaps):
+            lane.gaps = union(lane.gaps, [(first, last)])[-GAPS_MAX:]
+            self.emit(Gap(name, first, last, "missing", None, lane.parent))
             self.emit(self.position(name))
 
     # Reading again.

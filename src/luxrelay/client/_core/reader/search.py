@@ -14,7 +14,7 @@ from luxrelay._model.events import Withheld
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import SeqRanges, within
+from luxrelay.bus.seq_ranges import SeqRanges, minus, union, within
 from luxrelay.client._core.reader.actions import FetchRanges, Leave, Steps
 from luxrelay.client._core.reader.lanes import Lane, LaneTable
 from luxrelay.client._core.reader.verdicts import GapVerdict, RangeAnswer, judge
@@ -168,13 +168,18 @@ class GapSearch:
         if not has_hole and table.take(message, fetched=True, is_old=True):
             if not found.first:
                 found.relay, found.parent, found.first = relay, message.parent, header.seq
-            found.count, found.last = found.count + 1, max(found.last, header.seq)
+            found.first, found.last = min(found.first, header.seq), max(found.last, header.seq)
+            found.count += 1
             found.newest_ms = max(found.newest_ms, header.timestamp)
 
-    def newer(self, fetch: FetchRanges, relays: Sequence[int], found: Fetched) -> Steps[None]:
-        """Deliver what was signed again in a range; each relay is asked for all of it."""
+    def newer(self, fetch: FetchRanges, relays: Sequence[int], found: Fetched) -> Steps[SeqRanges]:
+        """Deliver what any relay has of a range that was signed again; return those sequences."""
+        given, lacks = list[tuple[int, int]](), list[tuple[int, int]]()
         for relay in relays:
-            yield from self._search(fetch, [relay], found, lambda *_: None)
+            lacks.clear()
+            yield from self._search(fetch, [relay], found, lambda *part: lacks.append(part[:2]))
+            given = union(given, minus(fetch.ranges, lacks))
+        return given
 
     def refill(self) -> Steps[None]:
         """Ask all relays for the open gaps; those of an earlier run no stream would fill."""
@@ -195,7 +200,12 @@ class GapSearch:
         since = lane.doubted_at = lane.doubted_at or table.now
         fetch = FetchRanges(0, lane.name, [(1, seq)], 0, date_ms + 1, True, False)
         # The stream's relay too: the doubt may have arisen at another.
-        yield from self.newer(fetch, [*self.others, self.stream.relay], Fetched())
+        given = yield from self.newer(fetch, [*self.others, self.stream.relay], found := Fetched())
+        if found.count:
+            # What follows a new message was not read either, and exists if a newer one is above it.
+            last = seq if table.get(lane.name).end_seq > seq else given[-1][1]
+            holes = minus([(found.first, last)], given)
+            table.reopen(lane.name, [each for each in holes if each[0] <= found.last + 1])
         if table.get(lane.name).doubted_at == since and self._has_waited(since):
             lane.doubt = None
             table.emit(table.position(lane.name))
