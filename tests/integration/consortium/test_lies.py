@@ -1,11 +1,13 @@
 """What a partner sends, says or leaves undone, and what an honest relay makes of it."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from mock_partner import MockPartner
+from mock_partner import MockPartner, peer_of
 from partner_lies import (
     empty_promises,
     false_loss,
@@ -20,6 +22,7 @@ from tests.history.relays import wait_for
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.wire import Kind
+from luxrelay._mesh.catch_up.behind import LASTING_MS
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import PublisherConfig
@@ -193,3 +196,36 @@ def test_a_relay_that_demands_fees_takes_no_free_message_of_a_partner(firms, new
     for relay in (strict, free):
         send_every_way(liar, relay.address, [signed(ORDERS, b"free")])
     assert (strict.payloads(ORDERS), free.payloads(ORDERS)) == (set(), {b"free"})
+
+
+@pytest.mark.long
+def test_old_messages_that_it_gives_to_one_relay_leave_the_cluster_healthy(firms, new_partner):
+    """They reach the other relay late, as those do that it has missed."""
+    (first, second), liar = firms.found("shipper", 2), new_partner()
+    firms.start(first, second)
+    until = time.monotonic() + LASTING_MS / 1000 + 10
+    while time.monotonic() < until:
+        old = signed(ORDERS, b"old %d" % now_ms(), timestamp=now_ms() - 5 * MINUTE_MS)
+        liar.call(first.address, frame([old], Kind.HISTORY))
+        wait_for(lambda x=old: x.payload in second.payloads(ORDERS), "the arrival")
+        assert "behind-peers" not in [each["check"] for each in second.health()[1]]
+
+
+def test_a_comparison_ends_although_it_keeps_signing_slots_twice(scene, monkeypatch):
+    relay, mock, answer = scene.carrier, scene.other, scene.other._answer_link
+
+    def equivocate():
+        key = new_sender()
+        for payload in (b"one", b"another"):
+            scene.liar.call(relay.address, frame([signed(ORDERS, payload, key)]))
+
+    def answer_after_a_lie(stream, kind, fields):
+        if kind is Kind.OFFER and stream.peer == peer_of(relay.address):
+            with ThreadPoolExecutor(1) as pool:  # one mock's loop cannot call another
+                pool.submit(equivocate).result()
+        return answer(stream, kind, fields)
+
+    equivocate()
+    monkeypatch.setattr(mock, "_answer_link", answer_after_a_lie)
+    mock.visit(relay.address)
+    wait_for(lambda: peer_of(relay.address) in mock.compared, "the end of the comparison")

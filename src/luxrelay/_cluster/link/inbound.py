@@ -175,7 +175,10 @@ class LinkReader:
             await stream.send([wire.encode(Kind.ANSWER, [answer])])
             if link.working:
                 link.working, link.worked_at = False, time.monotonic()
-            late = kind is Kind.HISTORY or self._parts.clock_ms() - receiver.oldest_ms > LATE_MS
+            if receiver.oldest_ms is None:  # a partner chooses the dates, and when a peer gets them
+                late = link.state is State.COMPARING
+            else:
+                late = kind is Kind.HISTORY or self._parts.clock_ms() - receiver.oldest_ms > LATE_MS
             # From the offer on, or a catch-up that began earlier would fetch each message first.
             wanted = kind is Kind.OFFER and link.state is State.COMPARING and any(answer)
             if wanted or (receiver.stored > stored and late):

@@ -82,8 +82,8 @@ class Receiver:
         """Messages of patterns that the last comparison found, and that could not be stored yet."""
         self.stored = 0
         """New messages that came outside commits."""
-        self.oldest_ms = 0
-        """The timestamp of the oldest of the last frame of those."""
+        self.oldest_ms: int | None = None
+        """The oldest timestamp of the last frame of those, unless the peer only passes them on."""
 
     def answer(self, kind: Kind, fields: Sequence[bytes]) -> bytes:
         """Act on a frame that is no commit, and return the field of its answer.
@@ -159,7 +159,9 @@ class Receiver:
         commit, fates, ids = self._take(wire.messages_of(fields), fresh=not history)
         if commit.stored:
             self.stored += len(commit.stored)
-            self.oldest_ms = min(each.timestamp for each in commit.stored.headers)
+            route_of, member = self._parts.store._route_of, self._peer.member  # noqa: SLF001
+            own = (x for x in commit.stored.headers if member or not route_of(x.namespace_id))
+            self.oldest_ms = min((each.timestamp for each in own), default=None)
         again = {each for each, fate in zip(ids, fates, strict=True) if fate == Disposition.AGAIN}
         batch, parts = commit.batch, self._parts
         rows = [row for row, each in enumerate(batch.headers) if each.content_id in again]

@@ -208,7 +208,8 @@ class LinkSender:
     async def _send_displaced(self) -> None:
         """Send the changes of the list; heads and comparisons show only the winners of slots."""
         backlog, losers = self._backlog, self._parts.store.losers
-        while losers.has_changed(None, since := backlog.displaced_mark):
+        until = losers.mark  # later changes wake the task again, and must not prolong a comparison
+        while (since := backlog.displaced_mark) < until and losers.has_changed(None, since):
             mark, records = losers.since(since, self._parts.clock_ms(), limit=wire.MESSAGES_MAX)
             wanted = backlog.terms({each.parent for each in records}, time.monotonic())
             entries, losses = list[Entry](), list[bytes]()
