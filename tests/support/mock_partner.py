@@ -12,7 +12,7 @@ import re
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -85,11 +85,16 @@ class _Tap:
         self._record += (data := await self.stream.receive_some(wire.BATCH_BYTES))
         return data
 
-    async def frames(self) -> AsyncIterator[bytes]:
-        while data := await self.read():
+    def __aiter__(self) -> _Tap:
+        """Iterate over frames; a generator would need closing when a loop's body is cancelled."""
+        return self
+
+    async def __anext__(self) -> bytes:
+        while not (frames := self._decoder.take(1)):
+            if not (data := await self.read()):
+                raise StopAsyncIteration
             self._decoder.feed(data)
-            for frame in self._decoder.take(2**32):
-                yield frame
+        return frames[0]
 
     async def send(self, frame: bytes) -> None:
         async with self._writing:
@@ -204,7 +209,7 @@ class MockPartner:
 
     async def _subscribe(self, tap: _Tap) -> None:
         await tap.send(self.subscription(tap.stream.protocol))
-        async for frame in tap.frames():
+        async for frame in tap:
             while not self.reads:  # noqa: ASYNC110  another thread sets it
                 await trio.sleep(_PAUSE_S)
             await tap.send(self._answer_link(tap.stream, *wire.decode(frame)))
@@ -295,7 +300,7 @@ class MockPartner:
             if stream.protocol == wire.LINK:
                 await self._serve_link(tap)
             elif answer := self._answers().get(stream.protocol):
-                async for frame in tap.frames():
+                async for frame in tap:
                     await tap.send(answer(frame))
         while await tap.read():
             pass
@@ -309,7 +314,7 @@ class MockPartner:
                 await served.call(wire.encode(Kind.COMPARED))
 
         try:
-            async for frame in tap.frames():
+            async for frame in tap:
                 kind, fields = wire.decode(frame)
                 if kind is Kind.SUBSCRIBE:
                     self.subscriptions[peer] = Selection.decode(fields[1:])
