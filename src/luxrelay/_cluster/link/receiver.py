@@ -83,7 +83,7 @@ class Receiver:
         self.stored = 0
         """New messages that came outside commits."""
         self.oldest_ms: int | None = None
-        """The oldest timestamp of the last frame of those, unless the peer only passes them on."""
+        """The oldest timestamp of the last frame of those; None if a peer had all from partners."""
 
     def answer(self, kind: Kind, fields: Sequence[bytes]) -> bytes:
         """Act on a frame that is no commit, and return the field of its answer.
