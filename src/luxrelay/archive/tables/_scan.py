@@ -77,7 +77,7 @@ class TableScan:
     def batches(
         self, columns: Sequence[str], condition: pc.Expression | None
     ) -> Iterator[pa.RecordBatch]:
-        """Yield what `rows` returns, a few thousand rows at a time."""
+        """Yield what `rows` returns, a few thousand rows at a time and in any order."""
         if self._dataset is None:
             needed = self._needed(columns, condition)
             for batch in self._by_engine(needed.names):

@@ -73,4 +73,5 @@ def test_a_table_with_deletion_vectors_is_read_in_small_batches(archive):
 
     batches = table_batches(open_folder(out), MESSAGES, ["timestamp", "date", "blob"], None)
 
-    assert list(map(len, batches)) == [ENGINE_ROWS, 300 - ENGINE_ROWS]
+    # The engine's threads hand over their batches in any order.
+    assert sorted(map(len, batches)) == [300 - ENGINE_ROWS, ENGINE_ROWS]
