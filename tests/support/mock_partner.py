@@ -229,7 +229,7 @@ class MockPartner:
                 held = bytes([self.forges_receipts]) * len(claims)
                 return wire.encode(Kind.STORED, [answer, held, b"s" * 64 * any(held)])
         elif kind is Kind.CURSOR:
-            answer = wire.WANTS_ROUTES
+            answer = bytes([Kind.ROUTES])
         elif kind is Kind.OFFER:
             answer = b"\x01" * len(fields)
         elif kind is Kind.COMPARE:

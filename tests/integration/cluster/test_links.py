@@ -266,12 +266,12 @@ def test_peers_take_turns_at_a_refill_and_send_each_message_once(cluster, monkey
     eventually(lambda: peers[1].holds == 40, WAIT_S)
     before, offering, offer = [each.metrics.sent for each in peers], set(), calls.PeerCalls.offer
 
-    async def together(self, kind, entries):
+    async def together(self, kind, entries, *due):
         if len(entries) == 40:
             offering.add(self)
             while len(offering) < 2:  # noqa: ASYNC110  they are on two loops
                 await trio.sleep(0.001)
-        return await offer(self, kind, entries)
+        return await offer(self, kind, entries, *due)
 
     monkeypatch.setattr(calls.PeerCalls, "offer", together)
     monkeypatch.setattr(calls.PeerCalls, "entries_max", 40)
@@ -304,14 +304,45 @@ def test_a_peer_signs_for_a_large_payload_only_once_it_has_fetched_it(cluster):
         assert [each.payload for each in client.history(ROOM)] == [payload]
 
 
-def test_an_unlisted_peer_gets_by_gossip_what_came_by_a_link(cluster, eventually):
+def _init_with_outsider(cluster):
+    """The third relay is not of the cluster, and knows only the second."""
     cluster.init(3)
-    for number in (1, 2):  # the third is not of the cluster, and knows only the second
+    for number in (1, 2):
         cluster.edit(number, r"(peers = \[\n.*\n).*\n", r"\1")
     cluster.edit(3, r'(peers = \[\n).*\n(.*"/ip4)', r"\1\2")
     cluster.edit(3, r'peers = \[\n\s*"127[^\]]*\]', "refill_wait_ms = 100")
     for number in (1, 2, 3):
-        cluster.edit(number, r"\[gossip\]", "[gossip]\noutbound_target = 0")
+        cluster.edit(number, r"\[gossip\]", "[gossip]\noutbound_target = 0\nexchange = false")
+
+
+@pytest.mark.parametrize("in_time", [True, False])
+def test_old_messages_of_an_unlisted_peer_are_missed_only_if_the_link_is_late(
+    in_time, cluster, monkeypatch, eventually
+):
+    """A relay that keeps getting missed messages fails its health check, and stops repairing."""
+    monkeypatch.setattr(inbound, "LATE_MS", 0)  # every date is old
+    monkeypatch.setattr(calls, "LATE_MS", 1000 * WAIT_S if in_time else 0)
+    _init_with_outsider(cluster)
+    outsider = cluster.start(3)
+    eventually(lambda: outsider.is_level(0), WAIT_S)
+    with cluster.client(outsider) as client:
+        client.publish(ROOM, "while it was alone")
+    outsider.stop()
+    first, second = map(cluster.start, (1, 2))
+    eventually(lambda: first.is_level(1) and second.is_level(1), WAIT_S)
+
+    cluster.edit(3, r'peers( = \[\n\s*"/ip4)', r"bootstrap\1")
+    cluster.edit(3, "outbound_target = 0", "outbound_target = 1")
+    cluster.start(3)
+
+    missed = first.parts.links.table.brought
+    eventually(lambda: first.holds == 1 and (in_time or missed()), WAIT_S)
+    first.stop()
+    assert missed() == (0 if in_time else 1)
+
+
+def test_an_unlisted_peer_gets_by_gossip_what_came_by_a_link(cluster, eventually):
+    _init_with_outsider(cluster)
     first, second, outsider = map(cluster.start, (1, 2, 3))
     eventually(lambda: first.is_level(1) and second.is_level(1) and outsider.is_level(0), WAIT_S)
     eventually(lambda: second.parts.driver.has_subscribers(_gossip_topic(second)), WAIT_S)

@@ -206,7 +206,7 @@ def test_old_messages_that_it_gives_to_one_relay_leave_the_cluster_healthy(firms
     until = time.monotonic() + LASTING_MS / 1000 + 10
     while time.monotonic() < until:
         old = signed(ORDERS, b"old %d" % now_ms(), timestamp=now_ms() - 5 * MINUTE_MS)
-        liar.call(first.address, frame([old], Kind.HISTORY))
+        liar.call(first.address, frame([old]))
         wait_for(lambda x=old: x.payload in second.payloads(ORDERS), "the arrival")
         assert "behind-peers" not in [each["check"] for each in second.health()[1]]
 

@@ -280,13 +280,19 @@ class PeerBacklog:
                 self.wake(WorkKind.PUSH)
         return taken
 
-    def take_offers(self, now: float) -> tuple[list[Entry], float]:
-        """Remove the messages that are due to be offered; also return when the next one is."""
+    @property
+    def offers_due(self) -> float:
+        """When the next message is to be offered."""
+        with self._lock:
+            return self._offers[0][0] if self._offers else math.inf
+
+    def take_offers(self, now: float) -> list[Entry]:
+        """Remove the messages that are due to be offered."""
         taken: list[Entry] = []
         with self._lock:
             while self._offers and self._offers[0][0] <= now and len(taken) < wire.ENTRIES_MAX:
                 taken.append(self._offers.popleft()[1])
-            return taken, self._offers[0][0] if self._offers else math.inf
+        return taken
 
     # What the peer has not taken.
 

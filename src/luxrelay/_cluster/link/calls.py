@@ -27,6 +27,7 @@ from luxrelay._cluster.link.pushes import parts_of
 from luxrelay._cluster.link.window import LEAST_BYTES, AnswerWindow
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._limits.cost import price_of_bytes
+from luxrelay._mesh.catch_up.linked_peers import LATE_MS
 from luxrelay._relay.log import field_log
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._retry import is_private_retry
@@ -78,7 +79,8 @@ class PeerCalls:
         self._under_way: deque[_Call] = deque()
         self._offered_max = wire.ENTRIES_MAX
         """Twice what the last turn could send; to list more would waste a slow link."""
-        self._wants_routes = False
+        self._later_kinds = b""
+        """Those that the peer takes."""
         self._window = AnswerWindow(_UNDER_WAY_MAX * wire.BATCH_BYTES)
 
     @property
@@ -95,14 +97,13 @@ class PeerCalls:
         if call.entries:
             self._backlog.answered(call.entries, call.answer, time.monotonic())
         # A small offer has mostly waited for another peer's turn to end.
-        if call.kind is not Kind.OFFER or call.size_bytes > LEAST_BYTES:
+        if call.kind not in {Kind.OFFER, Kind.PROMPT_OFFER} or call.size_bytes > LEAST_BYTES:
             self._window.answered(call.window_bytes, trio.current_time() - call.at)
         call.done.set()
 
     async def open(self) -> None:
         """Send the first frame of a link."""
-        answer = await self.call(Kind.CURSOR, [self._backlog.cursor])
-        self._wants_routes = answer.startswith(wire.WANTS_ROUTES)
+        self._later_kinds = await self.call(Kind.CURSOR, [self._backlog.cursor])
 
     async def call(self, kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
         """Send a frame, and return the field of its answer."""
@@ -134,7 +135,7 @@ class PeerCalls:
 
     async def confirm(self, entries: Iterable[Entry]) -> None:
         """State the routes of messages that the peer has, because a liar may have brought them."""
-        if self._wants_routes:
+        if Kind.ROUTES in self._later_kinds:
             async with self._offering:
                 await self._send_routes(entries)
 
@@ -144,18 +145,26 @@ class PeerCalls:
         if fields := [lane + encode_route(route_of(lane)) for lane in lanes]:
             await self._begin(Kind.ROUTES, wire.packed(fields))
 
-    async def offer(self, kind: Kind, entries: Sequence[Entry]) -> set[Entry]:
-        """Send those of some messages that the peer wants; return those that it has refused."""
+    async def offer(
+        self, kind: Kind, entries: Sequence[Entry], due: float = -math.inf
+    ) -> set[Entry]:
+        """Send those of some messages that the peer wants; return those that it has refused.
+
+        ``due`` is when new messages were to be offered. Until they are late, the offer says so.
+        """
         sent = list[_Call]()
         while entries:
             count = min(self._offered_max, self.entries_max)
             part, entries = entries[:count], entries[count:]
             async with self._offering:
-                answer = await self.call(Kind.OFFER, map(Entry.encode, part))
+                prompt = 1000 * (time.monotonic() - due) < LATE_MS
+                prompt &= Kind.PROMPT_OFFER in self._later_kinds
+                offer = Kind.PROMPT_OFFER if prompt else Kind.OFFER
+                answer = await self.call(offer, map(Entry.encode, part))
                 if len(answer) != len(part):
                     raise wire.malformed()
                 wanted = list(compress(part, answer))
-                if self._wants_routes:
+                if Kind.ROUTES in self._later_kinds:
                     # Most live offers repeat what a third firm has pushed, which needs no route.
                     await self._send_routes(part if kind is Kind.HISTORY else wanted, if_own=part)
                 calls, left = await self._send(kind, wanted, until=time.monotonic() + TURN_S)

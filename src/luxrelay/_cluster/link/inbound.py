@@ -166,8 +166,11 @@ class LinkReader:
     async def _answer_calls(
         self, stream: FrameStream, receiver: Receiver, called: trio.MemoryReceiveChannel[Frame]
     ) -> None:
-        link, last = self._link, None
-        async for kind, fields in called:
+        link, last, prompt = self._link, None, False
+        async for sent, fields in called:
+            kind = Kind.OFFER if sent is Kind.PROMPT_OFFER else sent
+            if kind is Kind.OFFER:  # its messages follow it
+                prompt = sent is Kind.PROMPT_OFFER
             link.working = not link.compared and _is_of_comparison(kind, fields, last)
             last = kind if link.working else last
             stored = receiver.stored
@@ -175,7 +178,8 @@ class LinkReader:
             await stream.send([wire.encode(Kind.ANSWER, [answer])])
             if link.working:
                 link.working, link.worked_at = False, time.monotonic()
-            if receiver.oldest_ms is None:  # a partner chooses the dates, and when a peer gets them
+            # Strangers and partners choose the dates, and when a peer gets their messages.
+            if prompt or receiver.oldest_ms is None:
                 late = link.state is State.COMPARING
             else:
                 late = kind is Kind.HISTORY or self._parts.clock_ms() - receiver.oldest_ms > LATE_MS

@@ -111,7 +111,7 @@ class Receiver:
             case Kind.LOSSES, _ if self._linked:
                 self._parts.take_losses(list(map(wire.loss_of, fields)))
             case Kind.CURSOR, [_] if self._linked:
-                return wire.WANTS_ROUTES * self._parts.membership.closed
+                return bytes([Kind.PROMPT_OFFER, *[Kind.ROUTES] * self._parts.membership.closed])
             case Kind.ROUTES, _ if self._parts.membership.closed:
                 self._routes.take(fields)
             case _:

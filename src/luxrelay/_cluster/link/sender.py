@@ -155,18 +155,20 @@ class LinkSender:
             self._backlog.offer_again(entries)
             raise
 
-    async def _offer(self, entries: Sequence[Entry]) -> set[Entry]:
+    async def _offer(self, entries: Sequence[Entry], due: float = -math.inf) -> set[Entry]:
         with self._owing(entries):
-            return await self._calls.offer(Kind.LIVE, entries)
+            return await self._calls.offer(Kind.LIVE, entries, due)
 
     async def _keep_offering(self) -> None:
+        backlog = self._backlog
         while True:
-            now = time.monotonic()
-            late, (delayed, due) = self._backlog.take_late(now), self._backlog.take_offers(now)
+            now, due = time.monotonic(), backlog.offers_due
+            late, delayed = backlog.take_late(now), backlog.take_offers(now)
             with self._owing(delayed):
                 await self._offer(late)  # alone, or it would wait while another peer sends the rest
-            await self._offer(delayed)
-            if not late and due > now:  # a frame costs more than an entry, so some are collected
+            await self._offer(delayed, due)
+            # A frame costs more than an entry, so some are collected.
+            if not late and (due := backlog.offers_due) > now:
                 await self._due[WorkKind.OFFER].wait(max(due - time.monotonic(), _OFFERS_PAUSE_S))
 
     async def _keep_retrying(self) -> None:
@@ -198,14 +200,14 @@ class LinkSender:
                 self._level = False
                 owed = await self._comparison.run(from_ms)
             if self._stream.linked:
-                await self._send_displaced()
+                await self._send_displaced(time.monotonic() if from_ms is None else -math.inf)
             if owed:
                 await self._calls.call(Kind.COMPARED)
                 owed, self._level = False, True
             elif from_ms is None:
                 await self._due[WorkKind.COMPARE].wait(max(0.0, due - time.monotonic()))
 
-    async def _send_displaced(self) -> None:
+    async def _send_displaced(self, due: float) -> None:
         """Send the changes of the list; heads and comparisons show only the winners of slots."""
         backlog, losers = self._backlog, self._parts.store.losers
         until = losers.mark  # later changes wake the task again, and must not prolong a comparison
@@ -219,7 +221,7 @@ class LinkSender:
                 else:
                     place = each.timestamp, each.namespace_id, each.seq
                     entries.append(Entry(each.parent, *place, each.content_id))
-            await self._calls.offer(Kind.HISTORY, entries)
+            await self._calls.offer(Kind.HISTORY, entries, due)
             if losses and not backlog.is_partner:  # it would not believe them
                 await self._calls.call(Kind.LOSSES, losses)
             if backlog.displaced_mark == since:  # else the peer has selected further topics

@@ -39,8 +39,6 @@ BATCH_BYTES: Final = 512 * 1024
 NAMES_MAX: Final = BATCH_BYTES // NAME_BYTES_MAX
 INLINE_BYTES_MAX: Final = 64 * 1024
 """A larger payload is left to the peer's fetcher, which can resume it and delays no frame."""
-WANTS_ROUTES: Final = b"\x01"
-"""A relay with a roster says so; one of an earlier release knows no `Kind.ROUTES`."""
 
 _LENGTH: Final = Struct(">I")
 _ENTRY: Final = Struct(f">{c.NAMESPACE_BYTES}sQ{c.NAMESPACE_BYTES}sQ{c.HASH_BYTES}s")
@@ -76,7 +74,8 @@ class Kind(IntEnum):
     COMPARED = 9
     """The receiver has been offered all that the sender had when a comparison began."""
     CURSOR = 10
-    """What the receiver presents to resume after a break → `WANTS_ROUTES`, or nothing."""
+    """What the receiver presents to resume after a break → a byte for each kind after `LOSSES`
+    that it takes. Relays up to 0.4.0 take none."""
     COMMIT = 11
     """The claims, then messages as in `LIVE`; it is answered by `STORED`."""
     STORED = 12
@@ -88,6 +87,9 @@ class Kind(IntEnum):
     ROUTES = 15
     """Lanes, each followed by the route by which the sender has it. They apply to what the receiver
     has stored, and to the messages that follow outside commits."""
+    PROMPT_OFFER = 16
+    """An `OFFER` of messages that the sender has only just stored, so the receiver has not missed
+    them. Their dates cannot show that: anybody may bring the sender old messages."""
 
 
 class Disposition(IntEnum):

@@ -59,7 +59,7 @@ class Waiting:
         return [[x.seq for x in each.entries] for each in self.backlog.take_pushes(10**9, now)]
 
     def offered(self, now=0):
-        entries = self.backlog.take_late(now) + self.backlog.take_offers(math.inf)[0]
+        entries = self.backlog.take_late(now) + self.backlog.take_offers(math.inf)
         return [each.seq for each in entries]
 
 
@@ -75,7 +75,8 @@ def test_what_the_peer_gets_from_the_same_source_is_offered_later():
     waiting = Waiting(b"cursor")
     waiting.backlog.sources = frozenset({b"third"})
     waiting.add("/fleet/1", 2, source=b"third"), waiting.add("/fleet/1", source=b"fourth")
-    assert waiting.backlog.take_offers(0) == ([], backlog.OFFER_DELAY_S)
+    assert waiting.backlog.take_offers(0) == []
+    assert waiting.backlog.offers_due == backlog.OFFER_DELAY_S
     assert (waiting.pushed(), waiting.offered()) == ([[3]], [1, 2])
 
 

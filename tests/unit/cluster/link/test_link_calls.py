@@ -1,6 +1,7 @@
 """How many frames of stored messages are under way on a link."""
 
 import math
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,7 @@ from luxrelay._cluster.link.calls import PeerCalls
 from luxrelay._cluster.link.parts import StreamMetrics
 from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
+from luxrelay._mesh.catch_up.linked_peers import LATE_MS
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import FrameError
@@ -78,6 +80,32 @@ def test_the_next_frame_travels_while_the_peer_stores_one(monkeypatch):
     assert refused == [link.entries[1]]
     with pytest.raises(FrameError):
         link.calls.answered([b""])
+
+
+@pytest.mark.parametrize(
+    ("taken", "waited_s", "expected"),
+    [
+        (bytes([Kind.PROMPT_OFFER]), 0, Kind.PROMPT_OFFER),
+        (bytes([Kind.PROMPT_OFFER]), LATE_MS / 1000, Kind.OFFER),
+        (b"", 0, Kind.OFFER),
+    ],
+    ids=["in time", "late", "an earlier release"],
+)
+def test_an_offer_says_whether_it_comes_in_time(monkeypatch, taken, waited_s, expected):
+    link = Link(monkeypatch)
+
+    async def test():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(link.calls.open)
+            await link.received()
+            link.calls.answered([taken])
+            await link.received()
+            due = time.monotonic() - waited_s
+            nursery.start_soon(link.calls.offer, Kind.LIVE, link.entries, due)
+            assert await link.received() == [expected]
+            link.calls.answered([bytes(5)])
+
+    run(test)
 
 
 def test_a_peer_that_stops_answering_ends_the_stream(monkeypatch):
