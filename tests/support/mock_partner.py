@@ -132,6 +132,8 @@ class MockPartner:
         """False answers that it cannot store any message yet."""
         self.ends_comparisons = True
         """False never tells a subscriber that it has been offered everything."""
+        self.ignored: set[PeerId] = set()
+        """The relays whose subscriptions it never answers."""
         self.forges_receipts = False
         self.received: list[Received] = []
         self.subscriptions: dict[PeerId, Selection] = {}
@@ -316,7 +318,7 @@ class MockPartner:
         try:
             async for frame in tap:
                 kind, fields = wire.decode(frame)
-                if kind is Kind.SUBSCRIBE:
+                if kind is Kind.SUBSCRIBE and peer not in self.ignored:
                     self.subscriptions[peer] = Selection.decode(fields[1:])
                     if self._served.get(peer) is not served:
                         self._served[peer] = served

@@ -202,6 +202,7 @@ def test_a_relay_that_demands_fees_takes_no_free_message_of_a_partner(firms, new
 def test_old_messages_that_it_gives_to_one_relay_leave_the_cluster_healthy(firms, new_partner):
     """They reach the other relay late, as those do that it has missed."""
     (first, second), liar = firms.found("shipper", 2), new_partner()
+    liar.ignored.add(peer_of(second.address))
     firms.start(first, second)
     until = time.monotonic() + LASTING_MS / 1000 + 10
     while time.monotonic() < until:
