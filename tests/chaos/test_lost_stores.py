@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from ports import held_port
 
 from luxrelay import Publisher, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
@@ -25,12 +26,12 @@ class Relay:
 
     def __init__(self, node, peers):
         self.node, self.store, self.copy = node, node.folder / "data/store", node.folder / "copy"
-        node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": "", "gap_wait_ms": 500}
+        gateway = f"127.0.0.1:{held_port()}"
+        node.sections["gateway"] = {"listen": gateway, "admin_listen": "", "gap_wait_ms": 500}
+        node.sections["gossip"]["listen"] = [f"/ip4/127.0.0.1/tcp/{held_port()}"]
         node.sections["gossip"]["peers"] = [peer.at.gossip[0] for peer in peers]
         node.sections["sync"]["reconcile_interval_ms"] = 1_000
         self.at = node.start()
-        node.sections["gossip"]["listen"] = [self.at.gossip[0].partition("/p2p/")[0]]
-        node.sections["gateway"]["listen"] = self.at.gateway
         tokens = TokenFile(node.folder / "data", 10)
         token = tokens.new("app", ["publish", "read"], time.time_ns() // 1_000_000)[0]
         self.relay = connect(self.at.gateway, token, connect_s=PATIENCE_S)

@@ -6,6 +6,7 @@ import time
 from base64 import b64decode
 
 import pytest
+from ports import held_port
 from relay_pages import get
 
 from luxrelay._mesh.catch_up.peer_heads import PeerHeads
@@ -32,10 +33,9 @@ def relay(new_node, name, **sync):
 
 def start_on_fixed_ports(node):
     """Start a relay that will listen on the same ports at its next start."""
-    at = node.start()
-    node.sections["gossip"]["listen"] = [at.gossip[0].partition("/p2p/")[0]]
-    node.sections["sync"]["listen"] = at.sync
-    return at
+    node.sections["gossip"]["listen"] = [f"/ip4/127.0.0.1/tcp/{held_port()}"]
+    node.sections["sync"]["listen"] = f"127.0.0.1:{held_port()}"
+    return node.start()
 
 
 def signed(signer, blobs):

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing
 from itertools import islice
 
 import pytest
+from ports import held_port
 
 from luxrelay import Channel, Publisher, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
@@ -37,12 +38,10 @@ class Lone:
 
     def __init__(self, node):
         self.node, self.data = node, node.folder / "data"
-        node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": "", "gap_wait_ms": 0}
+        node.sections["gateway"] = {"admin_listen": "", "gap_wait_ms": 0}
+        for section in ("gateway", "sync"):
+            node.sections[section]["listen"] = f"127.0.0.1:{held_port()}"
         self.at = node.start()
-        node.sections["gateway"]["listen"], node.sections["sync"]["listen"] = (
-            self.at.gateway,
-            self.at.sync,
-        )
         self.token = TokenFile(self.data, 10).new("app", ["publish", "read"], now_ms())[0]
         self.relay = connect(self.at.gateway, self.token, connect_s=60)
 
