@@ -4,6 +4,7 @@
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/time.h>
@@ -57,4 +58,14 @@ time_t time(time_t *where) {
     now.tv_sec += moved(__builtin_return_address(0));
     if (where != NULL) *where = now.tv_sec;
     return now.tv_sec;
+}
+
+/* An interpreter built without sem_clockwait, as conda-forge's is, waits for a lock until a wall
+   time. The kernel compares that with the real clock, so the deadline is moved back to it. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict deadline) {
+    static int (*real)(sem_t *, const struct timespec *);
+    struct timespec until = *deadline;
+    if (real == NULL) real = (int (*)(sem_t *, const struct timespec *))dlsym(RTLD_NEXT, "sem_timedwait");
+    until.tv_sec -= moved(__builtin_return_address(0));
+    return real(semaphore, &until);
 }
