@@ -218,7 +218,7 @@ def test_the_members_of_a_killed_relay_resume_their_jobs_at_another(jobs):
 @pytest.mark.long
 def test_a_killed_coordinator_is_replaced_and_takes_nothing_back(jobs, eventually):
     jobs.submit(["dead", "held", "next"])
-    jobs.worker(0).enter()
+    jobs.worker(0, ackWaitMs=600_000).enter()  # the worker sends no heartbeat during the restart
     worker = jobs.worker(1, member="worker", deadLetters=REJECTED).enter(window=2)
     given = worker.jobs(2)
     worker.report(reject=[given["dead"]], window=1)
