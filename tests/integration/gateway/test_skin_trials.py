@@ -405,18 +405,18 @@ def test_broken_chunks_are_refused_and_closed(standing: Stand, name: str) -> Non
 
 
 def test_a_handshake_is_a_get_of_http_1_1_without_a_body(standing: Stand) -> None:
-    """Anything else gets no 101."""
-    for line, more in (
-        (b"GET /v1/stream HTTP/1.1", b"Content-Length: 3\r\n"),
-        (b"GET /v1/stream HTTP/1.1", CHUNKED),
-        (b"HEAD /v1/stream HTTP/1.1", b""),
-        (b"POST /v1/stream HTTP/1.1", b""),
-        (b"GET /v1/stream HTTP/1.0", b""),
+    """The statuses are exact, because the limit on bodies would refuse some of these too."""
+    for line, rest, status in (
+        (b"GET /v1/stream HTTP/1.1", b"\r\n", 101),
+        (b"GET /v1/stream HTTP/1.1", b"Content-Length: 3\r\n\r\nabc", 400),
+        (b"GET /v1/stream HTTP/1.1", CHUNKED + b"\r\n" + END, 400),
+        (b"HEAD /v1/stream HTTP/1.1", b"\r\n", 400),
+        (b"POST /v1/stream HTTP/1.1", b"\r\n", 405),
+        (b"GET /v1/stream HTTP/1.0", b"\r\n", 400),
     ):
         with connect(standing) as stream:
-            stream.sendall(line + b"\r\n" + HOST + UPGRADE + more + b"\r\nabc")
-            status = int(stream.recv(12)[9:12])
-        assert 400 <= status < 500, (line, more)
+            stream.sendall(line + b"\r\n" + HOST + UPGRADE + rest)
+            assert int(stream.recv(12)[9:12]) == status, (line, rest)
 
 
 def test_a_handshake_may_have_what_proxies_add(stand_with: Maker) -> None:

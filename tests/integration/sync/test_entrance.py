@@ -89,12 +89,12 @@ def test_one_address_that_keeps_connecting_does_not_shut_the_port(
 def test_an_address_above_its_rate_is_let_in_at_its_pace(
     port_of: Callable[..., tuple[RelaySyncServer, int]],
 ) -> None:
-    """Two at once and fifty a second: twelve take a fifth of a second, and all are answered."""
-    _, port = port_of(address_connections_per_s=50, address_connections_burst=2)
+    """Two at once, then one a second: a busy machine would keep to a higher rate by itself."""
+    _, port = port_of(address_connections_per_s=1, address_connections_burst=2)
     began = time.monotonic()
-    for _ in range(12):
+    for _ in range(4):
         ask(port)
-    assert time.monotonic() - began >= 0.19
+    assert time.monotonic() - began >= 1.9
 
 
 @pytest.mark.trial
