@@ -162,7 +162,7 @@ class Network:
         for name, value in {
             **{f"{module}.time": clocks for module in CLOCK_READERS},
             "node.node.Background": _NoRounds,
-            "node.assembly.LoopSpread": lambda _driver: spread,
+            "node.assembly.LoopSpread": lambda _driver, _listed: spread,
             "node.assembly.CommitFeed": _PausedFeed,
             "node._lifecycle.first_catch_up.StartupBarrier": partial(
                 StartupBarrier, clock=self.monotonic
