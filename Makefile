@@ -46,6 +46,8 @@ PYTEST := $(BIN)/pytest -p no:randomly
 UNIT := tests/unit tests/property tests/repository
 LONG := $(PYTEST) -o faulthandler_timeout=0 -m 'long and spark'
 INTEGRATION := tests/history tests/integration tests/chaos
+# The model patches a relay's internals, so CI runs one short history to see that it still fits.
+MODEL_TEST := tests/model/test_model.py::test_subscribers_hear_of_displaced_messages
 SERVER_TESTS := tests/integration/client/test_web_servers.py
 VERSION_TESTS := tests/integration/archive/test_spark_versions.py
 CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/manual/test_docs_commands.py
@@ -118,6 +120,7 @@ clean:  ## remove what the targets above made
 .PHONY: test-rest
 test-rest: setup  ## what make test-all adds to make test
 	$(PYTEST) -n $(JOBS) --dist worksteal $(UNIT) tests/compat -m 'slow and not spark and not long'
+	$(PYTEST) $(MODEL_TEST)
 	@$(MAKE) --no-print-directory integration
 
 .PHONY: unit

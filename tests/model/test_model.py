@@ -112,7 +112,9 @@ def test_subscribers_hear_of_displaced_messages() -> None:
         "subscribe 0 0 0, subscribe 1 0 1, publish_unheard 0 0 8, ask_head 1 0 0, "
         "publish_unheard 1 0 8"
     )
-    assert run(_history("roomy roomy", steps))["told displaced"] == 8
+    seen = run(_history("roomy roomy", steps))
+    assert seen["told displaced"] == 8
+    assert seen["told drops"], "the winners exceed the queue of late messages"
 
 
 def test_histories_reach_what_the_model_is_for() -> None:
@@ -121,5 +123,5 @@ def test_histories_reach_what_the_model_is_for() -> None:
     fates = {f"receipts {fate}" for fate in ("stored", "superseded", "expired", "evicted")}
     steps = {"crashes", "restores", "archived", "expired", "evicted", "heads withheld"}
     losses = {"stores lost", "rows lost to an older copy"}
-    events = {f"told {event}" for event in ("gaps", "drops", "ends", "signed again")}
+    events = {f"told {event}" for event in ("gaps", "ends", "signed again")}
     assert fates | steps | losses | events | {"late messages"} <= seen.keys()
