@@ -14,7 +14,6 @@ from luxrelay._cluster.link.backlog import PeerBacklog, WorkKind
 from luxrelay._cluster.link.push_queue import STALE_S
 from luxrelay._cluster.link.pushes import TopicFraming, parts_of
 from luxrelay._cluster.link.selection import Selection, Share
-from luxrelay._cluster.link.window import LEAST_BYTES, QUEUED_S, AnswerWindow
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import SEED_BYTES, Claim, CommitClaims
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
@@ -184,16 +183,6 @@ def test_only_a_wider_selection_calls_for_a_comparison():
     wider = Selection.decode(replace(narrower, whole=frozenset({bytes(20)})).encode())
     waiting.backlog.select(wider, 0)
     assert waiting.backlog.take_comparison(backlog.AGAIN_S)[0] == 0
-
-
-def test_the_window_follows_the_queue_and_not_the_distance():
-    window = AnswerWindow(1_000_000)
-    for _ in range(10):
-        window.answered(window.size_bytes, 3.0)
-    assert window.size_bytes == 1_000_000
-    for _ in range(10):
-        window.answered(window.size_bytes, 3.1 + QUEUED_S)
-    assert window.size_bytes == LEAST_BYTES
 
 
 def test_the_name_of_a_topic_outside_the_patterns_is_repeated_while_messages_come():

@@ -49,7 +49,8 @@ def compared(lacking):
     store = SimpleNamespace(timeline=lambda _, end, *__: ([(TOPIC, x) for x in KEYS], end))
     parts = SimpleNamespace(store=store, metrics=StreamMetrics(), clock_ms=lambda: 0)
     backlog = SimpleNamespace(selection=True, terms=lambda topics, _: topics)
-    assert trio.run(Comparison(parts, peer := Peer(lacking), backlog).run, 0)
+    peer = Peer(lacking)
+    assert trio.run(Comparison(parts, peer, backlog).run, 0)
     return peer
 
 
