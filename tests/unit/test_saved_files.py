@@ -268,8 +268,9 @@ def test_places(save):
     assert read_places(save("192.0.2.0/24,64500,EU\n")).place("192.0.2.7").region == "EU"
 
 
-def test_certificates(save):
+def test_certificates(save, monkeypatch):
     """For the sync port and for the gateway."""
+    monkeypatch.delattr("os.memfd_create", raising=False)  # as with conda and on macOS
     issued = TestAuthority("authority", at_ms=0).sign("relay")
     files = save(issued.certificate.decode(), "certificate"), save(issued.key.decode(), "key")
     assert ServerTls.from_files(*files).key.strip() == issued.key.strip()

@@ -51,7 +51,7 @@ def server_context(certificate: str | Path, key: str | Path) -> ssl.SSLContext:
         raise NodeError(
             f"cannot use the certificate: {error.strerror or error}",
             where=str(certificate),
-            hint="give PEM files of a certificate chain and its private key",
+            hint="give PEM files of a certificate chain and its private key, saved as UTF-8",
             code="node.config",
         ) from error
     return context
@@ -62,14 +62,16 @@ def _as_utf8(path: str | Path) -> Iterator[str | Path]:
     """Yield the path of a PEM file as OpenSSL reads it, which takes neither bytes nor UTF-16."""
     saved = read_bounded(Path(path), _PEM_BYTES_MAX)
     pem = to_utf8(saved)
-    # The copy stays in memory, because a private key must not reach a temporary folder.
-    if pem == saved or not hasattr(os, "memfd_create"):
+    if pem == saved or os.name != "posix":
         yield path
         return
-    with os.fdopen(os.memfd_create("pem"), "wb") as copy:
-        copy.write(pem)
-        copy.flush()
-        yield f"/proc/self/fd/{copy.fileno()}"
+    # A private key must not reach a temporary folder, and many Pythons lack `os.memfd_create`.
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb"):
+        with os.fdopen(write_end, "wb", buffering=0) as pipe:
+            os.set_blocking(write_end, False)
+            fits = pipe.write(pem) == len(pem)
+        yield f"/dev/fd/{read_end}" if fits else path
 
 
 @contextmanager
