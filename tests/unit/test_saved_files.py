@@ -275,6 +275,8 @@ def test_certificates(save, monkeypatch):
     files = save(issued.certificate.decode(), "certificate"), save(issued.key.decode(), "key")
     assert ServerTls.from_files(*files).key.strip() == issued.key.strip()
     assert isinstance(server_context(*files), ssl.SSLContext)
+    long_chain = save(issued.certificate.decode() * 200, "chain")
+    assert isinstance(server_context(long_chain, files[1]), ssl.SSLContext)
 
 
 def test_scenario(save):

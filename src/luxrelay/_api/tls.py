@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import ssl
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -67,11 +68,17 @@ def _as_utf8(path: str | Path) -> Iterator[str | Path]:
         return
     # A private key must not reach a temporary folder, and many Pythons lack `os.memfd_create`.
     read_end, write_end = os.pipe()
-    with os.fdopen(read_end, "rb"):
-        with os.fdopen(write_end, "wb", buffering=0) as pipe:
-            os.set_blocking(write_end, False)
-            fits = pipe.write(pem) == len(pem)
-        yield f"/dev/fd/{read_end}" if fits else path
+
+    def write() -> None:
+        with os.fdopen(write_end, "wb") as pipe:
+            pipe.write(pem)
+
+    with os.fdopen(read_end, "rb") as rest:
+        threading.Thread(target=write, daemon=True).start()  # a long chain exceeds a pipe's buffer
+        try:
+            yield f"/dev/fd/{read_end}"
+        finally:
+            rest.read(len(pem))  # ends the thread if OpenSSL has stopped early
 
 
 @contextmanager
