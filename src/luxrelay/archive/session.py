@@ -26,6 +26,7 @@ from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
+from luxrelay.archive._error_text import keep_texts
 from luxrelay.archive._locale import jvm_locale
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive._spark_home import unzipped_home
@@ -210,7 +211,11 @@ class ArchiveSession:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.close()
+        try:
+            if self._gateway is not None and self._work is not None:
+                keep_texts(error)
+        finally:
+            self.close()
 
     def _submit(self) -> SparkSession:
         """Return the session of a job of spark-submit, when it has what an archive needs."""
