@@ -135,7 +135,8 @@ def _remove(arguments: argparse.Namespace) -> int:
             draft.note = (
                 f"{name} keeps what it has received, and its signing keys stay valid. Owners of "
                 "topics that it could write to: sign a policy without its keys, and run `luxrelay "
-                "policy close`. Each firm: revoke the tokens that it has given to it."
+                "policy close`. Each firm: revoke the tokens that it has given to it, and "
+                "replace its own roster file, to which a relay returns if it loses its data folder."
             )
     return 0
 

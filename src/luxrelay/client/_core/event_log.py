@@ -84,8 +84,8 @@ def _beyond(event: Beyond) -> str:
         )
     return (
         f"the relay has lane {lane} up to {event.held}, {position} is {event.position}: messages "
-        "up to the position are not repeated; to read all that the relay has, start without the "
-        "saved position"
+        "up to the position are not repeated; keep the position if the relay is catching up, or "
+        "start without it to read everything again"
     )
 
 
