@@ -15,7 +15,7 @@ from surface import declared, entries, python_api, releases
 from surface.entries import Entry
 
 RECORDED = releases.recorded()
-LATEST = RECORDED["72fc6e31"]
+LATEST = RECORDED["625272d3"]
 
 
 def breaks(now):

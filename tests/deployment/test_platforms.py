@@ -16,7 +16,7 @@ from .container import ROOT, output_of
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
-RELEASE = "72fc6e31"
+RELEASE = "625272d3"
 CERTIFICATE = "python -c \"import ssl; print(ssl.get_server_certificate(('{}', 9643)), end='')\""
 
 
@@ -34,7 +34,7 @@ class Platform:
 
 
 COMPOSE = Platform(
-    "Start with Compose", "", "luxrelay:0.5.0", "", "docker compose run --rm secrets",
+    "Start with Compose", "", "luxrelay:0.6.0", "", "docker compose run --rm secrets",
     (
         "docker compose down relay-2",
         "docker volume rm PROJECT_relay-2-data",
@@ -42,7 +42,7 @@ COMPOSE = Platform(
     ),
 )  # fmt: skip
 KUBERNETES = Platform(
-    "Start on Kubernetes", "bus", "example.org/luxrelay:0.5.0", ".luxrelay.bus.svc",
+    "Start on Kubernetes", "bus", "example.org/luxrelay:0.6.0", ".luxrelay.bus.svc",
     "kubectl apply -k .", ("kubectl -n bus delete pvc/data-relay-2 pod/relay-2",),
 )  # fmt: skip
 
