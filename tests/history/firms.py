@@ -140,6 +140,7 @@ class Firms:
             others = [each for each in relays if each is not relay]
             relay.set("gossip", peers=[each.address for each in others])
             relay.set("sync", listen=relay.sync, peers=[each.sync for each in others])
+            relay.set("sync", refill_wait_ms=2_000)  # many rosters list members that start later
         self.relays += relays
         if listed:
             self.steward("add", name, *(each.address for each in relays))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
-from itertools import starmap
 from typing import Final
 
 import trio
@@ -29,7 +28,7 @@ from luxrelay.net.partners import keep_for_each
 from luxrelay.net.peer_streams import Obstacle, OutboundStream
 
 CONNECT_S: Final = 2.0
-"""How long the start waits for a partner to connect; with an intact store, for all that they do."""
+"""How long the start of a relay with an intact store waits for its partners."""
 DOUBT_S: Final = 60.0
 """For how long one partner's missed messages mark the history after another has sent all its own.
 Either of the two may be lying."""
@@ -55,7 +54,7 @@ class PartnerLinks:
         refills: bool,
     ) -> None:
         self._patience_s, self._began = patience_s, time.monotonic()
-        self._wait_s = patience_s if refills else min(patience_s, CONNECT_S)
+        self._refills = refills
         self._parts, self._host, self._table, self._server = parts, host, table, server
         self._redial, self._membership = redial, parts.membership
         self.readers: dict[PeerId, LinkReader] = {}
@@ -121,6 +120,11 @@ class PartnerLinks:
             parts.declined.forget(other.member)
             self.changed.notify()
 
+    def compare_again(self) -> None:
+        """Have each partner compare all its messages with this relay's."""
+        for reader in self.readers.values():
+            reader.store_reopened()
+
     def _enter(self, link: InboundLink, state: State) -> None:
         link.state = state
         self.changed.notify()
@@ -134,26 +138,39 @@ class PartnerLinks:
         """Return whether some peer has sent all it has, which includes the others' messages."""
         return any(x.compared for x in (self._table.inbound | self._table.partners).values())
 
-    def _is_awaited(self, peer: PeerId, link: InboundLink) -> bool:
-        since = max(self._began, link.brought_at) if link.brought else self._began
-        is_needed = self._host.is_connected(peer) and not self._is_served()
-        return is_needed or time.monotonic() - since < CONNECT_S
+    def _unheard(self) -> set[str]:
+        """Return the members of which no relay has sent all it has.
+
+        No member can stand in for another: it may share fewer topics, or have a new store too.
+        """
+        firm_of = self._membership.firm_of
+        heard = {firm_of(peer) for peer, link in self._table.partners.items() if link.compared}
+        return set(map(firm_of, self._terms)) - heard
+
+    def _is_waiting(self) -> bool:
+        owing = self._owing().values()
+        if owing and time.monotonic() - self._began < CONNECT_S:
+            return True
+        return self._refills and (bool(self._unheard()) or any(x.is_bringing() for x in owing))
 
     async def _first_pass(self) -> None:
         self._began = time.monotonic()
-        with trio.move_on_after(self._wait_s):
-            while any(starmap(self._is_awaited, self._owing().items())):  # noqa: ASYNC110
+        with trio.move_on_after(self._patience_s):
+            while self._is_waiting():  # noqa: ASYNC110
                 await trio.sleep(_LOOK_S)  # no event says that a link stalls
         self._passed.set()
         self.passed.notify()
 
     async def attempt(self) -> Attempt:
-        """Be the step of a refill; a partner that is absent is a warning of its own."""
+        """Be the step of a refill; an absent partner counts only if the store is new."""
         await self._passed.wait()
         owing = {peer: x for peer, x in self._owing().items() if self._host.is_connected(peer)}
-        if not owing:
+        members = {
+            *map(self._membership.firm_of, owing),
+            *(self._unheard() if self._refills else ()),
+        }
+        if not (firms := ", ".join(sorted(members))):
             return Attempt()
-        firms = ", ".join(sorted(set(map(self._membership.firm_of, owing))))
         age_s = time.monotonic() - self._began
         bringing = any(each.brought and each.is_bringing() for each in owing.values())
         if self._is_served():
