@@ -21,7 +21,7 @@ from luxrelay._mesh.repair.driver import Repairer
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.wakeup import LoopWakeup
-from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import LuxRelayError
@@ -31,10 +31,13 @@ from luxrelay.sync.report import CatchUpReport
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 _Parent = NamespaceId | None
+_Owed = tuple[MsgHeader, NamespaceId]
 _NAMED_MAX: Final = 3
 _ROWS_READ: Final = 4_096
 _PAYLOADS_AT_ONCE: Final = 256
 """Well below one sender's share of the list of wanted blobs."""
+UNFETCHED_MAX: Final = 131_072
+"""Payloads that one attempt asks the partners for; the next one asks for further ones."""
 _LOOK_S: Final = 0.05
 _REPAIR_S: Final = 2.0
 _ROUND_S: Final = 3_600.0
@@ -217,10 +220,21 @@ class Payloads:
         store: The relay's.
         wanted: The list from which blobs are fetched.
         clock_ms: Unix milliseconds.
+        is_shared: Whether partners have a topic.
+        ask_partners: Has them compare again, which brings `WantedBlobs.unfetched`.
 
     """
 
-    def __init__(self, store: RelayStore, wanted: WantedBlobs, clock_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: RelayStore,
+        wanted: WantedBlobs,
+        clock_ms: Callable[[], int],
+        *,
+        is_shared: Callable[[NamespaceId], bool],
+        ask_partners: Callable[[], None],
+    ) -> None:
+        self._is_shared, self._ask_partners = is_shared, ask_partners
         self._store = store
         self._wanted = wanted
         self._clock_ms = clock_ms
@@ -233,15 +247,21 @@ class Payloads:
         self._until_ms = self._until_ms or self._clock_ms() + c.LIVE_TOLERANCE_MS
         whole, asked, left, pages = self._pages is None, 0, 0, []
         cursors = [b""] if self._pages is None else list(self._pages)
+        shared = list[ContentId]()
         while cursors:
             cursor = cursors.pop(0)
             found, following = await abandoned_on_cancel(partial(self._page, cursor))
             cursors += [following] if whole and following else []
-            lacking = 0
+            lacking = []
             for at in range(0, len(found), _PAYLOADS_AT_ONCE):
                 lacking += await self._fetch(found[at : at + _PAYLOADS_AT_ONCE])
             pages += [cursor] if lacking else []
-            asked, left = asked + len(found), left + lacking
+            asked, left = asked + len(found), left + len(lacking)
+            shared += (x.content_id for x, topic in lacking if self._is_shared(topic))
+            del shared[UNFETCHED_MAX:]
+        before, self._wanted.unfetched = self._wanted.unfetched, frozenset(shared)
+        if not before.issuperset(shared):
+            self._ask_partners()
         # Rows that arrive move others out of a page, so only a whole search can end the step.
         self._pages = pages or None
         if not (left or whole):
@@ -263,18 +283,18 @@ class Payloads:
                 found.append((header, parent, sidecar))
         return found, following
 
-    async def _fetch(self, some: Sequence[tuple[MsgHeader, NamespaceId, bool]]) -> int:
-        """Wait until each was asked for once; return how many have not come."""
+    async def _fetch(self, some: Sequence[tuple[MsgHeader, NamespaceId, bool]]) -> list[_Owed]:
+        """Wait until each was asked for once; return those that have not come."""
         for header, parent, sidecar in some:
             self._wanted.add(header, parent, sidecar=sidecar)
         waiting = [(header.content_id, sidecar) for header, _, sidecar in some]
         while waiting := list(filter(self._wanted.is_awaited, waiting)):  # noqa: ASYNC110  no event
             await trio.sleep(_LOOK_S)
-        return await abandoned_on_cancel(partial(self._count_owed, some))
+        return await abandoned_on_cancel(partial(self._owed, some))
 
-    def _count_owed(self, some: Sequence[tuple[MsgHeader, NamespaceId, bool]]) -> int:
-        store = self._store
-        lacks = [x for x, _, kind in some if not store.has_payload(x.content_id, sidecar=kind)]
+    def _owed(self, some: Sequence[tuple[MsgHeader, NamespaceId, bool]]) -> list[_Owed]:
+        store, has = self._store, self._store.has_payload
+        lacks = [(x, topic) for x, topic, kind in some if not has(x.content_id, sidecar=kind)]
         # A peer's queue may have released a finished job before its payload was fetched.
-        finished = {lane: store.finished_jobs(lane) for lane in {x.namespace_id for x in lacks}}
-        return sum(not inside(finished[x.namespace_id], x.seq) for x in lacks)
+        finished = {lane: store.finished_jobs(lane) for lane in {x.namespace_id for x, _ in lacks}}
+        return [(x, topic) for x, topic in lacks if not inside(finished[x.namespace_id], x.seq)]

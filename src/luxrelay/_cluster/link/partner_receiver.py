@@ -8,18 +8,20 @@ Source: docs/development/link.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.declined import Cause, Refusal
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.pushes import is_whole
 from luxrelay._cluster.link.receiver import Receiver
 from luxrelay._cluster.link.selection import Selection, Share
-from luxrelay._cluster.link.wire import Disposition, Entry, Kind
+from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
-from luxrelay.bus import Code, topic_namespace
+from luxrelay.bus import Code, NamespaceId, topic_namespace
+from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
 from luxrelay.errors import PolicyError
 
@@ -56,16 +58,18 @@ class PartnerReceiver(Receiver):
         if topic not in parts.policies.chains:  # also where the configuration names the topic
             parts.declined.policy(self._peer.member, name)
 
-    def _left_out(self, batch: Batch) -> dict[int, Disposition]:
+    def _left_out(self, batch: Batch) -> dict[int, Refusal]:
         beyond_share = self._parts.store._lanes_beyond_share  # noqa: SLF001  no user needs it
         refused = beyond_share(*batch.provenance) if batch.provenance else set()
-        left_out = dict[int, Disposition]()
-        for row, header in enumerate(batch.headers):
+        left_out = dict[int, Refusal]()
+        for row, (header, topic) in enumerate(zip(batch.headers, batch.parents, strict=True)):
             # A header alone could withhold its payload for good, or name a private message's.
             if not is_whole(batch, row):
-                left_out[row] = Disposition.SETTLED
+                detail = "they came without their payloads"
+                left_out[row] = Refusal(topic, header.timestamp, Cause.OTHER, detail=detail)
             elif header.namespace_id in refused:
-                left_out[row] = Disposition.AGAIN
+                detail = "that member has used up its part of store.lanes_max"
+                left_out[row] = Refusal(topic, header.timestamp, Cause.FULL, True, detail)
         return left_out
 
     def _commit(self, batch: Batch) -> Commit:
@@ -73,22 +77,26 @@ class PartnerReceiver(Receiver):
         # Other threads verify the signatures of a large batch, so their time is not measured.
         failed = sum(not (x.accepted or x.code is Code.DUPLICATE) for x in commit.verdicts)
         self._peer.charge(failed * Price.SIGNATURE)
-        if failed:
-            self._report(commit)
         return commit
 
-    def _report(self, commit: Commit) -> None:
-        for topic, verdict in zip(commit.batch.parents, commit.verdicts, strict=True):
-            if verdict.code is Code.POLICY_VIOLATION:
-                name = self._parts.names.name_of(topic)
-                self._parts.declined.message(self._peer.member, name, verdict.reason)
-                return
+    def _refused(self, refusals: Sequence[Refusal], names: Mapping[NamespaceId, str]) -> None:
+        super()._refused(refusals, names)
+        for each in {(x.cause, x.again): x for x in refusals if x.certain}.values():
+            name = names.get(each.topic) or self._parts.names.name_of(each.topic)
+            self._parts.declined.message(self._peer.member, name, each)
 
-    def _wants(self, entry: Entry, now_ms: int) -> bool:
+    def _held(self, keys: list[bytes]) -> list[bytes]:
+        # A partner has no blob stream, so it sends a payload only with a message that seems absent.
+        unfetched = self._parts.ingest.wanted.unfetched
+        return [x for x in keys if x[-HASH_BYTES:] not in unfetched] if unfetched else keys
+
+    def _wants(self, entry: Entry, now_ms: int) -> bool | Refusal:
         parts, store = self._parts, self._parts.store
         if not parts.membership.shares(parts.names.name_of(entry.parent)):
             return True  # as for a topic that is new here; the name comes with the message
         if (topic := store._topic_of(entry.content_id)) is not None:  # noqa: SLF001
-            return topic != entry.parent or parts.ingest.wanted.lists((entry.content_id, False))
+            wanted, content_id = parts.ingest.wanted, entry.content_id
+            lacks_payload = content_id in wanted.unfetched or wanted.lists((content_id, False))
+            return topic != entry.parent or lacks_payload
         head = store.head(entry.lane)
         return (head.latest_seq > 0 and head.parent != entry.parent) or self._lacks(entry, now_ms)

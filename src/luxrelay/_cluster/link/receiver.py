@@ -7,10 +7,11 @@ configuration carries, whatever the peer sends, and signs only for what its own 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.declined import CAUSES, Cause, Refusal
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.routes import StatedRoutes
@@ -105,7 +106,9 @@ class Receiver:
                 return self._compare(after, last, digest)
             case Kind.OFFER, _:
                 now_ms = self._parts.clock_ms()
-                return bytes([self._wants(Entry.decode(each), now_ms) for each in fields])
+                answers = [self._wants(Entry.decode(each), now_ms) for each in fields]
+                self._refused([each for each in answers if isinstance(each, Refusal)], {})
+                return bytes([each is True for each in answers])
             case Kind.COMPARED, []:
                 self.lacking, self._declined = self._declined, 0
             case Kind.LOSSES, _ if self._linked:
@@ -176,7 +179,7 @@ class Receiver:
         self, messages: Sequence[tuple[bytes, WireMessage]], *, fresh: bool, pushed: bool = False
     ) -> _Taken:
         parts, selection = self._parts, self._selection()
-        topics, names = dict[bytes, NamespaceId](), list[str]()
+        topics, names = dict[bytes, NamespaceId](), dict[NamespaceId, str]()
         for field in {field for field, _ in messages}:
             given = wire.topic_of(field)
             name = given if isinstance(given, str) else ""
@@ -184,8 +187,7 @@ class Receiver:
             if selection.share(topic, name) and (
                 self._linked or topic not in parts.own.current.headers
             ):
-                topics[field] = topic
-                names.append(name)
+                topics[field], names[topic] = topic, name or names.get(topic, "")
         batch, rows = Batch(fresh=fresh, unlisted=bool(self._peer.member)), list[int | None]()
         for field, message in messages:
             row = len(batch.headers)
@@ -194,13 +196,17 @@ class Receiver:
             rows.append(row if len(batch.headers) > row else None)
         batch.provenance = self._routes.provenance(batch, pushed=pushed)
         if left_out := self._left_out(batch):
+            self._refused(list(left_out.values()), names)
             kept = [row for row in range(len(batch)) if row not in left_out]
             places: dict[int | None, int] = {row: at for at, row in enumerate(kept)}
-            early = [0 if x is None else left_out.get(x, 0) for x in rows]
+            waiting = {row for row, refusal in left_out.items() if refusal.again}
+            early = [Disposition.AGAIN * (x in waiting) for x in rows]
             batch, rows = batch.select(kept), list(map(places.get, rows))
-        with parts.names.giving(names):
+        with parts.names.giving(list(names.values())):
             commit = self._commit(batch)
         self._routes.committed(commit)
+        if commit.stored is not batch or parts.store.config.bounds_blobs():
+            self._refused(list(self._refusals(commit)), names)
         parts.metrics.received += len(messages)
         parts.metrics.stored += len(commit.stored)
         if fresh and commit.stored:
@@ -214,9 +220,33 @@ class Receiver:
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
 
-    def _left_out(self, batch: Batch) -> dict[int, Disposition]:  # noqa: ARG002  for partners
-        """Return the rows that are not even validated, each with its answer."""
+    def _left_out(self, batch: Batch) -> dict[int, Refusal]:  # noqa: ARG002  for partners
+        """Return the rows that are not even validated."""
         return {}
+
+    def _refusals(self, commit: Commit) -> Iterator[Refusal]:
+        batch, store = commit.batch, self._parts.store
+        for row, verdict in enumerate(commit.verdicts):
+            header, topic = batch.headers[row], batch.parents[row]
+            if cause := CAUSES.get(verdict.code, Cause.OTHER):
+                again = self._may_come_again(header, topic, verdict)
+                had = cause is Cause.TOO_OLD and self._may_have_had(Entry.of(topic, header))
+                yield Refusal(topic, header.timestamp, cause, again, verdict.reason, not had)
+            elif verdict.accepted and store.config.bounds_blobs() and self._is_stripped(batch, row):
+                yield Refusal(topic, header.timestamp, Cause.PAYLOAD)
+
+    def _is_stripped(self, batch: Batch, row: int) -> bool:
+        """Return whether the store has kept a header without a payload that came with it."""
+        has, content_id = self._parts.store.has_payload, batch.headers[row].content_id
+        sent = (batch.blobs[row], False), (batch.sidecars[row], True)
+        return any(payload and not has(content_id, sidecar=kind) for payload, kind in sent)
+
+    def _may_have_had(self, entry: Entry) -> bool:
+        head = self._parts.store.head(entry.lane)
+        return head.parent == entry.parent and entry.seq <= head.contiguous_seq
+
+    def _refused(self, refusals: Sequence[Refusal], names: Mapping[NamespaceId, str]) -> None:
+        """Act on refusals before the peer gets its answer; ``names`` came with the messages."""
 
     def _commit(self, batch: Batch) -> Commit:
         return self._parts.ingest.served(batch)
@@ -255,15 +285,19 @@ class Receiver:
         rows, reached = parts.store.timeline(after, last, _ROWS_MAX, parts.clock_ms())
         topics = {parent for parent, _ in rows}
         ours = {each for each in topics if selection.share(each, parts.names.name_of(each))}
-        keys = [key for parent, key in rows if parent in ours]
+        keys = self._held([key for parent, key in rows if parent in ours])
         equal = bytes([reached == last and wire.digest(keys) == digest])
         return equal + len(keys).to_bytes(4) if self._linked else equal
 
-    def _wants(self, entry: Entry, now_ms: int) -> bool:
+    def _held(self, keys: list[bytes]) -> list[bytes]:
+        """Return those keys of stored messages that the peer need not offer."""
+        return keys
+
+    def _wants(self, entry: Entry, now_ms: int) -> bool | Refusal:
         return not self._parts.store.has(entry.content_id) and self._lacks(entry, now_ms)
 
-    def _lacks(self, entry: Entry, now_ms: int) -> bool:
-        """Return whether a message that is not stored would be."""
+    def _lacks(self, entry: Entry, now_ms: int) -> bool | Refusal:
+        """Return whether a message that is not stored is needed, or why it would be refused."""
         parts, store = self._parts, self._parts.store
         if store.keeps_loser(entry.content_id, now_ms):
             return False
@@ -276,7 +310,8 @@ class Receiver:
         if not (parts.names.name_of(entry.parent) or parts.hosted.carries(entry.parent)):
             return True  # its time to live and its quota follow from the name, which comes with it
         if entry.timestamp + store.config.ttl_ms_of(entry.parent) <= now_ms:
-            return False
+            certain = not self._may_have_had(entry)
+            return Refusal(entry.parent, entry.timestamp, Cause.TOO_OLD, certain=certain)
         head = store.head(entry.lane)
         # One that is newer than all that was deleted is of a lane that has begun again.
         if entry.seq > head.floor or entry.timestamp > (head.floor_ms or head.newest_ms):
@@ -284,7 +319,8 @@ class Receiver:
         if entry.timestamp <= head.floor_ms and inside(head.erased, entry.seq):
             return False
         # What was evicted here would only evict something else.
-        return store.keeps_older(entry.lane, entry.parent)
+        no_room = Refusal(entry.parent, entry.timestamp, Cause.FULL, certain=False)
+        return store.keeps_older(entry.lane, entry.parent) or no_room
 
 
 def _fates(fates: bytearray) -> bytes:

@@ -117,6 +117,8 @@ class WantedBlobs:
         """Blobs that are no longer asked for because the list, or a sender's share, was full."""
         self.sidecars = 0
         """How many of those that are wanted are sidecars."""
+        self.unfetched: frozenset[ContentId] = frozenset()
+        """Messages of shared topics whose payloads the refill could not fetch; replaced whole."""
 
     @property
     def largest(self) -> int:

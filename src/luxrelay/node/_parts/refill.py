@@ -103,5 +103,12 @@ def refill_of(
             supervised=supervised,
         )
         refill.add("differing messages", contents.attempt)
-    refill.add("payloads", Payloads(store, wanted, clock_ms).attempt)
+    payloads = Payloads(
+        store,
+        wanted,
+        clock_ms,
+        is_shared=lambda topic: base.membership.shares(base.names.name_of(topic)),
+        ask_partners=links.partners.compare_again,
+    )
+    refill.add("payloads", payloads.attempt)
     return refill

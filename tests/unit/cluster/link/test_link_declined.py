@@ -2,7 +2,14 @@
 
 from types import SimpleNamespace
 
-from luxrelay._cluster.link.declined import MEMBER_TOPICS_MAX, REPORTED_S, Declined
+from luxrelay._cluster.link.declined import (
+    FINAL_REPORTED_S,
+    MEMBER_TOPICS_MAX,
+    REPORTED_S,
+    Cause,
+    Declined,
+    Refusal,
+)
 from luxrelay.bus import topic_namespace
 
 
@@ -16,7 +23,9 @@ def test_a_lacking_policy_is_reported_until_the_operator_gives_it():
     policies = SimpleNamespace(chains={})
     declined = Declined(policies)
     declined.policy("carrier", "/freight/\x1b[2J")
-    declined.message("carrier", "/freight/\x1b[2J", "unknown policy")
+    declined.message(
+        "carrier", "/freight/\x1b[2J", Refusal(b"", 0, Cause.POLICY, True, "unknown policy")
+    )
     for number in range(10 * MEMBER_TOPICS_MAX):
         declined.policy("liar", f"/freight/{number}")
 
@@ -33,9 +42,22 @@ def test_a_lacking_policy_is_reported_until_the_operator_gives_it():
 def test_a_refusal_is_reported_while_it_is_repeated():
     now = [0.0]
     declined = Declined(SimpleNamespace(chains={}), lambda: now[0])
-    declined.message("carrier", "/freight/own", "not a writer")
+    declined.message("carrier", "/freight/own", Refusal(b"", 0, Cause.POLICY, True, "not a writer"))
 
     (text,) = texts(declined)
     assert "carrier has messages of /freight/own that this relay does not admit: not a" in text
     now[0] = REPORTED_S
+    assert not texts(declined)
+
+
+def test_a_refusal_that_is_not_repeated_outlasts_later_ones():
+    now = [0.0]
+    declined = Declined(SimpleNamespace(chains={}), lambda: now[0])
+    declined.message("carrier", "/freight/lost", Refusal(b"", 0, Cause.FULL))
+    declined.message("carrier", "/freight/queue", Refusal(b"", 0, Cause.FULL, again=True))
+
+    now[0] = REPORTED_S
+    assert declined.causes("carrier") == {Cause.FULL: "/freight/lost"}
+    assert not declined.causes("shipper")
+    now[0] = FINAL_REPORTED_S
     assert not texts(declined)
