@@ -54,6 +54,40 @@ def test_each_kind_of_peer_gets_its_own():
     assert reach(b"one") == (False, [])
 
 
+LIMITS = st.dictionaries(PATTERNS, st.frozensets(st.sampled_from([x.name for x in MEMBERS])))
+
+
+@given(LIMITS, NAMES)
+def test_a_limited_topic_crosses_between_firms_that_are_in_all_its_limits(limits, name):
+    membership = joined(offered=["**"])
+    membership.update(MEMBERS, ["**"], limits=limits)
+    membership.confirm(b"one", limits)
+    matching = [to for x, to in limits.items() if TopicPattern.parse(x).matches(name)]
+    crosses = all({"shipper", "carrier"} <= to for to in matching)
+
+    assert membership.shares_with("carrier", name) == membership.may_have(b"one", name) == crosses
+    assert membership.may_have(b"two", name) == (not matching)
+    assert membership.may_have(b"twin", name)
+
+
+def test_a_limit_with_a_further_member_is_no_confirmation():
+    membership, pair = joined(), frozenset({"shipper", "carrier"})
+    membership.update(MEMBERS, ["/freight/**"], limits={"/freight/a": pair})
+    membership.confirm(b"one", {"/freight/a": pair | {"port"}})
+
+    assert not membership.may_have(b"one", "/freight/a")
+    assert (membership.withheld(b"one"), membership.withheld(b"three")) == (("/freight/a",), ())
+
+
+def test_a_subscription_names_no_topic_that_is_limited_to_others():
+    membership = joined(offered=["/freight/a/merger", "/freight/all"])
+    limits = {"/freight/a/**": frozenset({"shipper", "carrier"})}
+    membership.update(MEMBERS, ["/freight/**"], limits=limits)
+
+    assert membership.crossing_with("port") == ("/freight/all",)
+    assert membership.crossing_with("carrier") == ("/freight/a/merger", "/freight/all")
+
+
 def test_a_relay_that_the_roster_does_not_list_has_no_partners():
     assert not joined(members=MEMBERS[1:]).admits(b"one")
 

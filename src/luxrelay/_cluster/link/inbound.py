@@ -134,7 +134,7 @@ class LinkReader:
 
     def _selection(self) -> Selection:
         if self._peer.member:
-            return Selection(patterns=self._parts.membership.crossing)
+            return Selection(patterns=self._parts.membership.crossing_with(self._peer.member))
         return self._parts.own.current
 
     def _sources(self) -> list[PeerId]:

@@ -69,8 +69,11 @@ class PartnerLinks:
 
     def _current_terms(self) -> dict[bytes, Hashable]:
         """Return for each partner what its two streams were opened under."""
-        crossing = self._membership.crossing
-        return {peer: (x.name, crossing) for peer, x in self._membership.partners.items()}
+        known = self._membership
+        return {
+            peer: (x.name, known.crossing, known.closed_to(x.name), known.withheld(peer))
+            for peer, x in known.partners.items()
+        }
 
     def _roster_changed(self) -> None:
         # At once, because commits that are queued for a partner are framed already.

@@ -9,6 +9,7 @@ Source: docs/development/link.md.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.declined import Cause, Refusal
@@ -31,7 +32,8 @@ class PartnerReceiver(Receiver):
 
     def __init__(self, parts: StreamParts, peer: LinkPeer) -> None:
         super().__init__(parts, peer, linked=True)
-        self._shared = Selection(others=Share.WHOLE, within=parts.membership.shares)
+        within = partial(parts.membership.shares_with, peer.member)
+        self._shared = Selection(others=Share.WHOLE, within=within)
 
     def answer(self, kind: Kind, fields: Sequence[bytes]) -> bytes:
         """See `Receiver.answer`."""
@@ -92,7 +94,7 @@ class PartnerReceiver(Receiver):
 
     def _wants(self, entry: Entry, now_ms: int) -> bool | Refusal:
         parts, store = self._parts, self._parts.store
-        if not parts.membership.shares(parts.names.name_of(entry.parent)):
+        if not self._shared.allows(parts.names.name_of(entry.parent)):
             return True  # as for a topic that is new here; the name comes with the message
         if (topic := store._topic_of(entry.content_id)) is not None:  # noqa: SLF001
             wanted, content_id = parts.ingest.wanted, entry.content_id

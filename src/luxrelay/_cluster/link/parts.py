@@ -123,4 +123,5 @@ class StreamParts:
         if not peer.member:
             return asked if self.own.current.fetches else replace(asked, fetches=False)
         # Blob streams name no topic, so partners have none and get every payload in a frame.
-        return peer.measured(partial(replace, asked, fetches=False, within=self.membership.shares))
+        within = partial(self.membership.may_have, peer.id)
+        return peer.measured(partial(replace, asked, fetches=False, within=within))
