@@ -1,6 +1,7 @@
 """Run workloads on three relays under faults, and check what their clients were told.
 
-Usage: ``make history SEEDS=1-20 ARGS=--help``; the exit code is 1 if a promise is broken.
+Usage: ``make history SEEDS=1-20 ARGS=--help``; the exit code is 1 if a promise is broken, and 3
+if only time bounds were missed and the scheduler's lag explains them: repeat that on quiet cores.
 A failing seed keeps its folder, with the logs of all processes and ``history.txt``.
 """
 
@@ -25,7 +26,10 @@ from . import alarms, progress, workloads
 from .events import Finding
 from .faults import FAULTS, repair_if_damaged
 from .relays import StuckError
+from .scheduler import SchedulerLag
 from .workload import Run
+
+PASSED, FAILED, INCONCLUSIVE = "passed", "FAILED", "INCONCLUSIVE"
 
 PRELUDES = {}
 """What takes a defence out of a relay."""
@@ -139,24 +143,31 @@ def settle(run: Run, seconds: float) -> list[Finding]:
         time.sleep(3)
 
 
-def judge(run: Run, now: float) -> tuple[list[Finding], list[str]]:
-    """Return the verdicts and the waits that lasted too long, and lines with the longest waits."""
-    history, found, lines = run.history(), [], []
+def judge(
+    run: Run, now: float, lag: SchedulerLag
+) -> tuple[list[Finding], list[Finding], list[str]]:
+    """Return broken promises, missed bounds that the lag explains, and lines with figures."""
+    history, found, delayed, lines = run.history(), [], [], []
     for name, workload in run.workloads.items():
         found += workload.verdicts(history)
-        if timed := progress.longest(workload.waits(history), run.outages(), now):
-            found += progress.check(history, timed, workload.bound_s)
+        waits, outages, bound_s = list(workload.waits(history)), run.outages(), workload.bound_s
+        if timed := progress.longest(waits, outages, now):
+            explained = progress.explained_by_lag(waits, outages, now, bound_s, lag.between)
+            (delayed if explained else found).extend(progress.check(history, timed, bound_s))
             lines.append(f"{name}: waited at most {progress.summary(timed)}")
     provoked = {id(x) for each in run.workloads.values() for x in each.provoked_gaps(history)}
     found += alarms.check([x for x in history if id(x) not in provoked], run.cluster.site_of)
     lines += alarms.summary(history)
-    return found, lines
+    lines.append(f"scheduler's lag: {lag.between(run.began, now):.0f} of {now - run.began:.0f} s")
+    return found, delayed, lines
 
 
-def try_seed(seed: int, options: argparse.Namespace) -> bool:
+def try_seed(seed: int, options: argparse.Namespace) -> str:
     folder = Path(tempfile.mkdtemp(prefix=f"luxrelay-history-{seed}-"))
     os.environ.update({f"XDG_{x}_HOME": str(folder / "xdg") for x in ("STATE", "DATA", "CONFIG")})
     run, summaries, started = prepare(seed, folder, options), [], False
+    lag = SchedulerLag()
+    lag.start()
     try:
         run.cluster.start()
         for workload in run.workloads.values():
@@ -170,33 +181,35 @@ def try_seed(seed: int, options: argparse.Namespace) -> bool:
         found = [Finding("the system goes on", str(error), steps[-8:])]
     finally:
         ended = time.monotonic()
+        lag.close()
         for client in run.clients:
             client.kill()
         for workload in run.workloads.values():
             workload.close()
         run.cluster.close()
-    stalls, figures = judge(run, ended) if started else ([], [])
+    stalls, delayed, figures = judge(run, ended, lag) if started else ([], [], [])
     found, summaries = stalls + found, summaries + figures
     crashes = ((client.name, log) for client in run.clients for log in client.crashes())
     found += [Finding("no application crashes", f"{name}: {log}") for name, log in crashes]
-    report(run, found, summaries)
-    passed = not found
+    result = FAILED if found else INCONCLUSIVE if delayed else PASSED
+    report(run, result, found + delayed, summaries)
     if options.must_break:
         passed = all(any(word in x.promise for x in found) for word in options.must_break)
         print(f"  {'as' if passed else 'NOT what'} --must-break demands", flush=True)
-    if not passed or options.verbose:
+        result = PASSED if passed else INCONCLUSIVE if delayed else FAILED
+    if result != PASSED or options.verbose:
         (folder / "history.txt").write_text(
             "".join(f"{x.line(run.began)}\n" for x in run.history())
         )
         print(f"  kept {folder}", flush=True)
     else:
         shutil.rmtree(folder)
-    return passed
+    return result
 
 
-def report(run: Run, found: Sequence[Finding], summaries: Sequence[str]) -> None:
+def report(run: Run, result: str, found: Sequence[Finding], summaries: Sequence[str]) -> None:
     faults = [each["name"] for each in run.history() if each.kind == "fault"][:-1]
-    print(f"seed {run.seed}: {'FAILED' if found else 'passed'} after {', '.join(faults)}")
+    print(f"seed {run.seed}: {result} after {', '.join(faults)}")
     for line in (*summaries, *(f"broken: {each.promise}: {each.what}" for each in found)):
         print(f"  {line}")
     if stories := [each for each in found if each.story]:
@@ -211,9 +224,11 @@ def report(run: Run, found: Sequence[Finding], summaries: Sequence[str]) -> None
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parse(arguments)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that its processes are ended
-    failed = [seed for seed in options.seeds if not try_seed(seed, options)]
-    print(f"{len(options.seeds) - len(failed)} of {len(options.seeds)} seeds passed")
-    return 1 if failed else 0
+    results = [try_seed(seed, options) for seed in options.seeds]
+    print(f"{results.count(PASSED)} of {len(results)} seeds passed")
+    if INCONCLUSIVE in results:
+        print("An inconclusive seed is no pass: repeat it on quiet cores.")
+    return 1 if FAILED in results else 3 if INCONCLUSIVE in results else 0
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ relays; its wait is counted from the end of that.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
@@ -68,13 +68,35 @@ def deliveries(
             yield Wait(readers, what, receipt, first.get(receipt["word"]))
 
 
-def seconds(wait: Wait, outages: Iterable[Outage], now: float) -> float:
-    """Return the longest part of a wait that no outage interrupts."""
-    longest, start, end = 0.0, wait.since.at, wait.until.at if wait.until else now
+def parts(wait: Wait, outages: Iterable[Outage], now: float) -> Iterator[tuple[float, float]]:
+    """Yield the start and end of each part of a wait that no outage interrupts."""
+    start, end = wait.since.at, wait.until.at if wait.until else now
     for outage in sorted(outages, key=lambda each: each.began):
         if outage.began < end and any(each in outage.clients for each in wait.clients):
-            longest, start = max(longest, outage.began - start), max(start, outage.ended)
-    return max(longest, end - start)
+            yield start, outage.began
+            start = max(start, outage.ended)
+    yield start, end
+
+
+def seconds(wait: Wait, outages: Iterable[Outage], now: float) -> float:
+    """Return the length of the longest of `parts`."""
+    return max(0.0, *(end - start for start, end in parts(wait, outages, now)))
+
+
+def explained_by_lag(
+    waits: Iterable[Wait],
+    outages: Sequence[Outage],
+    now: float,
+    bound_s: float,
+    lag: Callable[[float, float], float],
+) -> bool:
+    """Return whether every overlong wait has ended, and is within the bound without its lag."""
+    return all(
+        wait.until and wait.until.kind != "error" and end - start - lag(start, end) <= bound_s
+        for wait in waits
+        for start, end in parts(wait, outages, now)
+        if end - start > bound_s
+    )
 
 
 def longest(

@@ -11,6 +11,7 @@ from .applications import repeated_jobs
 from .clients import ROOT
 from .events import Event
 from .promises import check
+from .scheduler import SchedulerLag
 from .stored import Stored
 from .tables import Sizes
 from .troubles import check_health
@@ -242,3 +243,23 @@ def test_without_a_liar_a_fault_excuses_one_gap(told, broken):
     history = [Event(at, *line) for at, line in enumerate([fault, *told, fault])]
 
     assert bool(list(alarms.check(history, {}.get))) == broken
+
+
+@pytest.mark.parametrize(
+    ("end", "samples", "explained"),
+    [
+        ("delivered", [[(10, 5), (50, 17)]], True),
+        ("delivered", [[(10, 5), (50, 12)]] * 2, False),
+        ("delivered", [[(0, 0), (10, 9), (50, 12), (90, 50)]], False),
+        ("delivered", [], False),
+        ("error", [[(10, 0), (50, 39)]], False),
+        (None, [[(10, 0), (50, 39)]], False),
+    ],
+)
+def test_only_lag_during_a_wait_that_ended_explains_it(end, samples, explained):
+    lag = SchedulerLag()
+    lag.samples = dict(enumerate(samples))
+    since, until = Event(10, "writer", 0, "acknowledged", {}), Event(50, "reader", 0, end, {})
+    wait = progress.Wait(("reader",), "a message", since, end and until)
+
+    assert progress.explained_by_lag([wait], [], 50, 30, lag.between) == explained
