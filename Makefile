@@ -66,11 +66,11 @@ unexport PYTHONPATH PYTHONDONTWRITEBYTECODE
 setup: $(STAMPS)/packages $(STAMPS)/jars $(if $(RUST),$(STAMPS)/speedups-tried)  ## make the environment; fast the second time
 
 .PHONY: demo
-demo: $(STAMPS)/jars  ## run relays, a subscriber, an outage, a rogue peer and the archive on this machine
+demo: machine $(STAMPS)/jars  ## run relays, a subscriber, an outage, a rogue peer and the archive on this machine
 	$(BIN)/luxrelay demo --out $(OUT) $(ARGS)
 
 .PHONY: test
-test: setup  ## before every commit: lint, types, unit tests, the main job end to end
+test: machine setup  ## before every commit: lint, types, unit tests, the main job end to end
 	@$(MAKE) --no-print-directory -j $(JOBS) types lint
 	$(PYTEST) -n $(JOBS) --dist worksteal tests/end_to_end $(UNIT) tests/compat -m 'not slow'
 
@@ -348,6 +348,10 @@ site: $(STAMPS)/packages  ## build/site: the documentation as HTML; a link that 
 .PHONY: help
 help:  ## show this help
 	@awk 'BEGIN {FS = ":.*## "} /^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+.PHONY: machine
+machine:
+	@sh tools/check_machine.sh $(PYTHON) $(if $(wildcard $(STAMPS)/product),,build)
 
 # What the stamps stand for: an environment with the pinned packages, and Delta's jars inside it.
 # The first has only what the demonstration runs; the second adds the tools of development.

@@ -78,3 +78,16 @@ def test_help_begins_with_a_dozen_targets():
     heading, *targets = run("make", "RUST=").stdout.strip().split("\n\n")[0].splitlines()
 
     assert (heading, len(targets)) == ("Everyday", 12)
+
+
+@pytest.mark.parametrize("target", ["demo", "test"])
+def test_make_names_all_that_the_machine_lacks_before_it_installs(tmp_path, target):
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    (tmp_path / "tools").symlink_to(ROOT / "tools")
+    program(tmp_path / "bin/java", """echo 'openjdk version "1.8.0_402"' >&2""")
+    without_gmp = program(tmp_path / "cc", "! grep -q gmp")
+
+    done = run("make", target, folder=tmp_path, JAVA_HOME=str(tmp_path), CC=str(without_gmp))
+
+    assert "apt-get install default-jre-headless libgmp-dev" in done.stdout
+    assert (done.returncode, (tmp_path / ".venv").exists()) == (2, False)

@@ -1,0 +1,30 @@
+#!/bin/sh
+# Usage: check_machine.sh PYTHON [build]
+# Names everything that `make demo` and `make test` need and this machine lacks, before minutes of
+# installing. With `build`, that includes what it takes to make the environment.
+python=$1 debian='' fedora=''
+lacks() {
+    echo "This machine lacks $1."
+    debian="$debian $2" fedora="$fedora $3"
+}
+
+major=$("${JAVA_HOME:+$JAVA_HOME/bin/}java" -version 2>&1 | sed -n 's/.*version "\([0-9]*\).*/\1/p')
+[ "${major:-0}" -ge 17 ] ||
+    lacks "Java 17 or later${JAVA_HOME:+ in JAVA_HOME}, for Spark" default-jre-headless java-21-openjdk-headless
+
+if [ "$2" = build ]; then
+    # libp2p needs fastecdsa, which has no wheel for Linux.
+    if ! echo | ${CC:-cc} -E - >/dev/null 2>&1; then
+        lacks "a C compiler, for libp2p" "gcc libc6-dev libgmp-dev" "gcc gmp-devel"
+    elif ! echo '#include <gmp.h>' | ${CC:-cc} $CPPFLAGS $CFLAGS -E - >/dev/null 2>&1; then
+        lacks "the headers of libgmp, for libp2p" libgmp-dev gmp-devel
+    fi
+    "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3-venv python3
+    [ -e "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))' 2>/dev/null)/Python.h" ] ||
+        lacks "the headers of Python, for libp2p" python3-dev python3-devel
+fi
+
+[ -z "$debian" ] && exit
+echo "On Debian or Ubuntu:  sudo apt-get install$debian"
+echo "On Fedora:            sudo dnf install$fedora"
+exit 1
