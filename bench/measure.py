@@ -4,6 +4,8 @@ Each part is a program of its own that prints one JSON line a result. A ratio is
 higher is better, both measured in the same run. Usage:
 
     python -m bench.measure [part ...]
+
+LUXRELAY_BENCH_RUNS=3 runs each program three times, and gives each row the range of its values.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+
+from bench.support.rounds import median_rows
 
 FOLDER = Path(__file__).resolve().parent
 PARTS = {
@@ -108,13 +112,15 @@ def main() -> None:
     unknown = set(parts) - set(PARTS)
     if unknown:
         sys.exit(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
+    runs = int(os.environ.get("LUXRELAY_BENCH_RUNS", "1"))
     results, failures = [], []
     for part in parts:
         print(f"measuring {part} …", file=sys.stderr)
         for program in PARTS[part]:
-            rows, failure = measure(program)
+            outcomes = [measure(program) for _ in range(runs)]
+            rows = median_rows([each for each, _ in outcomes]) if runs > 1 else outcomes[0][0]
             results += [row | {"part": part} for row in rows]
-            failures += [failure] if failure else []
+            failures += [failure for _, failure in outcomes if failure]
     machine = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
     report = {"machine": machine, "commit": commit(), "results": results}
     (FOLDER / "results.json").write_text(json.dumps(report, indent=1) + "\n")

@@ -39,8 +39,12 @@ VALUE: Final = re.compile(r"<!-- (figure|ratio): ([\w-]+)/(.+?) -->.*?<!-- /\1 -
 ROW: Final = re.compile(r"<!-- row: ([\w-]+)/(.+?) -->.*")
 PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
-RELEASES: Final = {"5c3ce7e3": "0.3.0", "72fc6e31": "0.4.0"}
-"""A run names the release that it compares with by its commit, and a page by its version."""
+UNRECORDED: Final = ", beside the release"
+"""Ends the names of rows that compare with an earlier release; the pages describe only this one."""
+RATIO_ONLY: Final = re.compile(
+    r", with speedups$|^packed, three relays listed$|^ingest.*, two tasks$"
+)
+"""Rows that repeat another row's measure in rounds of their own, for the sake of a ratio."""
 
 # The assumptions of the plan; the performance page states them.
 FLEETS: Final = (10_000, 100_000)
@@ -61,7 +65,9 @@ def table(run: dict[str, Any]) -> str:
     rows = [
         [row["name"], *_cells(row), _all_rounded(row.get("cpu_us", ""))] for row in run["results"]
     ]
-    return f"{_markdown(heads, rows)}\n\nMeasured on {run['machine']}."
+    has_spread = any("spread" in row for row in run["results"])
+    spread = "Brackets give the lowest and highest run" if has_spread else "No spread was recorded"
+    return f"{_markdown(heads, rows)}\n\nMeasured at {run['commit']} on {run['machine']}. {spread}."
 
 
 def plan(runs: Runs) -> str:
@@ -97,10 +103,11 @@ def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
 
 def _cells(row: dict[str, Any]) -> list[str]:
     peer, colon, figure = row["against"].rpartition(": ")
-    for commit, version in RELEASES.items():
-        peer = peer.replace(commit, version)
+    if RATIO_ONLY.search(row["name"]):
+        return ["", peer or figure, _rounded(row["ratio"])]
     against = f"{peer}{colon}{_all_rounded(figure)}" if colon else figure
-    return [f"{_rounded(row['value'])} {row['unit']}", against, _rounded(row["ratio"])]
+    spread = f" ({' to '.join(map(_rounded, row['spread']))})" if "spread" in row else ""
+    return [f"{_rounded(row['value'])} {row['unit']}{spread}", against, _rounded(row["ratio"])]
 
 
 def _all_rounded(text: str) -> str:
@@ -163,7 +170,11 @@ def main() -> None:
     if run["commit"].endswith("+"):
         sys.exit("the run was made with uncommitted changes; commit them and measure again")
     for part in BLOCK.findall("".join(pages.values())):
-        if rows := [row for row in run["results"] if row["part"] == part]:
+        if rows := [
+            row
+            for row in run["results"]
+            if row["part"] == part and not row["name"].endswith(UNRECORDED)
+        ]:
             runs[part] = run | {"results": rows}
             print(f"recorded {part}")
     pages = {path: filled(text, runs) for path, text in pages.items()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, TypeVar
 
 Figure = TypeVar("Figure")
@@ -24,9 +25,22 @@ def median_round(
     return ordered[(len(ordered) - 1) // 2]
 
 
+def median_rows(runs: Iterable[Iterable[Row]]) -> list[Row]:
+    """Return each row from the run with its median ratio or value, with the range of its values."""
+    by_name: dict[str, list[Row]] = {}
+    for row in chain.from_iterable(runs):
+        by_name.setdefault(row["name"], []).append(row)
+    found = []
+    for rows in by_name.values():
+        rows.sort(key=lambda row: row["ratio"] or row["value"] or 0)
+        values = [row["value"] for row in rows if row["value"] is not None]
+        spread = {"spread": [min(values), max(values)]} if len(values) > 1 else {}
+        found.append(rows[(len(rows) - 1) // 2] | spread)
+    return found
+
+
 def print_median_rows(one_round: Callable[[], Iterable[Row]]) -> None:
     """Run the rounds, and print each row from the one with its median ratio, or median value."""
     rounds = [list(one_round()) for _ in range(int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3")))]
-    for rows in zip(*rounds, strict=True):
-        ordered = sorted(rows, key=lambda row: row["ratio"] or row["value"])
-        print(json.dumps(ordered[(len(ordered) - 1) // 2]), flush=True)
+    for row in median_rows(rounds):
+        print(json.dumps(row), flush=True)

@@ -160,3 +160,15 @@ def test_a_row_shows_the_figures_and_the_ratio_of_one_round() -> None:
     median_round = load(BENCH / "support" / "rounds.py").median_round
     assert median_round([(3477, 3000), (4100, 3950), (3000, 3910)]) == (4100, 3950)
     assert median_round([(2, 1), (1, 1)]) == (1, 1)
+
+
+def test_a_table_has_the_median_run_its_spread_and_its_commit():
+    row = {"name": "x", "unit": "s", "against": "", "ratio": None}
+    runs = [[row | {"value": value}] for value in (30, 10, 20)]
+    rows = load(BENCH / "support" / "rounds.py").median_rows(runs)
+    table = load(BENCH.parent / "tools" / "record_figures.py").table
+
+    text = table({"machine": "m", "commit": "one", "results": rows})
+
+    assert "| x | 20 s (10 to 30) |" in text
+    assert "Measured at one on m." in text
