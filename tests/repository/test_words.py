@@ -1,4 +1,4 @@
-"""Names and leftovers that have no place in the house."""
+"""Names and leftovers that have no place in the codebase."""
 
 import ast
 import re

@@ -66,7 +66,7 @@ def read_quotas(path: Path) -> list[SignedQuota]:
     """Return the quotas of a file, one in hex a line; empty lines and #-lines are skipped.
 
     Raises:
-        InputError: it cannot be read, holds none, or a line is none.
+        InputError: the file cannot be read, has no quota, or has a line that is not a quota.
 
     """
     try:

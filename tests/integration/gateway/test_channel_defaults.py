@@ -32,7 +32,7 @@ def token(relay: Any, capsys: pytest.CaptureFixture[str]) -> str:
 def test_two_relays_with_nothing_set(
     new_node: Callable[[str], Any], capsys: pytest.CaptureFixture[str], size: int
 ) -> None:
-    """What one sends the other gets, and the sender knows it (trial t7)."""
+    """What one sends the other gets, and the sender knows it."""
     relays = [new_node(f"relay-{n}") for n in (1, 2)]
     for number, relay in enumerate(relays):
         relay.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}

@@ -305,7 +305,7 @@ def test_a_send_that_is_repeated_after_a_lost_answer_is_stored_once(stand, monke
 @pytest.mark.trial
 @pytest.mark.parametrize("segment_bytes", [16 * 1024, 102_400])
 def test_a_channel_over_one_gateway_tells_its_sender(stand: Stand, segment_bytes: int) -> None:
-    """With small segments and with the default ones a line and its `sent` arrive (trial t2)."""
+    """With small segments and with the default ones a line and its `sent` arrive."""
     token = stand.token("read", "publish")
     segments = SegmentationConfig(segment_size_bytes=segment_bytes)
 

@@ -27,7 +27,7 @@ POLICY = default_policy(PARENT).policy_hash
 
 
 def test_a_lane_s_rules_reach_a_running_validator(new_node: Callable[[str], NodeProcess]) -> None:
-    """Time goes on, a gap is parked, a strange namespace is told (trial t1)."""
+    """Time goes on, a gap is parked, a strange namespace is told."""
     node = new_node("validator")
     node.sections["gossip"]["role"] = "validator"
     runtime = node.start()
@@ -69,7 +69,7 @@ def test_a_clock_that_stepped_back_does_not_take_a_lane_with_it(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:
-    """`luxrelay publish` twice, 20 s back between them: both stored, in order (trial t5)."""
+    """`luxrelay publish` twice, 20 s back between them: both stored, in order."""
     runtime = new_node("relay").start()
     key = tmp_path / "key.pem"
     assert main(["keys", "new", str(key)]) == 0

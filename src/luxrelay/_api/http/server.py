@@ -66,7 +66,8 @@ class GatewayPort:
         """Keep the parts, ``bodies`` may be shared; `run` opens the port.
 
         ``tls`` returns the certificate for each new connection.
-        ``pace`` is how many times as long this machine takes as the one of the prices.
+        ``pace`` scales the CPU time that is charged to a caller: it returns 2 on a machine that
+        is half as fast as the one on which those costs were measured.
         """
         self._tls = tls
         self._pace = pace

@@ -123,7 +123,8 @@ class StoreSink:
         """Return what a peer's head is compared with, if `heads` has no messages of its lane."""
         head = self._store.head(theirs.namespace_id)
         if not head.latest_seq:
-            # The peer only remembers it. Readers are warned of the ends that this relay lacks.
+            # A peer may still list a lane whose messages it has deleted. Once that lane is older
+            # than our horizon, count it as equal, or readers would be warned of a missing end.
             horizon_ms = self._store.horizon_ms(theirs.parent_id, now_ms)
             return theirs if not theirs.reach and 0 < theirs.newest_ms <= horizon_ms else None
         own = head.answer(None)  # an unlisted one keeps evicted messages from being fetched again

@@ -42,8 +42,9 @@ class NamespaceTable:
     pattern: str = setting("", key="namespace.pattern", check=text(0, NAME_BYTES_MAX))
     """Carries every topic whose name matches, as an alternative to content_topic: `*` is one part
     of the path, a last `**` the rest. Such topics have the default open policy and no gossip mesh,
-    and travel between relays that list each other in gossip.peers. A topic's own table comes
-    first. Of the other keys, quota_bytes and ttl_ms apply."""
+    and travel between relays that list each other in gossip.peers, and to the members of a
+    consortium if they are shared. A topic's own table comes first.
+    Of the other keys, quota_bytes and ttl_ms apply."""
     policy_hash: str = setting(
         "",
         key="namespace.policy_hash",

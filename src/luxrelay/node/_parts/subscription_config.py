@@ -50,7 +50,7 @@ def headers_only_of(config: NodeConfig) -> frozenset[NamespaceId]:
 def followed_topics(config: NodeConfig, namespaces: Iterable[NamespaceId]) -> tuple[str, ...]:
     """Return every topic a node follows: the global ones, then one for each of its namespaces.
 
-    Without those whose headers ``headers/global`` brings.
+    A namespace with ``headers_only`` gets no topic, since ``headers/global`` carries its headers.
     """
     unheard = headers_only_of(config)
     own = [topic_for_namespace(config.network, each) for each in namespaces if each not in unheard]

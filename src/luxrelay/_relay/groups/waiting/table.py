@@ -37,7 +37,8 @@ from luxrelay.bus.seq_ranges import SeqRanges
 CACHE_KIB: Final = 1024
 """All that a table keeps in memory, however many rows it has."""
 FINISHED_MAX: Final = 4 * 1024 * 1024
-"""Finished slots. The jobs of an absent peer follow the last that it sent, so the earliest stay."""
+"""Most finished slots that are remembered. The earliest are kept, because a peer that returns
+after an absence offers its jobs again from where it stopped."""
 _LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 _SCHEMA: Final = (
     "CREATE TABLE version (identity, newest, oldest, syncs)",

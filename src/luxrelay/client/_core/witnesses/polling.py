@@ -77,7 +77,8 @@ class WitnessPoll:
         scopes: list[NamespaceId | str] = [*reader.topics, *reader.patterns]
         pages = 0
         while account.listing is not None:
-            (number, cursor), account.listing = account.listing, (0, "")  # after a failure
+            # Reset first, so that the listing starts over if this request fails.
+            (number, cursor), account.listing = account.listing, (0, "")
             heads, following = list[Head](), ""
             with suppress(ClientRefusedError):  # the token may allow the other scopes
                 heads, following = await probe.heads(scopes[number], cursor, HEADS_PER_PAGE)
