@@ -390,6 +390,8 @@ def test_pyspark_4_0_finds_a_restart_after_its_own(relay, monkeypatch, seqs, tim
 
     def run():
         reader, found = stream.reader(), []
+        if stream.offset:
+            reader.partitions(stream.offset, stream.offset)  # Spark announces its checkpoint
         while (end := dict(reader.latestOffset())) != stream.offset:
             found += rows(reader, reader.partitions(stream.offset or reader.initialOffset(), end))
             stream.offset = end
@@ -496,6 +498,7 @@ def test_pyspark_4_0_fails_the_first_batch_after_such_a_loss(relay, monkeypatch)
     lose(relay, 4, 5)
     monkeypatch.setattr(pyspark, "__version__", "4.0.1")
     reader = stream.reader()
+    reader.partitions(stream.offset, stream.offset)
 
     with pytest.raises(ArchiveError, match="4 to 5"):
         reader.partitions(stream.offset, reader.latestOffset())
@@ -546,4 +549,4 @@ def test_a_checkpoint_of_0_2_0_warns_only_when_its_lanes_are_forgotten(relay, ti
 @pytest.mark.parametrize("given", [None, "raw", "messages"])
 def test_a_read_without_the_option_rows_warns(relay, given, caplog):
     Stream(relay, rows=given).reader()
-    assert ("Give rows=messages" in caplog.text) == (given is None)
+    assert ("give rows=records" in caplog.text) == (given is None)

@@ -31,6 +31,7 @@ from luxrelay.archive.source.relays import (
     Copies,
     due_ms,
     is_whole,
+    size_of,
     timestamp_of,
 )
 from luxrelay.errors import SyncRemoteError
@@ -56,6 +57,14 @@ class Passage(NamedTuple):
     """Ranges up to ``last`` whose payloads no relay has."""
 
 
+class Measures(NamedTuple):
+    """What decides whether a message fits into a micro-batch."""
+
+    size_bytes: int
+    signed_ms: int
+    received_ms: int
+
+
 @dataclass(slots=True)
 class Arrivals:
     """The messages of one range that any of the relays has."""
@@ -68,12 +77,16 @@ class Arrivals:
     """Messages that are missing up to this sequence will never arrive."""
     bare_due: dict[int, list[int]] = field(default_factory=dict)
     """For each header without a payload: that time by its sender's clock, and by each relay's."""
+    measures: dict[int, Measures] = field(default_factory=dict)
 
     def note(self, messages: Iterable[WireMessage], patience_ms: int) -> None:
         """Record the messages that a relay served."""
         for message in messages:
             seq, due = message.seq, due_ms(message, patience_ms)
             self.due[seq] = min(due, self.due.get(seq, due))
+            self.measures[seq] = Measures(
+                size_of(message), timestamp_of(message), message.received_at
+            )
             if not is_whole(message):
                 self.bare_due.setdefault(seq, [timestamp_of(message) + patience_ms]).append(due)
             elif seq <= self.span.last:
@@ -82,6 +95,7 @@ class Arrivals:
     def add(self, other: Arrivals) -> None:
         """Record what one more relay has."""
         self.whole |= other.whole
+        self.measures = other.measures | self.measures
         both = {x: min(self.due[x], other.due[x]) for x in self.due.keys() & other.due.keys()}
         self.due |= other.due | both
         for seq, (signed, *dues) in other.bare_due.items():
@@ -216,6 +230,7 @@ class ArrivalFinder:
             for (each, _), *answers in zip(common, *asked.values(), strict=True) if relays else ():
                 each.whole = set.intersection(*(x.arrivals.whole for x in answers))
                 each.due = {seq: answers[0].arrivals.due[seq] for seq in each.whole}
+                each.measures = {seq: answers[0].arrivals.measures[seq] for seq in each.whole}
 
     def _ask(
         self, asked: Mapping[str, list[_Question]], now_ms: int | None, verifier: Verifier | None

@@ -18,7 +18,8 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 
-from luxrelay.archive.source._arrivals import ArrivalFinder
+from luxrelay.archive.source._arrivals import ArrivalFinder, Arrivals, Measures
+from luxrelay.archive.source._batch_size import candidates, cut_to_bytes
 from luxrelay.archive.source._losses import data_loss
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position
 from luxrelay.archive.source._survey import Survey
@@ -52,6 +53,11 @@ class BatchEnd:
     """Sequences that the batch may still take; None for all."""
     waiting: set[str] = field(default_factory=set)
     """Lanes that stand at an obstacle; those that are given are not looked at."""
+    bytes_max: int | None = None
+    """The limit in bytes, which needs one in sequences beside it."""
+    _late_bytes: int = 0
+    _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
+    """Of the messages that the batch reads in order, by lane and sequence."""
 
     def position(
         self,
@@ -83,6 +89,10 @@ class BatchEnd:
         # With failOnDataLoss=false they become owed, so that a later strict run does not fail.
         self._refuse_loss(deleted)
         lasts, passed = self._advance(begin | {x.namespace.hex(): x.last for x in deleted}, target)
+        if ends := self._earlier_ends():
+            passed, lasts = beside(passed, spans_between(ends, lasts)), lasts | ends
+            lasts = {name: last for name, last in lasts.items() if last or name in begin}
+            self.waiting -= ends.keys()  # they have not reached their obstacles
         passed = joined([*passed, *deleted])
         selection = self.options.scope, self.options.pattern_texts, self.survey.reach.keys()
         end = replace(start.selecting(*selection), lasts=lasts)
@@ -130,11 +140,35 @@ class BatchEnd:
                 awaited = []  # the relays have forgotten the lane
             whole = [Span(name, seq, seq) for seq in sorted(found.whole)]
             expired += beside([found.span], [*awaited, *whole])
-            if self.room is not None:
-                awaited += whole[self.room :]
-                self.room = max(0, self.room - len(whole))
             kept += awaited
+            kept += [x for x in whole if not self._takes_late(found.measures[x.first])]
         return kept, expired
+
+    def _takes_late(self, message: Measures) -> bool:
+        """Return whether an owed message that has come fits into the batch, and count it if so."""
+        size = self._late_bytes + message.size_bytes
+        if self.bytes_max is not None and self._late_bytes and size > self.bytes_max:
+            self.room = 0
+        if self.room == 0:
+            return False
+        self.room, self._late_bytes = self.room and self.room - 1, size
+        return True
+
+    def _measure(self, found: Arrivals, last: int) -> None:
+        taken = {seq: x for seq, x in found.measures.items() if found.span.first <= seq <= last}
+        self._measures.setdefault(found.span.namespace.hex(), {}).update(taken)
+
+    def _earlier_ends(self) -> Offsets:
+        if self.bytes_max is None:
+            return {}
+        room, least = self.bytes_max - self._late_bytes, 0 if self._late_bytes else 1
+        return cut_to_bytes(self.options, self._measures, room, least)
+
+    def _may_exceed(self, spans: Sequence[Span]) -> bool:
+        """Return whether the lanes of some spans have more bytes stored than the batch takes."""
+        heads = self.survey.by_lane({span.namespace.hex() for span in spans}).values()
+        stored = sum(max(head.size_bytes for head in each) for each in heads)
+        return self.bytes_max is not None and stored > self.bytes_max
 
     def _advance(self, begin: Offsets, target: Offsets) -> tuple[Offsets, list[Span]]:
         """Return the last sequences of the batch, and what it passes unread."""
@@ -149,12 +183,15 @@ class BatchEnd:
             }
             spans = spans_between(lasts, self._shares(lasts, going))
             if self.options.heads == "latest":
+                for found in self.finder.arrivals(spans) if self._may_exceed(spans) else ():
+                    self._measure(found, found.span.last)
                 return lasts | {span.namespace.hex(): span.last for span in spans}, passed
             waiting = len(self.waiting)
             for found in self.finder.arrivals(spans, self.now_ms):
                 name = found.span.namespace.hex()
                 passage = found.passage(self.now_ms, is_final=is_final)
                 last = min(passage.last, target[name])
+                self._measure(found, last)
                 if last >= found.span.first:
                     lasts[name] = last
                 if last < found.span.last:
@@ -174,6 +211,10 @@ class BatchEnd:
             name: max(lasts.get(name, 0), self._before_first(name, last - 1))
             for name, last in target.items()
         }
+        backlog = {name: last - start[name] for name, last in target.items()}
+        if self.room is not None and self.bytes_max is not None:
+            heads = self.survey.by_lane(backlog.keys())
+            self.room = min(self.room, candidates(backlog, heads, self.bytes_max))
         if self.room is None or self.options.deliver == "tasks":
             # `ingest` has no watermark, and equal shares keep a busy lane from delaying the others.
             end = advance(start, target, self.room)

@@ -1,85 +1,59 @@
 """The stream's reader for PySpark 4.0 and 4.1, which ask for an end without naming the start.
 
-A micro-batch therefore reads up to the heads, whatever its size. After a restart the reader learns
-the checkpoint only when the first micro-batch is planned, so that batch may end below its start if
-relays are behind. The reader remembers the furthest offsets it has seen, reads nothing below them,
-and ends the next micro-batch there or later.
+The start is the end of the batch before. After a restart, Spark announces the newest end in its
+checkpoint by calling ``partitions(end, end)`` first. That batch may not have been committed, and
+Spark then asks for it again with its own start.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
-from luxrelay.archive.source._bounds import LATEST
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source.offsets import Offsets
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.source._pyspark import ReadAllAvailable
+from luxrelay.errors import ArchiveError
 
-if TYPE_CHECKING:
-    import pyarrow as pa
-
-
-class _CurrentStreamReader(Protocol):
-    """A stream's reader as PySpark 4.2 calls it."""
-
-    def initialOffset(self) -> Offsets: ...  # noqa: N802
-    def latestOffset(self, start: Offsets, limit: None) -> Offsets: ...  # noqa: N802
-    def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]: ...
-    def with_restarts(self, start: Offsets, end: Offsets) -> Offsets: ...
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]: ...
+Offset = dict[str, Any]
 
 
 class OlderStreamReader(DataSourceStreamReader):
-    """Adapts a reader of PySpark 4.2; the offsets in a checkpoint are the same.
+    """Adapts any reader of PySpark 4.2; the offsets in a checkpoint are the same.
 
     Args:
         reader: Plans and reads.
-        floor: Offsets below which the query never reads.
+        limits_first: Whether the reader's limit applies to the first batch of a run too. These
+            versions run only that one under ``availableNow``, and do not name their trigger.
 
     """
 
-    def __init__(self, reader: _CurrentStreamReader, floor: Offsets) -> None:
-        self._reader = reader
-        self._reached = dict(floor)
-        self._planned: Offsets = {}
-        self._first: tuple[Offsets, Offsets] | None = None
+    def __init__(self, reader: DataSourceStreamReader, *, limits_first: bool = True) -> None:
+        self._reader, self._is_limited = reader, limits_first
+        self._reached: Offset | None = None
 
-    def initialOffset(self) -> Offsets:  # noqa: N802  # PySpark's name
+    def initialOffset(self) -> Offset:  # noqa: N802  # PySpark's name
         """Return where the first run begins."""
-        first = self._reader.initialOffset()
-        if first == LATEST:
-            self._reader.latestOffset(first, None)  # refuses an unknown topic
-        return first
+        return self._reader.initialOffset()
 
-    def latestOffset(self) -> Offsets:  # type: ignore[override]  # noqa: N802  # PySpark 4.0's
-        """Return the heads, and no offset below one that was seen before."""
-        self._reached = self._reader.latestOffset(self._reached, None)
-        self._reached.pop("lost", None)  # after a restart it would count what was read before
-        return self._reached
+    def latestOffset(self) -> Offset:  # type: ignore[override]  # noqa: N802  # PySpark 4.0's
+        """Return the end of the next micro-batch."""
+        start = self.initialOffset() if self._reached is None else self._reached
+        limit = self._reader.getDefaultReadLimit() if self._is_limited else ReadAllAvailable()
+        self._reached, self._is_limited = self._reader.latestOffset(start, limit), True
+        return dict(self._reached)
 
-    def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]:
+    def partitions(self, start: Offset, end: Offset) -> Sequence[InputPartition]:
         """Return the tasks of a micro-batch; Spark may ask more than once."""
-        if start == LATEST:
-            self._reached = _union(self._reached, end)
-            return []
-        if self._first is None:  # its end was planned without the checkpoint
-            self._first = end, self._reader.with_restarts(start, end)
-        first = end == self._first[0]
-        end = self._first[1] if first else end
-        # The first end is in the checkpoint without its restarts, and they are not to come twice.
-        start = self._first[1] if start == self._first[0] else start
-        self._planned = _union(self._planned, start)
-        self._reached = _union(self._reached, end)
-        if first:
-            self._reached = _union(self._reached, start)
-        return self._reader.partitions(self._planned, end)
+        if self._reached is None:
+            self._reached = dict(end)
+        elif start == end != self._reached:
+            what = "Spark has asked for the end of a batch before it named its checkpoint"
+            hint = "switch spark.sql.streaming.triggerAvailableNowWrapper.enabled off"
+            raise carry(ArchiveError(what, where="source luxrelay", hint=hint))
+        return self._reader.partitions(start, end)
 
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+    def read(self, partition: InputPartition) -> Iterator[Any]:
         """Yield the rows of one task as Arrow batches."""
         return self._reader.read(partition)
-
-
-def _union(one: Offsets, other: Offsets) -> Offsets:
-    return Position.parse(one).union(Position.parse(other)).offset()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from statistics import median_low
 from typing import Final
 
 import pyarrow as pa
@@ -16,6 +15,7 @@ from pyspark.sql.datasource import (
 
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_TIMESTAMP_MS
+from luxrelay.archive.source._batch_size import average_bytes
 from luxrelay.archive.source._contests import Offer, fetched
 from luxrelay.archive.source._late_contents import (
     NewContests,
@@ -38,7 +38,6 @@ from luxrelay.archive.source.options import PARTITIONS_MAX, SourceOptions
 from luxrelay.archive.source.relays import Copies
 from luxrelay.archive.source.task_source import Planned, deliver, read_ahead
 from luxrelay.bus.seq_ranges import inside
-from luxrelay.sync.rpc.config import MESSAGE_BYTES_MAX
 
 _SIGNATURE_BYTES: Final = 4_096
 """Reading and writing this many bytes costs a task about as much as checking one signature."""
@@ -131,9 +130,7 @@ def _split_by_bytes(
     """Return the ranges of each task, by the average size of a message in each lane."""
     sizes = {}
     for name, heads in survey.by_lane({span.namespace.hex() for span in spans}).items():
-        # The median, so that one relay cannot ask for a thousand tasks.
-        averages = [head.size_bytes // head.messages for head in heads if head.messages]
-        sizes[bytes.fromhex(name)] = min(median_low(averages or [0]), MESSAGE_BYTES_MAX)
+        sizes[bytes.fromhex(name)] = average_bytes(heads)
     total = sum(span.size * sizes.get(span.namespace, 0) for span in spans)
     count = -(-total // options.task_bytes) if options.task_bytes else 0
     weights = {name: 1 + size // _SIGNATURE_BYTES for name, size in sizes.items()}

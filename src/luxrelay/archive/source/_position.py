@@ -219,35 +219,6 @@ class Position:
         behind = spans_between(self.lasts, start.lasts)
         return beside(start.owed, [*self.owed, *behind])
 
-    def union(self, other: Position) -> Position:
-        """Return the position that has read what either has."""
-        mine, theirs = self._outside(other), other._outside(self)
-        owed = beside(mine.owed, theirs.new_since(Position()))
-        owed += beside(theirs.owed, mine.new_since(Position()))
-        return replace(
-            theirs if other.scope or other.patterns else mine,
-            lasts=_greater(mine.lasts, theirs.lasts),
-            owed=tuple(joined(owed)),
-            late={**self.late, **other.late},
-            read={**self.read, **other.read},
-            lost=max(self.lost, other.lost),
-            dates=_greater(mine.dates, theirs.dates),
-            policies=_greater(self.policies, other.policies),
-            restarts={**mine.restarts, **theirs.restarts},
-            horizon_ms=max(self.horizon_ms, other.horizon_ms),
-            complete_ms=max(self.complete_ms, other.complete_ms),
-            missed=max(filter(None, (self.missed, other.missed)), default=None),
-            unconfirmed=tuple(joined([*mine.unconfirmed, *theirs.unconfirmed])),
-        )
-
-    def _outside(self, other: Position) -> Position:
-        """Return it without the lanes that the other has dropped, and with its later restarts."""
-        further = other.horizon_ms > self.horizon_ms
-        dropped = self.lasts.keys() - other.lasts.keys() if further else set()
-        kept = self.without({x for x in dropped if self.dates.get(x, 0) <= other.horizon_ms})
-        later = {x: y for x, y in other.restarts.items() if self.dates.get(x, 0) <= y.since_ms}
-        return kept.restarted(later)
-
     def matching(self, patterns: frozenset[str]) -> AbstractSet[str]:
         """Return the lanes that are known to match one of some patterns."""
         return (
@@ -289,7 +260,3 @@ class Position:
             return Newness.KNOWN if parent == name else Newness.UNSURE
 
         return {name: of(name, parent) for name, parent in parents.items()}
-
-
-def _greater(one: Mapping[str, int], other: Mapping[str, int]) -> dict[str, int]:
-    return {**one, **{name: max(value, one.get(name, 0)) for name, value in other.items()}}

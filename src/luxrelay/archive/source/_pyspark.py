@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pyspark
 
@@ -11,6 +11,7 @@ from luxrelay.archive.jvm_errors import carry
 from luxrelay.errors import ArchiveError
 
 __all__ = [
+    "ReadAllAvailable",
     "ReadLimit",
     "ReadMaxFiles",
     "ReadMaxRows",
@@ -56,14 +57,21 @@ else:
 
 if TYPE_CHECKING or has_pyspark(READ_LIMITS):
     from pyspark.sql.streaming.datasource import (
+        ReadAllAvailable,
         ReadLimit,
         ReadMaxFiles,
         ReadMaxRows,
         SupportsTriggerAvailableNow,
     )
 else:
-    # Only so that the readers can be defined: an older Spark never passes or asks for these.
-    ReadLimit, ReadMaxFiles, ReadMaxRows, SupportsTriggerAvailableNow = (
+    # An older Spark knows none of these; `_older_stream` passes the limits in its place.
+    ReadAllAvailable, ReadLimit, SupportsTriggerAvailableNow = (
         type(name, (), {})
-        for name in ("ReadLimit", "ReadMaxFiles", "ReadMaxRows", "SupportsTriggerAvailableNow")
+        for name in ("ReadAllAvailable", "ReadLimit", "SupportsTriggerAvailableNow")
     )
+
+    class ReadMaxFiles(NamedTuple):
+        max_files: int
+
+    class ReadMaxRows(NamedTuple):
+        max_rows: int

@@ -1,9 +1,9 @@
 """The planner of a stream.
 
 It asks every relay for its heads and splits them into ranges, with at most ``maxRowsPerTrigger``
-rows per micro-batch, the oldest first, unless Spark asks for ``ReadAllAvailable``. An empty range
-gets no partition. A lane waits at a missing message or payload, for ``holePatienceMs``, while the
-others go on (`_batch_end`).
+rows and ``maxBytesPerTrigger`` bytes per micro-batch, the oldest first, unless Spark asks for
+``ReadAllAvailable``. An empty range gets no partition. A lane waits at a missing message or
+payload, for ``holePatienceMs``, while the others go on (`_batch_end`).
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return first.offset()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
-        """Return the limit of a micro-batch, which counts the rows of all relays."""
+        """Return the limit of a micro-batch; the one in bytes applies whenever this does."""
         return ReadMaxRows(self._options.rows_max)
 
     def latestOffset(self, start: dict[str, int], limit: ReadLimit | None) -> dict[str, int]:  # noqa: N802
@@ -269,8 +269,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             fixed = self._end.reach
             target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
         self._available = target
-        copies = len(options.relays) if options.read_mode == "all" else 1
-        room = max(1, limit.max_rows // copies) if isinstance(limit, ReadMaxRows) else None
+        room, bytes_max = _limits(options, limit)
         retry = bool(self._end) or began >= self._retry_at
         waiting = set() if retry else self._waiting
         # `ingest` needs no proof of each message: its account finds what a batch has lacked.
@@ -279,7 +278,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         horizon = self._surveyor.horizon
         horizon_ms = horizon.horizon_ms if horizon and survey.tell_horizons else 0
         now_ms, horizon_ms = time.time_ns() // 1_000_000, 0 if survey.down else horizon_ms
-        batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting)
+        batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting, bytes_max)
         with carried():
             newness, deleted = self._newness(start, survey), self._deleted(begin, survey)
             end = batch.position(begin, target, newness, retry=retry, deleted=deleted)
@@ -510,6 +509,16 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if warning and warning != self._warned.get(subject):
             _LOG.warning("source luxrelay: %s", warning)
         self._warned[subject] = warning
+
+
+def _limits(options: SourceOptions, limit: ReadLimit | None) -> tuple[int | None, int | None]:
+    """Return the sequences and bytes of a micro-batch, counting each message once."""
+    if not isinstance(limit, ReadMaxRows):
+        return None, None
+    copies = len(options.relays) if (options.rows, options.read_mode) == ("raw", "all") else 1
+    # The tasks of `ingest` join the copies before Spark sees their payloads.
+    bytes_max = options.bytes_max // (copies if options.deliver == "rows" else 1)
+    return max(1, limit.max_rows // copies), bytes_max
 
 
 def _has_rows(start: Position, end: Position) -> bool:

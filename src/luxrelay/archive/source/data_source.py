@@ -64,6 +64,7 @@ __all__ = [
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _KEPT: Final = "luxrelay.options"
 """Key of a table's options in the metadata of its first column."""
+_LIMITS: Final = frozenset({"maxrowspertrigger", "maxbytespertrigger"})
 _OF_SINK: Final = frozenset({"keyfile", "gateway", "topic"})
 """Options that only a write has; it reports their mistakes in its own terms."""
 
@@ -119,11 +120,14 @@ class LuxRelaySource(DataSource):
         reader = RelayStreamReader(options, chosen_columns(options, schema))
         if has_pyspark(READ_LIMITS):
             return reader
-        if "maxrowspertrigger" in self._given_for(schema):
-            hint = "leave the option out; a micro-batch then reads all that is new"
-            require_pyspark(READ_LIMITS, "maxRowsPerTrigger", hint)
-        floor = {} if isinstance(options.starting, str) else options.starting
-        return OlderStreamReader(reader, floor)
+        # By default, a run with availableNow must read everything in its only micro-batch.
+        limits_first = bool(_LIMITS & self._given_for(schema).keys())
+        if limits_first:
+            _LOG.warning(
+                "source luxrelay: before PySpark 4.2 the trigger availableNow runs one micro-batch,"
+                " which the given limit may end early; processAllAvailable() reads a whole backlog"
+            )
+        return OlderStreamReader(reader, limits_first=limits_first)
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         """Return a writer that publishes the rows of a batch."""
@@ -143,11 +147,12 @@ class LuxRelaySource(DataSource):
     def _options_for(self, schema: StructType | None) -> SourceOptions:
         given = self._given_for(schema)
         options = SourceOptions.parse(given)
-        if "rows" not in given and options.deliver == "rows":
+        if "rows" not in given and options.rows == "raw" and options.deliver == "rows":
             _LOG.warning(
                 "source luxrelay: without the option rows, each relay's copy of a message is a row,"
-                " unverified and with its envelope. Give rows=messages for each message once, or"
-                " rows=raw to keep this"
+                " unverified and with its envelope. Name the topics with subscribe or"
+                " subscribePattern, or give rows=records, for each verified record once; rows=raw"
+                " keeps this"
             )
         return options
 

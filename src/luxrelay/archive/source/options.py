@@ -11,6 +11,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
+from itertools import combinations
 from pathlib import Path
 from typing import Any, Final, Literal
 from uuid import uuid4
@@ -39,19 +40,19 @@ PATH_CHARS_MAX: Final = 4_096
 PATIENCE_MAX_MS: Final = 86_400_000
 ROWS_MAX: Final = 10_000_000
 """Upper bound of maxRowsPerTrigger, rows."""
+_BATCH_BYTES: Final = 256 * 1024 * 1024
 TIMEOUT_MIN_MS: Final = 100
 TIMEOUT_MAX_MS: Final = 600_000
 
 _EXCLUSIVE: Final = (
-    ("topics", "namespaces"),
-    ("topicPattern", "topics"),
-    ("topicPattern", "namespaces"),
+    *combinations(("subscribe", "subscribePattern", "topicPattern", "topics", "namespaces"), 2),
     ("startingTimestamp", "startingOffsets"),
 )
 _VERIFIED: Final = ("messages", "records")
 _OF_MESSAGES: Final = ("boundNetwork", "includeAttributes", "owners")
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
+_REGULAR_EXPRESSION: Final = re.compile(r"\.[*+]|^\^|\$$|[|\\]|\[.+\]")
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[^\s:,/]+):[0-9]{1,5}")
 
 ReadMode = Literal["all", "any"]
@@ -91,7 +92,7 @@ class SourceOptions:
     bound_network: str = ""
     """``boundNetwork``: with ``rows=messages``, the network whose signatures are bound."""
     rows_max: int = 200_000
-    """``maxRowsPerTrigger``: rows of one micro-batch, all relays together; 1 to 10,000,000."""
+    """``maxRowsPerTrigger``: messages of a micro-batch, or raw rows of all relays; up to 10^7."""
     read_mode: ReadMode = "all"
     """``readMode``: ``all`` reads each relay, so that copies are counted; ``any`` reads one relay
     a range and the next one when it fails."""
@@ -155,6 +156,8 @@ class SourceOptions:
     """The same in all tasks of one read, so that a process gives each warning once."""
     owners: tuple[tuple[str, bytes], ...] = ()
     """``owners``: topics, each with the address of the owner whose policy says who may write."""
+    bytes_max: int = _BATCH_BYTES
+    """``maxBytesPerTrigger``: bytes of a micro-batch, which always has at least one message."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -198,20 +201,14 @@ class SourceOptions:
                 where="source luxrelay",
                 hint="give host:port; a table keeps its OPTIONS only when created without columns",
             )
-        for one, other in _EXCLUSIVE:
-            if one.lower() in given and other.lower() in given:
-                raise _wrong(one, given[one.lower()], f"either {one} or {other}")
-        for option in _OF_MESSAGES:
-            of_ingest = option == "boundNetwork" and given.get("deliver") == "tasks"
-            if given.get("rows") not in _VERIFIED and option.lower() in given and not of_ingest:
-                raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
-        if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
-            raise _wrong("deliver", "tasks", "it with rows=raw")
+        if given.keys() & {"subscribe", "subscribepattern"}:
+            given.setdefault("rows", "records")
+        _check_combinations(given)
         values: dict[str, object] = {"task_bytes": 0} if "numpartitions" in given else {}
         for key, value in given.items():
             option, parser = _PARSERS[key]
             values.update(parser(option, value))
-        if "topics" in given:
+        if given.keys() & {"topics", "subscribe"}:
             values.setdefault("fail_on_unknown", True)
         known_fields = {entry.name for entry in fields(cls)}
         assert set(values) <= known_fields
@@ -219,6 +216,18 @@ class SourceOptions:
         _check_files(given, parsed.relays)
         _check_owners(parsed)
         return parsed
+
+
+def _check_combinations(given: Mapping[str, str]) -> None:
+    for one, other in _EXCLUSIVE:
+        if one.lower() in given and other.lower() in given:
+            raise _wrong(one, given[one.lower()], f"either {one} or {other}")
+    for option in _OF_MESSAGES:
+        of_ingest = option == "boundNetwork" and given.get("deliver") == "tasks"
+        if given.get("rows") not in _VERIFIED and option.lower() in given and not of_ingest:
+            raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
+    if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
+        raise _wrong("deliver", "tasks", "it with rows=raw")
 
 
 def _check_files(given: Mapping[str, str], relays: tuple[str, ...]) -> None:
@@ -233,7 +242,7 @@ def _check_owners(options: SourceOptions) -> None:
     for name, _ in options.owners:
         is_matched = "*" not in name and any(each.matches(name) for each in options.patterns)
         if not (is_matched or name in options.topics):
-            raise _wrong("owners", name, "only topics of topics or topicPattern, each by its name")
+            raise _wrong("owners", name, "only topics that are read, each by its name")
 
 
 def file_for(value: str, relay: str) -> Path | None:
@@ -373,6 +382,14 @@ def _patterns(option: str, value: str) -> dict[str, object]:
         raise ArchiveArgumentError(what, where="source luxrelay", hint=error.hint) from None
 
 
+def _subscribed_patterns(option: str, value: str) -> dict[str, object]:
+    # Kafka takes a regular expression here, which would match no topic and read as "no data".
+    if any(_REGULAR_EXPRESSION.search(each) for each in _names(option, value)):
+        expected = "a pattern such as /orders/*/paid or /orders/**, not a regular expression"
+        raise _wrong(option, value, expected)
+    return _patterns(option, value)
+
+
 def _namespaces(option: str, value: str) -> dict[str, object]:
     if value.strip() == "all":
         return {}
@@ -432,6 +449,13 @@ def _timestamp(option: str, value: str) -> dict[str, object]:
     return {"starting_ms": time_ms}
 
 
+def _size(option: str, value: str) -> dict[str, object]:
+    found = re.fullmatch(r"([0-9]{1,19}) ?(?:([kmgt])(?:i?b)?|b)?", value.strip().lower())
+    if not (found and int(found[1])):
+        raise _wrong(option, value, "a number of bytes above 0, or a size such as 64m or 2g")
+    return {"bytes_max": int(found[1]) * 1024 ** " kmgt".index(found[2] or " ")}
+
+
 def _network(option: str, value: str) -> dict[str, object]:
     if not value:
         raise _wrong(option, value, "the name of a network")
@@ -468,6 +492,8 @@ def _wrong(option: str, value: str, expected: str) -> ArchiveArgumentError:
 _TABLE: Final = (
     ("relays", _relays),
     ("namespaces", _namespaces),
+    ("subscribe", _topics),
+    ("subscribePattern", _subscribed_patterns),
     ("topics", _topics),
     ("topicPattern", _patterns),
     ("failOnUnknown", _Flag("fail_on_unknown")),
@@ -478,6 +504,7 @@ _TABLE: Final = (
     ("boundNetwork", _network),
     ("owners", _owners),
     ("maxRowsPerTrigger", _Number("rows_max", ROWS_MAX)),
+    ("maxBytesPerTrigger", _size),
     ("readMode", _ChoiceOption("read_mode", ("all", "any"))),
     ("heads", _ChoiceOption("heads", ("contiguous", "latest"))),
     ("holePatienceMs", _Number("hole_patience_ms", PATIENCE_MAX_MS)),

@@ -12,7 +12,7 @@ from luxrelay.bus import constants as c
 from luxrelay.gate import is_loopback
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
-from luxrelay.sync.rpc.config import SyncClientConfig
+from luxrelay.sync.rpc.config import MESSAGE_BYTES_MAX, SyncClientConfig
 from luxrelay.sync.rpc.tls import ClientTls
 
 CHUNK_ALONE: Final = 1_000
@@ -80,6 +80,13 @@ def is_whole(message: WireMessage) -> bool:
 def timestamp_of(message: WireMessage) -> int:
     """Return the timestamp in a message's header."""
     return int.from_bytes(message.header[c.OFFSET_TIMESTAMP :][:8], "big")
+
+
+def size_of(message: WireMessage) -> int:
+    """Return the bytes of a whole message, given its header."""
+    payload = int.from_bytes(message.header[c.OFFSET_BLOB_LEN : c.OFFSET_BLOB_LEN + 4], "big")
+    # Nothing here is verified, and a false length must not fill a micro-batch by itself.
+    return min(len(message.header) + payload + message.sidecar_len, 2 * MESSAGE_BYTES_MAX)
 
 
 def due_ms(message: WireMessage, patience_ms: int) -> int:

@@ -166,7 +166,7 @@ def test_a_stream_refuses_an_unknown_topic_and_an_end(caplog: pytest.LogCaptureF
 
 def test_a_backlog_of_messages_is_read_by_signing_time() -> None:
     """Topic /a was signed last."""
-    stream = source(maxRowsPerTrigger="12").streamReader(StructType())
+    stream = source(maxRowsPerTrigger="6").streamReader(StructType())
     end = stream.latestOffset(stream.initialOffset(), stream.getDefaultReadLimit())
     assert end == {A.hex(): 0, B.hex(): 3, C.hex(): 3}
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pyspark
 import pytest
+from pyspark.sql.streaming.datasource import ReadMaxRows
 from pyspark.sql.types import StructType
 
 from luxrelay.archive import ArchiveSession, register_source
-from luxrelay.archive.source.data_source import LuxRelaySource
+from luxrelay.archive.source.data_source import LuxRelaySource, RelayStreamReader
 from luxrelay.archive.source.segments import SegmentSource
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -20,14 +21,16 @@ def _older(monkeypatch):
 
 
 class Query:
-    """Spark's loop: the end first, then the start."""
+    """Spark's loop: it announces the newest logged end, and repeats an uncommitted batch."""
 
-    def __init__(self, checkpoint=None, **options):
+    def __init__(self, checkpoint=None, uncommitted=None, **options):
         self.reader = LuxRelaySource({"relays": "a:1,b:1"} | options).streamReader(StructType())
-        self.offset = checkpoint
+        self.offset, self.uncommitted = checkpoint, uncommitted
+        if logged := uncommitted or checkpoint:
+            assert self.reader.partitions(logged, logged) == []
 
     def batch(self):
-        end = self.reader.latestOffset()
+        end, self.uncommitted = self.uncommitted or self.reader.latestOffset(), None
         start = self.reader.initialOffset() if self.offset is None else self.offset
         self.reader.partitions(start, end)  # Spark plans a batch more than once
         parts, self.offset = self.reader.partitions(start, end), end
@@ -61,6 +64,40 @@ def test_relays_behind_the_checkpoint_cause_no_repetition(memory_relays, forge):
     assert query.offset == {NS.hex(): 4, OTHER.hex(): 1}
 
 
+@pytest.mark.parametrize("committed", [0, 1, 2])
+def test_an_interrupted_batch_is_delivered_after_any_restarts(memory_relays, forge, committed):
+    memory_relays.put("a:1", *(forge(NS, seq) for seq in range(1, 9)))
+    options = {"relays": "a:1", "maxRowsPerTrigger": "2"}
+    query = Query(**options)
+    batches = [query.batch() for _ in range(committed)]
+    logged = query.reader.latestOffset()
+    Query(query.offset, logged, **options).batch()  # this run fails as well
+
+    query = Query(query.offset, logged, **options)
+    batches += iter(query.batch, [])
+
+    assert batches == [[(NS, seq), (NS, seq + 1)] for seq in (1, 3, 5, 7)]
+
+
+def test_default_limits_spare_the_batch_that_may_be_the_only_one(memory_relays, forge, monkeypatch):
+    monkeypatch.setattr(RelayStreamReader, "getDefaultReadLimit", lambda _: ReadMaxRows(2))
+    memory_relays.put("a:1", *(forge(NS, seq) for seq in range(1, 6)))
+    query = Query(relays="a:1")
+    assert len(query.batch()) == 5
+
+    memory_relays.put("a:1", *(forge(NS, seq) for seq in range(6, 11)))
+    assert [len(each) for each in iter(query.batch, [])] == [2, 2, 1]
+
+
+def test_an_end_that_was_planned_before_the_checkpoint_was_named_is_refused(memory_relays, forge):
+    memory_relays.put("a:1", forge(NS, 1))
+    reader = Query().reader
+    reader.latestOffset()
+
+    with pytest.raises(ArchiveError, match="triggerAvailableNowWrapper"):
+        reader.partitions({NS.hex(): 3}, {NS.hex(): 3})
+
+
 def test_starting_offsets_hold(memory_relays, forge):
     for relay in ("a:1", "b:1"):
         memory_relays.put(relay, forge(NS, 1))
@@ -79,7 +116,6 @@ def test_what_is_lacking_names_both_versions(monkeypatch, tmp_path):
     filtering = LuxRelaySource({"relays": "a:1", "pushFilters": "true"})
     for needed, use in (
         ("4.1", lambda: filtering.reader(StructType())),
-        ("4.2", lambda: Query(maxRowsPerTrigger="5")),
         ("4.2", lambda: SegmentSource({"path": str(tmp_path)}).streamReader(StructType())),
         ("4.2", ArchiveSession),
         ("4.2", lambda: ArchiveSession.attach(None)),

@@ -112,3 +112,33 @@ def test_a_topic_is_named_with_its_prefix() -> None:
     for wrong, hint in (("topic:", "a topic of 1 to"), ("/chat/1/a", "topic:/chat/1/a")):
         with pytest.raises(ArchiveArgumentError, match=hint):
             SourceOptions.parse({"relays": "a:1", "namespaces": wrong})
+
+
+@pytest.mark.parametrize(
+    ("kafka", "own"), [("subscribe", "topics"), ("subscribePattern", "topicPattern")]
+)
+def test_the_names_of_kafka_give_records_unless_rows_says_otherwise(kafka: str, own: str) -> None:
+    def parse(name: str, **more: str) -> SourceOptions:
+        return SourceOptions.parse({"relays": "a:1", name: '["/a", "/b"]'} | more)
+
+    assert parse(kafka) == parse(own, rows="records")
+    assert parse(kafka, rows="raw") == parse(own)
+    assert parse(kafka, includeAttributes="true").include_attributes
+    with pytest.raises(ArchiveArgumentError, match=f"either {kafka} or topics"):
+        parse(kafka, topics="/c")
+
+
+@pytest.mark.parametrize("text", ["/orders/.*", "/orders/.+", "/a|/b", "/orders/[0-9]", "^/a"])
+def test_a_regular_expression_is_refused_and_does_not_read_nothing(text: str) -> None:
+    with pytest.raises(ArchiveArgumentError, match="not a regular expression"):
+        SourceOptions.parse({"relays": "a:1", "subscribePattern": text})
+
+
+def test_sizes_are_written_as_in_spark() -> None:
+    def size(text: str) -> int:
+        return SourceOptions.parse({"relays": "a:1", "maxBytesPerTrigger": text}).bytes_max
+
+    assert [*map(size, ["7", "2k", "3MB", "1 GiB"])] == [7, 2 << 10, 3 << 20, 1 << 30]
+    for wrong in ("0", "-1", "1.5g", "", "m"):
+        with pytest.raises(ArchiveArgumentError, match="such as 64m"):
+            size(wrong)
