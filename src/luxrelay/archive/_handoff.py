@@ -7,6 +7,9 @@ the relay may still fill. The next run sends a watermark that could not be sent,
 has lowered for a contested sequence. A relay before 0.3.0 keeps no holds, and gets a watermark
 of 0 for each topic that it has.
 
+With ``--handoff``, the progress reported to a relay stays below a gap until the gap is older than
+the relay's time to live and the relay has nothing of it.
+
 Source: 21-52; decision J8.
 """
 

@@ -7,6 +7,9 @@ merge small files and apply retention, each in a turn of its own.
 
 With Spark Connect the batches are written by a process of the server, so the two sides share
 their state through a file, the `Ticket`.
+
+If the archive is still busy 30 s after SIGTERM, the service leaves its batch and the end of its run
+to the next start.
 """
 
 from __future__ import annotations

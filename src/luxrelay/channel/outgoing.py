@@ -12,6 +12,9 @@ a filter, so one participant's next filter is no second witness.
 Bounds: ``outgoing_max`` messages, ``outgoing_bytes_max`` bytes; the check before `add` is
 `room_for`. A filter is compared with the 256 oldest only.
 
+In the event API, unlike in ``Channel``, a send that fails is not retried at once, but retransmitted
+later.
+
 Source: SDS (acknowledgement, outgoing sweep); decisions C2, C5.
 """
 

@@ -1,4 +1,9 @@
-"""group work: run a program on each job of a consumer group."""
+"""group work: run a program on each job of a consumer group.
+
+When a job is a pack, the error of ``group work`` names the record that failed, counted from 0, and
+those that did not run. A program of ``group work`` that fails while its worker is stopping, as when
+systemd signals both, costs no attempt, unless the worker has no connection then.
+"""
 
 from __future__ import annotations
 

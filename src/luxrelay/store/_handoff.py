@@ -6,6 +6,9 @@ Each of their lanes counts as having a watermark of 0 until it gets one. A hold 
 however many topics it covers, and stays until it is dropped. A pattern covers a topic once its name
 is known.
 
+Messages that are kept for an archive stay 30 days at most, or for the longest ``ttl_ms`` if that is
+more.
+
 Source: decision J8.
 """
 

@@ -27,6 +27,9 @@ The retention document scans the id index and range-deletes the rest. Here slice
 messages, and each message's rows go together, so no index row can outlive its message. Changes here
 also concern `batch.forget` and the node's metrics.
 
+If the wall clock jumps by more than five minutes against the monotonic clock, deletion pauses and
+``luxrelay_clock_moved_ms`` is set. After an hour the new time is accepted.
+
 Source: retention document, "GC Cycle"; 21-14; decisions J2, J8, P9, P12, P13, P14, P43.
 """
 

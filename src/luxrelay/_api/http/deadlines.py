@@ -3,6 +3,9 @@
 A caller with a token is waited for while bytes move. Without one the time is fixed, because a slow
 request would hold memory and a slot at no cost.
 
+The head of a request, the TLS handshake and gRPC calls have fixed deadlines. A token must stay
+valid for the whole upload of one message.
+
 Source: docs/reference/slow-links.md.
 """
 

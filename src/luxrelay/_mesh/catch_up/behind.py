@@ -3,6 +3,10 @@
 A catch-up ends *behind* when a peer that holds missing messages did not deliver them, when every
 peer is away or refuses it and one refuses, or when it had to fetch for a long time. Missing
 sequences alone do not count: any sender can leave a hole. Nor does a peer that is down.
+
+Once a link's first comparison has ended, a message is not missed if it is a partner's, or if the
+peer passes it on within 10 s of getting it. The second rule needs both relays to be newer than
+0.4.0; otherwise a date more than 10 s old is enough to count.
 """
 
 from __future__ import annotations

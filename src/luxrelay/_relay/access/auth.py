@@ -1,4 +1,8 @@
-"""A caller's identity and permissions, and the check of them."""
+"""A caller's identity and permissions, and the check of them.
+
+An idle gRPC subscription ends within 10 s of its token's expiry. An HTTP upload that has begun may
+finish after its token expires, but not after it is revoked.
+"""
 
 from __future__ import annotations
 

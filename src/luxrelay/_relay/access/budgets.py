@@ -11,6 +11,10 @@ messages, as long as they evict nobody else's either. In a queue only unfinished
 *Sizes are cached*, and read again from the store before anything is refused.
 *Bounds*: there is one entry for each lane, and each new one checks two old ones for expiry. No user
 with messages is ever dropped, so nobody gets a new budget by crowding the table.
+
+If a second user writes to a topic that one has filled, the first can still send messages of about 3
+KiB that evict only its own. In a queue, or with ``store.when_full = "refuse"``, a topic's only
+writer has the usual budget.
 """
 
 from __future__ import annotations

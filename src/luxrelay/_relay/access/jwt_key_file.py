@@ -2,6 +2,9 @@
 
 A file that can be read is in force, also when it has no key, so removing a key always ends its
 tokens. A file that cannot be read says nothing about keys, and the last ones stay.
+
+In a key file for ``HS256``, a secret may contain spaces only if it is the file's one secret, so
+that a stray sentence cannot become a secret.
 """
 
 from __future__ import annotations

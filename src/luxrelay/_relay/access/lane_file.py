@@ -3,6 +3,9 @@
 After one line that names the format, each record is a user's key and a lane's id; the last record
 of a lane counts. Records are appended without a sync, so a power cut loses the last ones. They need
 no checksum: a damaged one names no lane with messages, and is dropped.
+
+The file ``user-lanes`` keeps the budgets over a restart; a relay that has lost it counts a lane
+again when its user next writes to it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A pattern lets an end user open any number of topics, and each takes a lane of the store. Without a
 reserve they could take all, and the operator's next topic or sender would be refused.
+
+Above 60 % of ``store.lanes_max``, queues delete the lanes that all their groups have finished and
+the archive has read. Above 75 %, end users can open no further lane in the topics of patterns.
 """
 
 from __future__ import annotations

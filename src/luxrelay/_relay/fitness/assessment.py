@@ -13,6 +13,8 @@ each other in a circle, and when all have one trouble, all serve. For the same r
 its quiet period refuses nothing that no peer offers.
 
 *Bounds*: one entry for each name of a check, and those are fixed.
+
+For the trouble ``unfilled``, empty peers do not count at an empty relay.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""`Expiry`: finds what has left the store before a group handled it, and which lanes are idle."""
+"""`Expiry`: finds what has left the store before a group handled it, and which lanes are idle.
+
+If the coordinator has deleted a job that a peer still has, that peer takes over within 30 seconds,
+also if no worker lists it. The job is lost only when no connected peer has it. In an ordered group
+its sender's later jobs wait; after a minute they follow a ``Gap``, and the job comes ``late``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`Membership`: one member's connection to a group, on any transport."""
+"""`Membership`: one member's connection to a group, on any transport.
+
+After a restart of the only relay, a worker keeps its jobs if it is back within 15 seconds of the
+first worker that reconnects. A kill may lose the attempts and delays of the last 50 ms.
+"""
 
 from __future__ import annotations
 

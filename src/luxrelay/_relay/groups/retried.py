@@ -3,6 +3,12 @@
 The record is a set of runs that only grows, so relays merge theirs by a union. A run goes when its
 letters are past the horizon of their topic. It belongs to no group, since letters outlast a reset
 and a deletion.
+
+``luxrelay group retry`` names the failed groups, their cluster and the original in the message's
+envelope. It warns and leaves them out if the job has no room, or if the group's last workers gave
+no ``member`` name. Every group may then run the retry. The relay records which dead letters were
+retried; a kill repeats up to 64 retries and loses none. With a JWT, the command records them on its
+own machine.
 """
 
 from __future__ import annotations

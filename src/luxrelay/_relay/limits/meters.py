@@ -1,4 +1,10 @@
-"""`Meters`: the CPU budgets that all ports of a relay share."""
+"""`Meters`: the CPU budgets that all ports of a relay share.
+
+An end user over the CPU budget gets 429 after 2 s for an HTTP request, and after up to 4 s for a
+publish. A gRPC call is refused at once, and WebSocket frames only wait. An address also earns the
+CPU time for one copy of new messages, so a client that polls keeps up. A /16 (IPv6: /48) has four
+times the budget of an address, and all addresses together ten times.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ A header carries only hashes, so the archive's operator supplies the names. A to
 verified, because the namespace derives from it; a person's name cannot. Names are tables beside the
 messages, so that one can be added, changed or erased without rewriting a message's row.
 
+Erasing a topic's own id from the archive removes its name, except from the gaps of lanes that you
+do not erase.
+
 Source: decisions J6, H27.
 """
 

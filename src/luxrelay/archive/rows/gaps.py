@@ -5,6 +5,11 @@ A gap that is still missing entirely stays as it is. A partly filled gap is clos
 time, and its remainder opens as a new gap that keeps the time at which it was first seen. A missing
 range that was in no open gap opens now.
 
+In an archive of ``all`` or of a pattern, a topic may first appear with expired messages. That is a
+gap, but the run goes on: the relays may only have begun to carry the topic, or learnt its name.
+When a lane begins again, only newer messages count for it. Earlier gaps stay, marked
+``superseded``.
+
 Source: decisions P23, P25; H18.
 """
 

@@ -8,6 +8,9 @@ times are Unix milliseconds in UTC.
 Columns may be added to a table and none may change its meaning or go: an archive of an older
 version gets new columns, null in its old rows, when it is next written to.
 
+Delta keeps no statistics for binary columns, so ``compact`` sorts by ``namespace_key``, the
+namespace's first eight bytes as an integer.
+
 Source: LP-6421 §1.2, LP-6411 §1.1; decisions H17, J2, J8, J9, J11, P42.
 """
 

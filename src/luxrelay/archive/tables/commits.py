@@ -6,6 +6,9 @@ while nothing is set on them (`change_rows`, ADR 0010). delta-rs also reads, cre
 tables and writes names, so that these need no Java. Each commit first asks whether the lease is
 still ours, and carries the id of its run, which has a row in ``runs``.
 
+Each commit carries its batch's number, so Delta skips a batch that is repeated after a crash. Rows
+that may have been read before, such as those that fill a gap, are merged by key.
+
 Source: Delta transaction protocol, "Transaction Identifiers".
 """
 

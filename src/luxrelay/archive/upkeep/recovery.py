@@ -4,6 +4,8 @@ Nothing in the archive is trusted: each message goes through `decode` again, wit
 before the store is handed it. A relay keeps only some candidates of a contested slot, so the
 expected root covers only those. When a lane has begun again, its newer message has the slot.
 
+Of two messages with one sequence number, ``archive restore`` takes the newer.
+
 Source: decisions J4, J11; LP-6440.
 """
 

@@ -1,4 +1,9 @@
-"""Which network a relay says that it belongs to, and how that signs. There is no I/O here."""
+"""Which network a relay says that it belongs to, and how that signs. There is no I/O here.
+
+To learn whether signatures are bound, a client takes the majority of the relays that answer within
+1 s of opening, unless it is given ``connect(bound_network=…)``. A relay that differs is not used,
+and a tie is an error.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,13 @@ best `RelayChoice.rank`: one that has timed out comes last, and before it one th
 
 Each service has its own current relay, since one relay may be good for reading only and another
 for publishing only. They move together unless that would be worse for one. There is no I/O here.
+
+One relay's refusal is final if it reports an invalid request, or a revoked user of a token that the
+relays share. The client logs once if a standby relay refuses its token, or if two addresses are one
+relay. The limit of ``failover_s`` doubles with each further timeout within a minute, up to
+``timeout_s``. In an overload, a slow relay that answers pings gets four times ``failover_s``, up to
+``timeout_s``. A relay that cannot gather the replicas within 2 s may be cut off, so the client
+moves. After a sign of overload in the last 30 s it stays, and waits 1.5 times ``failover_s``.
 """
 
 from __future__ import annotations

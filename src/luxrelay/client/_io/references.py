@@ -1,4 +1,7 @@
-"""Notices when the application has dropped an object that the client's own tasks still run."""
+"""Notices when the application has dropped an object that the client's own tasks still run.
+
+A client that nothing refers to closes once its queue is stored and its subscribers have ended.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,11 @@
 Messages go to the application's state file or, if `Recorder.remember` says so, to a
 `PublisherOutbox`. With neither, nothing is recorded. Without a record, a process that dies with its
 relay signs other messages for the sequences that this relay may hold.
+
+A recorded message is signed again if no relay has it and its timestamp has become too old. While a
+listed relay does not answer, the message keeps its sequence number, and readers see a gap. An
+``unanswered`` message that is not recorded can safely be published again if the relays' last
+sequence number for its key is below the message's.
 """
 
 from __future__ import annotations

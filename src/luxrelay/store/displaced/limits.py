@@ -6,6 +6,8 @@ senders; whoever is below its share loses nothing.
 
 A sender's oldest messages go first. That order is the same at every relay, so relays that fetch
 each other's lists come to rest.
+
+A displaced message is dropped only if validators have finalized the winner, or for lack of space.
 """
 
 from __future__ import annotations

@@ -15,6 +15,10 @@ that remains; until then the slice needs no second look. A chunk is limited in m
 rows read, because the writer waits for it. Changes here also concern `_quotas`, `retention` and
 docs/explanation/store.md.
 
+A full topic evicts from its largest lane. Among lanes of similar size, the longest idle one goes
+first. A message is refused if it is older than everything that it would evict, or larger than its
+quota. At a relay that keeps no payloads, a receipt says only that the payload was passed on.
+
 Source: LP-6421 §1.3; ADR 0006 §1; decisions P1, P2, P12, P13, P14, J8.
 """
 

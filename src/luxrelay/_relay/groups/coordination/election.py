@@ -20,6 +20,8 @@ even without clients.
 then begin again, and need a new agreement.
 
 This is no consensus: relays that cannot reach each other have a coordinator each.
+
+A member is at most six links from the coordinator.
 """
 
 from __future__ import annotations

@@ -20,6 +20,9 @@ back.
 millisecond. If the relay knows a message that no other has got from us, it is the other's, and ours
 is signed again.
 
+A nearly full relay can store a message above one that it refused. The gap closes when it accepts
+the resent message.
+
 Source: LP-6411 §2.2, §2.3; H17, J1, J6.
 """
 

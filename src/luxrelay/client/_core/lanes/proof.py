@@ -10,7 +10,11 @@ An honest relay sometimes has none: the message has expired, the token may not r
 process with the key has signed the very same bytes. The two functions decide those cases so that no
 message is lost. There is no I/O here.
 
-Source: docs/reference/publishing.md, docs/development/rare-cases.md.
+After a refusal without proof, a sender offers the same bytes to its other relays. It believes a
+head beyond what it remembers only with a signed header. After a move, a sender reuses a sequence
+number only when every relay that may have the message reports that it does not.
+
+Source: docs/reference/publishing.md, docs/reference/known-issues.md.
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ that is refused for its size is cut again, since relays do not announce all thei
 need the following sequences, so a clearly smaller message does not follow it in one batch.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
 *Bounds*: the caller bounds `SigningQueue.add` by ``len`` and ``size_bytes``.
+
+``pack=True`` refuses ``kzg=True``, because a pack is made as it leaves, and its commitment would
+stop the client for about 85 ms. A pack that a relay finds too large is cut into smaller ones.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ to what the relay has stored after a refusal. It is halved after a timeout, for 
 too large, while requests exceed the caller's budget, and while replicas are missing.
 *Replicas*: a relay waits briefly for them, so that one which is cut off is left soon. After a sign
 of overload it waits long, because a request that is repeated only adds to the load.
+
+When a message exceeds a budget, the queued messages of its topic also fail if they are at least as
+large; all others are still sent. If an earlier attempt had no answer, clients wait 15 s for that
+relay, and then report the message as possibly stored.
 """
 
 from __future__ import annotations

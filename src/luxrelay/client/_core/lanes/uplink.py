@@ -4,6 +4,9 @@ A lane takes room for a batch before it signs it, so a backlog waits unsigned an
 transport measures the link (`SendWindow`), which sets the size of a batch and of all batches
 together. Small batches have room of their own, and so pass the backlogs.
 
+A client moves a message's timestamp forward by what it expects the upload to take beyond 10 s. On a
+link that it has not measured yet, the first such message may be signed and sent twice.
+
 Source: docs/reference/slow-links.md.
 """
 

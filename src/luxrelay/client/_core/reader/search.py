@@ -2,6 +2,9 @@
 
 Every relay that does not give a message has a vote on its gap. A relay is named for a message that
 another has given, unless it has declared that it lacks it. There is no I/O here.
+
+A relay that is silent about a gap is asked for another 12 times ``failover_s``, and what it then
+gives is ``late``.
 """
 
 from __future__ import annotations

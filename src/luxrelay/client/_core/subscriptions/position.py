@@ -14,6 +14,10 @@ It is saved as a snapshot followed by records, both JSON:
 It decides nothing: it applies the items of a `LaneTable` as the application handles them.
 A lane is retired when the horizon of its topic has passed its newest message and it has no open
 gap. That needs no record: a lane that a later run finds again is retired again. There is no I/O.
+
+A position keeps the ends of the last 8,192 lanes that have passed the horizon, to see a hole if one
+goes on. Beyond the relay's ``positionsMax`` (at least 100,000), the longest idle lanes are dropped
+earlier, and may be repeated. A subscriber remembers the last 1,024 gaps of a lane.
 """
 
 from __future__ import annotations
