@@ -835,6 +835,8 @@ class ClientRefusedError(RemoteError):
     """Seconds to wait before retrying; None if the relay did not say."""
     unsent: bool = False
     """The call failed for want of a connection, which a proxy refused."""
+    renewable: bool = False
+    """The token was refused, and its function, file or context may have another one later."""
 
 
 class PublishError(RemoteError):

@@ -17,7 +17,7 @@ import { topicNamespace } from "./namespace.js";
 import { PatternGateway } from "./pattern-gateway.js";
 import { Patterns } from "./patterns.js";
 import { probeRelay } from "./probe.js";
-import { isRevocation } from "./responses.js";
+import { hasLapsed, isRevocation } from "./responses.js";
 import { requireMajority } from "./signing.js";
 import { LOGGED_OUT } from "./token.js";
 import { Condition, SharedPause, sleep, waitUpTo } from "./wait.js";
@@ -90,8 +90,9 @@ export class Failover {
   readonly #holds = new Map<Gateway, [number, number]>();
   /** Whether a refusal for the token's scope has already been answered with a fresh token. */
   #renewed = false;
-  /** When the user was first called revoked since the last success. */
-  #revokedAt: number | undefined;
+  /** The first token that each relay has refused as a revoked user's. */
+  readonly #revoked = new Map<Gateway, { token: string; at: number }>();
+  #isBanned = false;
   #wasOffline = false;
   #failedRounds = 0;
 
@@ -214,7 +215,8 @@ export class Failover {
     this.#round.clear();
     this.#failedRounds = 0;
     this.#renewed = false;
-    this.#revokedAt = undefined;
+    this.#revoked.clear();
+    this.#isBanned = false;
   }
 
   /** Waits as long as a relay has asked. */
@@ -250,7 +252,7 @@ export class Failover {
     // A reader asks the others first, or one relay could end it.
     const reads = this.service === "subscribe" || this.service === "history";
     const whole = (revoked && !reads) || this.#round.size === this.all.length;
-    if (whole && revocation) this.#revokedAt ??= performance.now();
+    if (error instanceof RefusedError && isRevocation(error.problem)) this.#noteRevocation();
     if (whole) this.#round.clear();
     const next = this.all.indexOf(this.current) + 1;
     const untried = [...this.all.slice(next), ...this.all.slice(0, next)].filter((each) => !this.#round.has(each));
@@ -297,13 +299,21 @@ export class Failover {
     return state.silent ? 2 : Number(!!state.probe.impairment(this.service));
   }
 
+  /** A callback that still has the revoked token is waited for. The user is banned if a later one is refused too. */
+  #noteRevocation(): void {
+    const token = this.current.http.lastToken;
+    const first = this.#revoked.get(this.current) ?? { token, at: performance.now() };
+    this.#revoked.set(this.current, first);
+    this.#isBanned ||= token !== first.token && performance.now() - first.at > REVOKED_MS;
+  }
+
   #mayPass(error: RelayError): boolean {
     // A forged answer may come from one proxy, so an open reader reports it and tries again.
     if (!(error instanceof RefusedError)) return error instanceof UnreachableError || (this.patient && this.opened);
     const { status, problem } = error;
     if ([408, 429].includes(status) || (status >= 500 && ![501, 505].includes(status))) return true;
-    if (!this.#waitsOutOutages) return false;
-    if (isRevocation(problem) && performance.now() - (this.#revokedAt ?? 0) > REVOKED_MS) return false;
+    if (!this.#waitsOutOutages && !hasLapsed(problem)) return false;
+    if (isRevocation(problem) && this.#isBanned) return false;
     // The backend may hand out a bad token for a while. To end a session it returns null, or fewer rights.
     if (status === 401) return this.all.some(({ http }) => http.tokenSource.renewable);
     // Some proxies answer 404, 403 or a redirect while their relay restarts.

@@ -14,6 +14,11 @@ export function isRevocation(problem: JsonObject): boolean {
   return problem["where"] === "revoked user";
 }
 
+/** Whether a token has expired or may have been revoked. A relay forgets a revoked one, and names only its id. */
+export function hasLapsed(problem: JsonObject): boolean {
+  return isRevocation(problem) || /^(token |JWT exp)/.test(String(problem["where"]));
+}
+
 /** Returns the error for a problem document, or for a proxy's page. */
 export function refusal(url: string, status: number, problem: JsonObject, retryAfterS = 0): RefusedError {
   const { code, detail, where, retryAfterMs } = problem;

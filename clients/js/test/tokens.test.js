@@ -55,6 +55,35 @@ const revoke = (t, ...options) =>
 const bytesOf = (text) => new TextEncoder().encode(text);
 const badGateway = () => new Response("<html>", { status: 502 });
 
+test("opening waits for the successor of an expired token, but not for a fixed one", async (t) => {
+  const [expired, valid] = [-60, 600].map((seconds) => jwt({ topics: [topicOf(t)] }, seconds));
+  for (const open of [openPublisher, openSubscriber]) {
+    let calls = 0;
+    await open(
+      t,
+      withToken(() => (++calls < 6 ? expired : valid)),
+    );
+    await assert.rejects(open(t, withToken(expired)), { status: 401 });
+  }
+});
+
+test("a message waits while the callback still has a revoked user's token", async (t) => {
+  const issue = () => jwt({ sub: t.name, topics: [topicOf(t)] });
+  let token = issue();
+  const publisher = await openPublisher(
+    t,
+    withToken(() => token),
+  );
+  revoke(t);
+  await eventually(
+    async () => (await fetch(`${a.url}/v1/limits`, { headers: { Authorization: `Bearer ${token}` } })).status === 401,
+  );
+
+  setTimeout(() => (token = issue()), 5000);
+
+  assert.equal((await publisher.publish("kept")).seq, 1);
+});
+
 test("a revoked user learns why although another relay is down", async (t) => {
   const [network, token] = [new Network(), jwt({ sub: t.name, topics: [topicOf(t)] })];
   network.down.add(b);

@@ -157,8 +157,8 @@ def ingest(
         stop: Ends the run after the micro-batch that is being written, when it is set.
         statements: Signed statements on finality, joined to the messages of this run and of those
             before (`statements.apply_finality`); with ``derived`` only.
-        tls: The source's options ``tlsCa``, ``tlsCertificate``, ``tlsKey``, ``tokenFile`` and
-            ``tokenInClear``.
+        tls: The source's options ``tlsCa``, ``tlsCertificate``, ``tlsKey``, ``tokenFile``,
+            ``tokenVariable`` and ``tokenInClear``.
         hole_patience_ms: How long a lane waits, ms; 1 to 86,400,000. What it has passed is a gap,
             which every run asks for again.
         outage_timeout_ms: How long a run that has begun waits for relays that it needs, ms; up to a

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from luxrelay.bus import MsgHeader, NamespaceId
@@ -24,6 +25,7 @@ from luxrelay.client._core.ports import (
     Runtime,
 )
 from luxrelay.client._core.relay_choice import RelayChoice
+from luxrelay.client._io.credentials import RenewedToken
 from luxrelay.client._io.failover import relays_of
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.errors import (
@@ -47,6 +49,9 @@ def open_relays(
 
     def sync_port(token: str = "") -> _SyncPort:
         client = stack.enter_context(open_relay(arguments, token))
+        if token:
+            saved = RenewedToken.saved(token, partial(chosen_token, arguments))
+            client._read_token = saved.read  # noqa: SLF001
         topic = "" if arguments.withhold_topics else arguments.topic or ""
         return _SyncPort(client, arguments.bound or "", topic)
 

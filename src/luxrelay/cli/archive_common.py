@@ -38,6 +38,7 @@ _FILES: Final = (
     ("--tls-certificate", "tlsCertificate", "PEM file with the client certificate"),
     ("--tls-key", "tlsKey", "PEM file with its key"),
     ("--token-file", "tokenFile", "file with a token for a gateway's gRPC port"),
+    ("--token-variable", "tokenVariable", "environment variable with such a token"),
 )
 _OF_RELAY: Final = re.compile(r"([^/=]+:[0-9]{1,5})=(.+)", re.DOTALL)
 _SESSION: Final = argparse.ArgumentParser(add_help=False)
@@ -135,12 +136,13 @@ def _use_named_context(arguments: argparse.Namespace) -> None:
 def add_tls(parser: argparse.ArgumentParser) -> None:
     """Add the files by which relays are reached: for TLS, and with a token."""
     for flag, _, text in _FILES:
+        value = "NAME" if flag.endswith("variable") else "FILE"
         parser.add_argument(
             flag,
             action="append",
             default=[],
-            metavar="FILE",
-            help=f"{text}, read where tasks run; as HOST:PORT=FILE for one relay, repeatable",
+            metavar=value,
+            help=f"{text}, read where tasks run; as HOST:PORT={value} for one relay, repeatable",
         )
     parser.add_argument(
         "--token-in-clear", action="store_true", help="send a token to another machine without TLS"

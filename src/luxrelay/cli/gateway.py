@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,7 +26,9 @@ from luxrelay.client.connection import (
     Contexts,
     RelayContext,
     connect,
+    context_token,
     explain_token,
+    rereading,
     token_source,
 )
 from luxrelay.client.http import TIMEOUT_S
@@ -211,6 +214,11 @@ def chosen_relays(arguments: argparse.Namespace) -> Connection:
         failover_s=getattr(arguments, "failover_s", FAILOVER_S),
         withhold_topics=getattr(arguments, "withhold_topics", False),
     )
+    if files := _token_files(arguments):
+        by_url = dict(zip(relays.urls, files if own else files * len(relays.urls), strict=False))
+        relays = rereading(relays, lambda url: _read_token(arguments, by_url[url]))
+    elif name := getattr(arguments, "context_name", ""):
+        relays = rereading(relays, partial(context_token, name))
     return replace(relays, token_source=chosen_source(arguments))
 
 

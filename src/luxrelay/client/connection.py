@@ -15,7 +15,7 @@ import os
 import re
 import ssl
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -78,6 +78,11 @@ class Connection:
     )
     """Shared by its clients, so that only one of them waits for a frozen relay."""
     bound_network: str | None = None
+    _saved: Mapping[tuple[str, str], RenewedToken] = field(
+        default_factory=dict, repr=False, compare=False
+    )
+    """The tokens that can be read again, by address and first value: a copy with another address
+    or token does not use them."""
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -100,9 +105,10 @@ class Connection:
         return self._client(AsyncRelayClient, self.url, self.timeout_s)
 
     def _client(self, kind: type[Client], url: str, timeout_s: float) -> Client:
+        token = self.tokens.get(url, self.token)
         client = kind(
             url,
-            token=self.tokens.get(url, self.token),
+            token=token if callable(token) else self._saved.get((url, token), token),
             timeout_s=timeout_s,
             tls=self.tls,
             token_in_clear=self.token_in_clear,
@@ -168,7 +174,8 @@ def connect(
         token: Bearer token, sent to each of the relays. By default the context's token if a context
             is used, otherwise ``LUXRELAY_TOKEN``. A function that returns one, which may be
             ``async``, is called before the first request and again when a relay refuses the token
-            or its scope. It returns None if the user has logged out.
+            or its scope. It returns None if the user has logged out. A context is read again
+            likewise. With either, an expired or revoked token is waited for like an absent relay.
         context: Name of a context to use instead of the current one.
         tls: SSL context for https; by default the system's authorities and those in the file
             ``LUXRELAY_CA_FILE`` are trusted.
@@ -203,6 +210,7 @@ def connect(
         variable = os.environ.get(TOKEN_VARIABLE, "").strip()
         listed = list(url) if isinstance(url, Mapping) else url
         chosen = RelayContext.of(DEFAULT_GATEWAY if listed is None else listed, variable)
+    is_of_context = bool(name) and token is None
     tokens = url if isinstance(url, Mapping) else chosen.own_tokens if token is None else {}
     source = "the token given to connect() was sent" if token else "no token was sent"
     if tokens:
@@ -213,7 +221,7 @@ def connect(
     _check_addresses(chosen.urls, token, tokens, token_in_clear=in_clear)
     # Relays with the same callback share its calls.
     renewed = {id(own): RenewedToken.of(own) for own in tokens.values() if callable(own)}
-    return Connection(
+    connection = Connection(
         url=chosen.url,
         fallbacks=chosen.fallbacks,
         token=RenewedToken.of(token) if callable(token) else token,
@@ -227,6 +235,26 @@ def connect(
         token_source=source,
         tokens={address: renewed.get(id(own), own) for address, own in tokens.items()},
     )
+    return rereading(connection, partial(context_token, name)) if is_of_context else connection
+
+
+def rereading(connection: Connection, read: Callable[[str], str]) -> Connection:
+    """Return a connection that calls ``read`` with a relay's address after its token is refused."""
+    saved = {
+        (url, token): RenewedToken.saved(token, partial(read, url))
+        for url in connection.urls
+        if (token := connection.tokens.get(url, connection.token)) and isinstance(token, str)
+    }
+    return replace(connection, _saved=saved)
+
+
+def context_token(name: str, url: str) -> str:
+    """Return the token that a context has now for an address; empty if it no longer lists that."""
+    if (context := Contexts.read().named.get(name)) is None:
+        return ""
+    if url in context.urls:
+        return context.own_tokens.get(url, context.token)
+    return context.first_token if url == context.admin else ""
 
 
 def _check_addresses(

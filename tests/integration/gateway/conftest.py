@@ -290,6 +290,11 @@ class Stand:
         self.relay.parts.tokens._looked = float("-inf")
         return text
 
+    def revoke(self, token: str) -> None:
+        """Revoke a token, so that the gateway refuses it at once."""
+        self.tokens.revoke(token.split("_")[1])
+        self.relay.parts.tokens._looked = float("-inf")
+
     def client(self, *scopes: str, **more: Any) -> RelayClient:
         """Return a client with a token of these scopes."""
         token = self.token(*scopes) if scopes else ""

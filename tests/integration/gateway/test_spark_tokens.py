@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,9 +12,17 @@ from planned_stream import PlannedStream
 
 from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter
+from luxrelay.archive import _tokens
 from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import connect
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import ArchiveArgumentError, LuxRelayError
+from luxrelay.errors import (
+    ArchiveArgumentError,
+    LuxRelayError,
+    SyncRemoteError,
+    SyncUnreachableError,
+)
 from luxrelay.sync import RelaySyncClient
 
 from .conftest import GENEROUS, TOPIC, Stand, now_ms
@@ -172,7 +181,8 @@ def test_one_relay_is_reached_with_tls_and_another_without(relay, certificate):
     ("text", "says"),
     [("", "is empty"), ("two words", "more than a token"), ("wrong", "UNAUTHENTICATED")],
 )
-def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, text, says):
+def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, monkeypatch, text, says):
+    monkeypatch.setattr(_tokens, "_EMPTY_WAIT_S", 0)
     partner = relay()
     (tmp_path / "token").write_text(text)
 
@@ -191,6 +201,55 @@ def test_a_token_in_place_of_its_file_is_not_repeated(relay, form):
         read(relays=partner.grpc, tokenFile=form.format(token=token))
 
     assert token not in str(raised.value)
+
+
+def test_an_open_connection_follows_its_token_file(relay):
+    partner = relay()
+    file = Path(token_file(partner, old := partner.token("read")))
+    options = SourceOptions.parse({"relays": partner.grpc, "tokenFile": str(file)})
+    with connect(partner.grpc, options) as client:
+        file.write_text("")
+        assert client.list_topics().topics
+        partner.revoke(old)
+        with pytest.raises(SyncUnreachableError, match="revoked"):
+            client.list_topics()
+        file.write_text(partner.token("read"))
+        assert client.list_topics().topics
+
+
+@pytest.mark.parametrize("state", ["expired", "empty"])
+def test_a_task_waits_for_a_late_token(relay, tmp_path, state):
+    issuer = Issuer(tmp_path)
+    partner = relay(replace(CONFIG, **issuer.settings))
+    expected = store([partner], SHARED, SMALL)
+    file = Path(token_file(partner, valid := issuer.token(topics=[SHARED])))
+    options = {"relays": partner.grpc, "topics": SHARED, "rows": "records", "tokenFile": str(file)}
+    source = LuxRelaySource(options | {"outageTimeoutMs": "60000"})
+    reader = source.reader(source.schema())
+    parts = reader.partitions()
+
+    _tokens._shared.cache_clear()  # as in a new Python worker
+    file.write_text(issuer.token(seconds=-60, topics=[SHARED]) if state == "expired" else "")
+    threading.Timer(0.5, file.write_text, [valid]).start()
+
+    assert sum(len(rows) for part in parts for rows in reader.read(part)) == len(expected)
+
+
+def test_each_relay_gets_the_token_of_its_variable(relay, monkeypatch):
+    own, partner = relay(), relay()
+    expected = store([own], SHARED, SMALL) + store([partner], SHARED, [[], [], [5]])
+    monkeypatch.setenv("OURS", ours := own.token("read"))
+    monkeypatch.setenv("THEIRS", partner.token("read"))
+    names = {own.grpc: "OURS", partner.grpc: "THEIRS"}
+
+    assert read(relays=",".join(names), tokenVariable=json.dumps(names)) == sorted(expected)
+
+    fixed = SourceOptions.parse({"relays": own.grpc, "tokenVariable": "THEIRS"})
+    with connect(own.grpc, fixed) as client, pytest.raises(SyncRemoteError, match="UNAUTHENT"):
+        client.list_topics()
+    with pytest.raises(ArchiveArgumentError, match="tokenVariable is empty") as raised:
+        read(relays=own.grpc, tokenVariable=ours)
+    assert ours not in str(raised.value)
 
 
 def test_a_task_whose_token_does_not_allow_the_topic_fails(relay):

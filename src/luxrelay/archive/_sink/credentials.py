@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 from luxrelay.archive._sink.options import WHERE, SinkOptions, refusal
-from luxrelay.archive._token_file import read_token
+from luxrelay.archive._tokens import token_file, variable_token
 from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client import Connection, connect
 from luxrelay.client._fee_file import read_fee, read_quotas
+from luxrelay.client.connection import RelayContext
 from luxrelay.errors import BusArgumentError, InputError, KeyFileError
 from luxrelay.keyfile import needs_passphrase, read_key_file
 
@@ -68,17 +70,35 @@ def connection(options: SinkOptions) -> Connection:
     """Return the connection settings of the gateway; nothing is sent yet.
 
     Raises:
-        ArchiveArgumentError: ``tokenFile`` or ``tlsCa`` cannot be read.
+        ArchiveArgumentError: a token or ``tlsCa`` cannot be read.
         ClientArgumentError: as `connect`.
 
     """
+    own = {}
+    if any(isinstance(each, Mapping) for each in (options.token_file, options.token_variable)):
+        urls = RelayContext.of(options.gateway or "").urls
+        own = {url: _token(options, url) or "" for url in urls}
     return connect(
-        options.gateway,
-        read_token(Path(options.token_file), WHERE) if options.token_file else None,
+        own or options.gateway,
+        None if own else _token(options),
         context=options.context,
         tls=_tls(options.tls_ca) if options.tls_ca else None,
         token_in_clear=options.token_in_clear,
     )
+
+
+def _token(options: SinkOptions, url: str = "") -> str | Callable[[], str] | None:
+    variable, path = (
+        each.get(url) if isinstance(each, Mapping) else each
+        for each in (options.token_variable, options.token_file)
+    )
+    if variable:
+        return variable_token(variable, WHERE)
+    if not path:
+        return None
+    file = token_file(Path(path), WHERE)
+    file.read()  # a wrong path fails now; the client would take a callback's error for an outage
+    return file.read
 
 
 def _tls(path: str) -> ssl.SSLContext:

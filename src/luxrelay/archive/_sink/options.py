@@ -1,7 +1,7 @@
 """The options of the sink: names, defaults, bounds.
 
 Spark prints options in plans and logs, so none of them is a secret: keys and tokens are named by
-files, which the tasks read.
+files or variables, which the tasks read.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Any, Final
 
-from luxrelay._parsing.text import is_text
+from luxrelay._parsing.text import is_text, parse_json
 from luxrelay.archive.source.options import OUTAGE_MAX_MS, PATH_CHARS_MAX
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.sidecar import CiphertextType
+from luxrelay.client.connection import RelayContext
 from luxrelay.errors import ArchiveArgumentError
 
 WHERE: Final = "sink luxrelay"
@@ -28,7 +29,7 @@ _MISTAKES: Final = {
     "includeattributes": "give attributesColumn, idColumn or delayColumn",
     "topics": "give topic, or a column topic",
     "key": "give keyFile: Spark shows options in plans and logs",
-    "token": "give tokenFile: Spark shows options in plans and logs",
+    "token": "give tokenFile or tokenVariable: Spark shows options in plans and logs",
     "quota": "give quotaFile",
     "fee": "give feeFile",
     "payer": "give payerKeyFile: Spark shows options in plans and logs",
@@ -46,7 +47,9 @@ class SinkOptions:
     gateway: str | None = None
     """One address or several; None for a context of the machine that runs the task."""
     context: str | None = None
-    token_file: str | None = None
+    token_file: str | Mapping[str, str] | None = None
+    """For all gateways, or by address; likewise ``token_variable``."""
+    token_variable: str | Mapping[str, str] | None = None
     token_in_clear: bool = False
     tls_ca: str | None = None
     derive_keys: bool = True
@@ -97,7 +100,17 @@ class SinkOptions:
         if parsed.writer_id and not parsed.derive_keys:
             raise refusal("option writerId has no effect with deriveKeys=false", "leave one out")
         _check_payment_and_sidecar(values.keys())
+        _check_tokens(parsed)
         return parsed
+
+
+def _check_tokens(options: SinkOptions) -> None:
+    for name, value in ("tokenFile", options.token_file), ("tokenVariable", options.token_variable):
+        if isinstance(value, Mapping) and not (
+            options.gateway and value.keys() <= {*RelayContext.of(options.gateway).urls}
+        ):
+            hint = "give a JSON object whose keys are addresses in gateway"
+            raise refusal(f"option {name} cannot be used", hint)
 
 
 def _check_payment_and_sidecar(given: AbstractSet[str]) -> None:
@@ -127,6 +140,21 @@ def _path(value: str) -> str:
     if not value or len(value) > PATH_CHARS_MAX or re.search(r"[\0\n]|-----BEGIN|://", value):
         raise ValueError("the path of a local file, not its content or a URI")
     return value
+
+
+def _by_gateway(parse_one: Callable[[str], str]) -> Callable[[str], str | dict[str, str]]:
+    def parse(value: str) -> str | dict[str, str]:
+        if not value.startswith("{"):
+            return parse_one(value)
+        try:
+            found = parse_json(value)
+        except ValueError:
+            found = {}
+        if not found or not all(isinstance(each, str) for each in found.values()):
+            raise ValueError("a JSON object with a text for each gateway")
+        return {address: parse_one(each) for address, each in found.items()}
+
+    return parse
 
 
 def _gateway(value: str) -> str:
@@ -168,7 +196,8 @@ _TABLE: Final[tuple[tuple[str, str, Callable[[str], object]], ...]] = (
     ("topic", "topic", _text(MAX_PATH_BYTES)),
     ("gateway", "gateway", _gateway),
     ("context", "context", _text(_NAME_BYTES_MAX)),
-    ("tokenFile", "token_file", _path),
+    ("tokenFile", "token_file", _by_gateway(_path)),
+    ("tokenVariable", "token_variable", _by_gateway(_text(_NAME_BYTES_MAX))),
     ("tokenInClear", "token_in_clear", _flag),
     ("tlsCa", "tls_ca", _path),
     ("deriveKeys", "derive_keys", _flag),

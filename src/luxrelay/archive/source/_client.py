@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.archive._tokens import TokenFile
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
@@ -42,9 +43,16 @@ _NOTHING: Final = SyncStatus()
 class SourceClient(RelaySyncClient):
     """To a token that is limited to topics, a relay looks as if it carried no others."""
 
-    def __init__(self, relay: str, options: SourceOptions, **settings: Any) -> None:
+    def __init__(
+        self,
+        relay: str,
+        options: SourceOptions,
+        token_file: TokenFile | None = None,
+        **settings: Any,
+    ) -> None:
         super().__init__(relay, **settings)
         self._source = options
+        self._read_token = token_file.read if token_file else None
         self._denied: set[bytes] = set()
         self._is_checked = False
         self.busy: LuxRelayError | None = None

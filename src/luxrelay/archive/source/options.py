@@ -148,6 +148,8 @@ class SourceOptions:
     """``includeAttributes``: messages have the columns ``attributes``, ``id`` and ``delay_s``."""
     token_file: str = ""
     """``tokenFile``: a file with the token for a gateway's gRPC port, read where tasks run."""
+    token_variable: str = ""
+    """``tokenVariable``: an environment variable with that token, used in place of the file."""
     token_in_clear: bool = False
     """``tokenInClear``: send a token to another machine without TLS."""
     task_bytes: int = TASK_BYTES
@@ -247,8 +249,12 @@ def _check_owners(options: SourceOptions) -> None:
 
 def file_for(value: str, relay: str) -> Path | None:
     """Return the file that the checked value of an option names for a relay, if any."""
-    path = _by_relay(value).get(relay) if value.startswith("{") else value
-    return Path(path) if path else None
+    return Path(path) if (path := value_for(value, relay)) else None
+
+
+def value_for(value: str, relay: str) -> str:
+    """Return what the checked value of an option says for a relay; empty if nothing."""
+    return str(_by_relay(value).get(relay, "")) if value.startswith("{") else value
 
 
 def _by_relay(value: str) -> dict[str, Any]:
@@ -305,9 +311,10 @@ class _Flag:
 @dataclass(frozen=True, slots=True)
 class _PathText:
     name: str
+    kind: str = "the path of a file"
 
     def __call__(self, option: str, value: str) -> dict[str, object]:
-        expected = "the path of a file, or a JSON object with a path for each relay"
+        expected = f"{self.kind}, or a JSON object with one for each relay"
         try:
             files = parse_json(value) if value.startswith("{") else {"": value}
         except ValueError:
@@ -519,6 +526,7 @@ _TABLE: Final = (
     ("tlsCertificate", _PathText("tls_certificate")),
     ("tlsKey", _PathText("tls_key")),
     ("tokenFile", _PathText("token_file")),
+    ("tokenVariable", _PathText("token_variable", "the name of a variable")),
     ("tokenInClear", _Flag("token_in_clear")),
     ("faultRows", _Flag("fault_rows")),
     ("sidecar", _Flag("sidecar")),

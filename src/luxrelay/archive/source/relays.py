@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from luxrelay.archive._token_file import read_token
+from luxrelay.archive._tokens import token_file, variable_token
 from luxrelay.archive.source._client import SourceClient
-from luxrelay.archive.source.options import SourceOptions, file_for
+from luxrelay.archive.source.options import SourceOptions, file_for, value_for
 from luxrelay.bus import constants as c
 from luxrelay.gate import is_loopback
 from luxrelay.sync.messages import WireMessage
@@ -48,8 +48,12 @@ def connect(relay: str, options: SourceOptions) -> RelaySyncClient:
     config = SyncClientConfig()
     if options.timeout_ms is not None:
         config = SyncClientConfig.waiting(options.timeout_ms / 1000)
-    token_file = file_for(options.token_file, relay)
-    token = "" if token_file is None else read_token(token_file, "source luxrelay")
+    file, token = None, ""
+    if variable := value_for(options.token_variable, relay):
+        token = variable_token(variable, "source luxrelay")
+    elif path := file_for(options.token_file, relay):
+        file = token_file(path, "source luxrelay")
+        token = file.read()
     files = [file_for(x, relay) for x in (options.tls_ca, options.tls_certificate, options.tls_key)]
     in_clear = not token or options.token_in_clear or is_loopback(relay.rpartition(":")[0])
     config = replace(
@@ -68,6 +72,7 @@ def connect(relay: str, options: SourceOptions) -> RelaySyncClient:
         config=config,
         tls=None if in_clear and not any(files) else ClientTls.from_files(*files),
         token=token,
+        token_file=file,
         token_in_clear=options.token_in_clear,
     )
 

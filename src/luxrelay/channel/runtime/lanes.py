@@ -146,7 +146,7 @@ def _refusal(receipt: Receipt, *, final: bool) -> MessagingError:
 
 def failed(error: LuxRelayError) -> MessagingError:
     """Return what a client's error is for a channel."""
-    final = isinstance(error, ClientRefusedError) and error.status in _FINAL
+    final = isinstance(error, ClientRefusedError) and error.status in _FINAL and not error.renewable
     return MessagingError(
         error.what,
         where=error.where,

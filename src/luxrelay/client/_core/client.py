@@ -345,6 +345,8 @@ class ClientCore(Generic[Port]):
                 )
                 if not may_retry(error) or left_s <= 0:
                     raise
+                if isinstance(error, ClientRefusedError) and error.renewable:
+                    self.report_outage(error)  # it may be the wrong token, and the wait long
             failures += 1
             await self.runtime.sleep(min(left_s, retry_after_s or self.pause_s(failures)))
 

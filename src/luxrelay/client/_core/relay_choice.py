@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from luxrelay._model.fitness import Service
 from luxrelay._model.rates import Exceeded
-from luxrelay._model.tokens import REVOKED_USER
+from luxrelay._model.tokens import REVOKED_USER, has_lapsed
 from luxrelay.bus import topic_namespace
 from luxrelay.client._wire.refusals import exceeded
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
@@ -80,16 +80,19 @@ class OlderRelayError(ClientRefusedError):
 
 
 def may_retry(error: Exception, *, known: bool = False) -> bool:
-    """Return True when another try makes sense: away, busy or too fast, not forbidden.
+    """Return True when another try makes sense: away, busy, too fast, or a token that is late.
 
     Args:
         error: Why the last try failed.
         known: The relay has answered at this address before. Then any page of a proxy is taken
             for an outage: some answer 404, 403 or a redirect while they have no backend.
+            And a renewable token is waited for even if it is malformed, as in a half-written file.
 
     """
     if not isinstance(error, ClientRefusedError) or isinstance(error, NotCarriedError):
         return isinstance(error, ClientUnreachableError)
+    if error.renewable:
+        return known or has_lapsed(f"{error.what} {error.problem.get('where')}")
     if error.status in {408, 429} or (error.status >= 500 and error.status not in {501, 505}):
         return True
     from_relay = isinstance(error.problem.get("code"), str)

@@ -1,4 +1,10 @@
-"""A client's credentials for a relay: its token, which a callback may renew, and its topics."""
+"""A client's credentials for a relay: its token, which a callback may renew, and its topics.
+
+After a refusal the callback is asked again, and the request is repeated once. A token from a file
+or a context has a callback that reads it again. If the refusal stays, the error is ``renewable``,
+and callers wait as in an outage (`may_retry`). It is final for a fixed token, a logout, a denied
+scope, and a revoked user whose new token is refused too.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +12,25 @@ import inspect
 import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final, TypeAlias, TypeVar
 from urllib.parse import quote
 
 import anyio
 
 from luxrelay._foreign import describe_at
+from luxrelay._model.tokens import REVOKED_USER, is_token
 from luxrelay.client._core.topics import NAMES_CHARS_MAX
 from luxrelay.client._io.transport import in_background
 from luxrelay.client.exchange import Endpoint
-from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
+from luxrelay.errors import (
+    ClientArgumentError,
+    ClientRefusedError,
+    ClientUnreachableError,
+    LuxRelayError,
+)
 
 TokenCallback: TypeAlias = Callable[[], str | Awaitable[str | None] | None]
 Result = TypeVar("Result")
@@ -47,6 +61,8 @@ class ClientCredentials:
         self.has_token = bool(token)
         self.on_refusal: Callable[[ClientRefusedError], None] | None = None
         """Called when the relay refuses the token, and a callback has no better one."""
+        self._revoked = ""
+        """The first token since the last success that was refused as a revoked user's."""
         self._timeout_s = timeout_s
         self._topics: tuple[str, ...] = ()
 
@@ -83,22 +99,35 @@ class ClientCredentials:
 
     def run(self, request: Callable[[], Result]) -> Result:
         """Make a request, and once more with a new token if the relay refuses the present one."""
+        token = self._renewed
+        before = token.current if token else ""
         try:
-            return request() if self._renewed is None else self._run(self._renewed, request)
+            result = request() if token is None else self._run(token, request)
         except ClientRefusedError as error:
-            self._report(error)
+            self._refused(error, before)
             raise
+        self._revoked = ""
+        return result
 
     async def run_async(self, request: Callable[[], Awaitable[Result]]) -> Result:
         """Do as `run` does, on asyncio or trio."""
+        token = self._renewed
+        before = token.current if token else ""
         try:
-            token = self._renewed
-            return await (request() if token is None else self._run_async(token, request))
+            result = await (request() if token is None else self._run_async(token, request))
         except ClientRefusedError as error:
-            self._report(error)
+            self._refused(error, before)
             raise
+        self._revoked = ""
+        return result
 
-    def _report(self, error: ClientRefusedError) -> None:
+    def _refused(self, error: ClientRefusedError, before: str) -> None:
+        """Judge and report the refusal of a call that began with the token ``before``."""
+        token = self.renewed_token
+        error.renewable = error.status == 401 and bool(token)
+        if error.renewable and error.problem.get("where") == REVOKED_USER:
+            self._revoked = self._revoked or before or token
+            error.renewable = token == self._revoked  # a new one fails only for a banned user
         if self.on_refusal is not None and is_about_token(error) and not error.unsent:
             self.on_refusal(error)
 
@@ -145,11 +174,11 @@ def is_about_token(error: ClientRefusedError) -> bool:
 class RenewedToken:
     """A callback's token; the clients of one `Connection` share it, and so one call of it."""
 
-    def __init__(self, callback: TokenCallback) -> None:
+    def __init__(self, callback: TokenCallback, current: str = "") -> None:
         self._callback = callback
         self._locks: dict[int, threading.Lock] = {}
         """By process: a fork may copy a lock that is held, and gevent patches workers after it."""
-        self.current = ""
+        self.current = current
         """Empty until the callback has returned one, and after it has returned None."""
 
     @classmethod
@@ -157,9 +186,23 @@ class RenewedToken:
         """Return the holder of a callback's token, which it may be already."""
         return callback if isinstance(callback, cls) else cls(callback)
 
+    @classmethod
+    def saved(cls, token: str, read: Callable[[], str]) -> RenewedToken:
+        """Return the holder of a token that ``read`` has just taken from a file or a context."""
+        return cls(partial(_read_again, read), token)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle without the locks; a `Connection` may be handed to another process."""
+        return type(self), (self._callback, self.current)
+
     def __call__(self) -> str | Awaitable[str | None] | None:
         """Call the callback; this lets it stand wherever a callback does."""
         return self._callback()
+
+    def read(self) -> str:
+        """Return the newest value of a token from `saved`."""
+        self.current = _checked(self._callback(), self.current)
+        return self.current
 
     def require_another(self, refused: str, refusal: ClientRefusedError | None) -> None:
         """Raise if the user has logged out, or has only the token whose scope was refused."""
@@ -199,7 +242,7 @@ class RenewedToken:
                     token = await found
                 except Exception as error:
                     raise _failed(describe_at(error)) from error
-                self.current = _checked(token)
+                self.current = _checked(token, self.current)
             return
         raise _failed(f"no token within {timeout_s:g} s")
 
@@ -217,16 +260,25 @@ class RenewedToken:
                 raise _failed(describe_at(error)) from error
             if inspect.isawaitable(found):
                 return found
-            self.current = _checked(found)
+            self.current = _checked(found, self.current)
             return None
         finally:
             lock.release()
 
 
-def _checked(token: object) -> str:
+def _read_again(read: Callable[[], str]) -> str:
+    with suppress(OSError, LuxRelayError):  # the file is being replaced
+        if is_token(token := read()):
+            return token
+    return ""
+
+
+def _checked(token: object, last: str) -> str:
     if token is None:
         return ""
-    if not (isinstance(token, str) and token and all("!" <= each <= "~" for each in token)):
+    if token == "" and last:  # its file is being rewritten
+        return last
+    if not (isinstance(token, str) and is_token(token)):
         raise ClientArgumentError(
             "the token callback returned no token",
             where="token",

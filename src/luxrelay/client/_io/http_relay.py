@@ -286,7 +286,7 @@ class HttpRelay(HttpProbe):
 
 
 class _Begun:
-    """A stream whose first events have been read."""
+    """A stream with a renewable token, whose first events have been read."""
 
     def __init__(self, stream: Stream, first: Sequence[StreamEvent]) -> None:
         self._stream, self._first = stream, first
@@ -297,7 +297,11 @@ class _Begun:
 
     async def receive(self) -> Sequence[StreamEvent]:
         first, self._first = self._first, ()
-        return first or await self._stream.receive()
+        try:
+            return first or await self._stream.receive()
+        except ClientRefusedError as error:
+            error.renewable = error.status == 401  # the next stream asks for another token
+            raise
 
     async def send(self, frame: Mapping[str, Any]) -> None:
         await self._stream.send(frame)

@@ -280,6 +280,8 @@ class MultiplexedRelay(HttpRelay):
                 socket.limits, socket.greeted_ms, conditional=True, impaired=socket.impaired
             )
         answer = await socket.request({"type": "ping"})
+        if answer.status == 401:
+            return await super()._limits()  # which asks for another token
         if answer.status != 200:
             raise refused(answer)
         with format_errors(self._shared.endpoint.place):

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 import grpc
 
 from luxrelay._limits.certificates import PROOF_METADATA
+from luxrelay._model.tokens import has_lapsed
 from luxrelay.errors import (
     LuxRelayError,
     SyncArgumentError,
@@ -27,7 +28,7 @@ from luxrelay.gate import is_address, is_loopback
 from luxrelay.sync.rpc._deadlines import DeadlineChannel, MinimumRate
 from luxrelay.sync.rpc._identity_proof import IDENTITY_METADATA
 from luxrelay.sync.rpc.config import SyncClientConfig
-from luxrelay.sync.rpc.faults import translated, unreachable
+from luxrelay.sync.rpc.faults import is_unauthenticated, translated, unreachable
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.tls import ClientTls
 
@@ -57,8 +58,8 @@ class _CredentialsInterceptor(
 ):
     """Adds a token or a proof to each call."""
 
-    def __init__(self, name: str, value: str | bytes) -> None:
-        self._pair = (name, value)
+    def __init__(self, name: str, value: str | bytes | Callable[[], str]) -> None:
+        self._name, self._value = name, value
 
     def intercept_unary_unary(
         self, continuation: Callable[..., Any], client_call_details: Any, request: Any
@@ -79,19 +80,22 @@ class _CredentialsInterceptor(
         return continuation(self._with_token(client_call_details), request_iterator)
 
     def _with_token(self, details: Any) -> Any:
+        value = self._value() if callable(self._value) else self._value
         return _Details(
             details.method,
             details.timeout,
-            [*(details.metadata or ()), self._pair],
+            [*(details.metadata or ()), (self._name, value)],
             details.credentials,
             details.wait_for_ready,
             details.compression,
         )
 
 
-def with_token(channel: grpc.Channel, token: str) -> grpc.Channel:
+def with_token(channel: grpc.Channel, token: str | Callable[[], str]) -> grpc.Channel:
     """Return the channel, showing ``token`` with every call; itself for an empty one."""
-    shown = _CredentialsInterceptor("authorization", f"Bearer {token}")
+    shown = _CredentialsInterceptor(
+        "authorization", lambda: f"Bearer {token() if callable(token) else token}"
+    )
     return grpc.intercept_channel(channel, shown) if token else channel
 
 
@@ -163,6 +167,9 @@ class RelayConnection:
         self.tls = tls() if callable(tls) else tls
         self._current_tls = tls if callable(tls) else None
         self._token = token
+        self._read_token: Callable[[], str] | None = None
+        """Returns the current token of a file. It is called for each call, not only after a
+        refusal: a page whose token expires halfway cannot be repeated here."""
         self._token_in_clear = token_in_clear
         self._identity_proof = identity_proof
         self._lock = threading.Lock()
@@ -227,7 +234,7 @@ class RelayConnection:
                 _close_later(self._channel)
                 self._channel = None
             if self._channel is None:
-                channel = with_token(self._dial(), self._token)
+                channel = with_token(self._dial(), self._read_token or self._token)
                 for name, value in self._beside_token() if self._token else ():
                     channel = grpc.intercept_channel(channel, _CredentialsInterceptor(name, value))
                 if proof := self._identity_proof:
@@ -350,6 +357,8 @@ class RelayConnection:
         now = time.monotonic()
         if until is None:
             until = now + self.config.busy_wait_s
+            if self._read_token is not None and is_unauthenticated(fault):
+                return until  # the file may have been replaced since the call began
         wait_s = fault.retry_after_ms / 1000 if isinstance(fault, SyncUnreachableError) else 0.0
         if not wait_s or now + wait_s > until:
             raise fault
@@ -365,7 +374,12 @@ class RelayConnection:
 
     def _translated(self, error: grpc.RpcError, began: float) -> LuxRelayError:
         waited_s = time.monotonic() - began
-        return translated(error, self.address, waited_s, secure=self.tls is not None)
+        fault = translated(error, self.address, waited_s, secure=self.tls is not None)
+        if self._read_token is not None and is_unauthenticated(fault) and has_lapsed(fault.what):
+            # Callers wait for the next token as they wait for a relay that is away.
+            hint = "put a valid token into its file"
+            return SyncUnreachableError(fault.what, where=self.address, hint=hint)
+        return fault
 
     def _pace(self) -> MinimumRate:
         """Return the pace of what is asked in many calls, beginning now."""

@@ -122,6 +122,11 @@ def is_denied(error: SyncRemoteError) -> bool:
     return error.what.startswith(_refused_with(grpc.StatusCode.PERMISSION_DENIED))
 
 
+def is_unauthenticated(error: LuxRelayError) -> bool:
+    """Return whether the relay has refused the caller's token."""
+    return error.what.startswith(_refused_with(grpc.StatusCode.UNAUTHENTICATED))
+
+
 def is_timeout(error: LuxRelayError) -> bool:
     """Return whether a call has reached its deadline."""
     return error.what.startswith(_WORDS[grpc.StatusCode.DEADLINE_EXCEEDED])
