@@ -14,8 +14,7 @@ from luxrelay.bus.header import MsgHeader
 ORIGINALS_MAX: Final = 16
 """Of one retry: the sender's own message, and the latest retries of it."""
 ONLY: Final = "only"
-"""Among the names of a retry's cluster: relays send it to no partner. The signer decides that,
-because in a lane with other messages it would leave a gap at every partner."""
+"""Among the names of a retry's cluster: relays of 0.5.0 keep only such a retry from partners."""
 _TEXT: Final = re.compile(r"([0-9a-f]{64}):" * 2 + r"([0-9a-f]{40}):" * 2 + r"([0-9]{1,20})")
 
 
@@ -38,9 +37,8 @@ def originals_after(header: MsgHeader, envelope: MessageEnvelope) -> tuple[str, 
 
 
 def is_private_retry(blob: bytes | None) -> bool:
-    """Return whether a blob is a retry that stays within its firm."""
-    found = read_envelope(blob) if blob and blob.startswith(RETRY_MARKS) else None
-    return found is not None and ONLY in found[0].cluster
+    """Return whether a blob is a retry, which stays within its firm whenever it was made."""
+    return bool(blob and blob.startswith(RETRY_MARKS) and read_envelope(blob))
 
 
 def originals_of(blob: bytes) -> list[Original]:

@@ -77,8 +77,7 @@ class RetryCopies:
         named = replace(bare, groups=tuple(names))
         cluster = self._peers | {signer_of(each.header) for each in letters}
         cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
-        if self.is_shared:
-            cluster.add(ONLY)
+        cluster.add(ONLY)  # also for a private topic, which may be shared later
         originals = originals_after(letter.header, sent)
         whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
         for envelope in (whole,) if self.is_shared else (whole, named):

@@ -10,12 +10,13 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._cluster.consortium.extension import PREFIX, RosterExtension
 from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import clean, parse_json
 from luxrelay._parsing.textfile import read_text
@@ -44,7 +45,8 @@ class Roster:
 
     name: str
     version: int
-    share: tuple[str, ...]
+    listed: tuple[str, ...]
+    """The field ``share``: the patterns that every release sees, and the extension."""
     members: Mapping[str, tuple[str, ...]]
     """The addresses of each member's relays, with their peer ids."""
     proof: bytes
@@ -115,9 +117,19 @@ class Roster:
     @cached_property
     def encoded(self) -> bytes:
         """The file, which is also the frame."""
-        content = _content(self.name, self.version, self.share, self.members)
+        content = _content(self.name, self.version, self.listed, self.members)
         document = content | {"signature": self.proof.hex()}
         return json.dumps(document, indent=1, ensure_ascii=False).encode() + b"\n"
+
+    @cached_property
+    def extension(self) -> RosterExtension:
+        """Its limits and its history."""
+        return RosterExtension.of(self.listed, self.version)
+
+    @cached_property
+    def share(self) -> tuple[str, ...]:
+        """The topics and patterns that members may share."""
+        return *(x for x in self.listed if not x.startswith(PREFIX)), *self.extension.share
 
     @property
     def steward(self) -> bytes:
@@ -136,22 +148,33 @@ class Roster:
 
     @cached_property
     def rank(self) -> tuple[int, int, bytes]:
-        """The order in which versions replace each other.
+        """The order of versions whose history does not decide it; relays of 0.5.0 know no other.
 
         A steward with two copies of the file may sign a number twice. All relays must then choose
         alike, and the one with fewer relays wins so that an addition does not undo a removal.
         """
-        content = _canonical(_content(self.name, self.version, self.share, self.members))
+        content = _canonical(_content(self.name, self.version, self.listed, self.members))
         return self.version, -len(self.relays), hashlib.sha3_256(content).digest()
 
     def is_version_of(self, other: Roster) -> bool:
         """Return whether both are of one consortium and one steward."""
         return (self.name, self.steward) == (other.name, other.steward)
 
-    def uncovered(self, share: Sequence[str]) -> list[str]:
-        """Return those of a firm's names and patterns that no entry of the roster covers whole."""
-        shared = [TopicPattern.parse(each) for each in self.share]
-        return [x for x in share if not any(y.covers(TopicPattern.parse(x)) for y in shared)]
+    def supersedes(self, other: Roster) -> bool:
+        """Return whether it is a later version that was signed with the other's changes."""
+        return self.version > other.version and self.extension.follows(other.extension.stamps[-1])
+
+
+def uncovered(patterns: Iterable[str], others: Iterable[str]) -> list[str]:
+    """Return those of some names and patterns that none of the others covers whole."""
+    parsed = list(map(TopicPattern.parse, others))
+    return [x for x in patterns if not any(y.covers(TopicPattern.parse(x)) for y in parsed)]
+
+
+def overlapping(patterns: Iterable[str], others: Iterable[str]) -> list[str]:
+    """Return those of some names and patterns that have a topic in common with another."""
+    parsed = [TopicPattern.parse(each) for each in others if not each.startswith(PREFIX)]
+    return [x for x in patterns if any(map(TopicPattern.parse(x).overlaps, parsed))]
 
 
 def peer_of(address: str) -> str:
@@ -197,20 +220,41 @@ def _check(content: dict[str, Any]) -> None:
     version, share, members = content["version"], content["share"], content["members"]
     if type(version) is not int or not 0 < version < _VERSION_MAX:
         raise ConfigError("the roster's version is out of range")
-    if not isinstance(share, list) or not 0 < len(share) <= SHARED_MAX:
-        what = f"a roster shares 1 to {SHARED_MAX} topics and patterns"
-        raise ConfigError(what, hint="one pattern, such as '/freight/**', stands for many topics")
+    _check_count(share)
+    _check_syntax(share)
     try:
-        for each in share:
-            TopicPattern.parse(each)
-    except BusArgumentError as error:
-        raise ConfigError(error.what, hint=error.hint) from None
+        extension = RosterExtension.of(share, version)
+    except (ValueError, KeyError):
+        raise ConfigError("the roster's limits or its history cannot be read") from None
+    _check_syntax([*extension.share, *extension.limits])
     if not isinstance(members, dict) or not all(
         each and isinstance(each, list) for each in members.values()
     ):
         raise ConfigError("a member has no relays")
     _check_names(content["consortium"], list(members))
     _check_addresses(members)
+
+
+def check_patterns(share: list[str], limited: Iterable[str] = ()) -> None:
+    """Raise `ConfigError` unless a steward can share and limit these patterns."""
+    _check_count(share)
+    _check_syntax(patterns := [*share, *limited])
+    if any(each.startswith(PREFIX) for each in patterns):
+        raise ConfigError(f"names that begin with {PREFIX} are reserved", hint="choose another")
+
+
+def _check_count(share: object) -> None:
+    if not isinstance(share, list) or not 0 < len(share) <= SHARED_MAX:
+        what = f"a roster shares 1 to {SHARED_MAX} topics and patterns"
+        raise ConfigError(what, hint="one pattern, such as '/freight/**', stands for many topics")
+
+
+def _check_syntax(patterns: Iterable[object]) -> None:
+    try:
+        for each in patterns:
+            TopicPattern.parse(each)
+    except BusArgumentError as error:
+        raise ConfigError(error.what, hint=error.hint) from None
 
 
 def _check_names(consortium: object, members: list[str]) -> None:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
-from luxrelay._cluster.consortium.roster import Roster
+from luxrelay._cluster.consortium.branches import RosterBranches
+from luxrelay._cluster.consortium.problems import peer_problems, roster_problems
 from luxrelay._cluster.consortium.versions import RosterVersions
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._cluster.link.table import State
@@ -77,9 +78,10 @@ class MemberTable:
         self._own, self._cluster = peer_text(own), [peer_text(each) for each in cluster]
         self._share, self._clock = share, clock
         self._absent_since: dict[str, float] = {}
-        self._known: tuple[Roster, dict[str, PeerId], list[Problem]] | None = None
+        self._known: tuple[RosterBranches, dict[str, PeerId], list[Problem]] | None = None
+        self._known_of_peers: tuple[object, list[Problem]] | None = None
 
-    def _current(self) -> tuple[Roster, dict[str, PeerId], list[Problem]]:
+    def _current(self) -> tuple[RosterBranches, dict[str, PeerId], list[Problem]]:
         """Return what changes only with the version; health is asked often."""
         roster, known = self.versions.current, self._known
         if known is None or known[0] is not roster:
@@ -93,21 +95,24 @@ class MemberTable:
         (roster, ids, _), rows = self._current(), []
         for text, member in roster.relays.items():
             if text == self._own:
-                rows.append(MemberRow(member, text, SELF, 0, 0.0, roster.version))
+                rows.append(MemberRow(member, text, SELF, 0, 0.0, roster.taken.version))
             else:
-                link, version = self._links.state(ids[text]), self.versions.of_peers.get(ids[text])
+                link, stated = self._links.state(ids[text]), self.versions.peers.statements
+                version = stated[ids[text]].version if ids[text] in stated else None
                 count, age_s = self._links.lag(ids[text]) or (None, None)
                 rows.append(MemberRow(member, text, link.value, count, age_s, version))
         return rows
 
     def view(self) -> dict[str, Any]:
         """Return the table for the status page."""
-        roster = self.versions.current
+        roster, stated = self.versions.current, self.versions.peers.statements
         return {
-            "name": roster.name,
-            "version": roster.version,
-            "steward": roster.steward_address,
+            "name": roster.taken.name,
+            "version": roster.taken.version,
+            "steward": roster.taken.steward_address,
             "share": list(roster.share),
+            "limits": {pattern: sorted(to) for pattern, to in sorted(roster.limits.items())},
+            "without_limits": sorted(peer_text(k) for k, v in stated.items() if v.listed),
             "relays": [asdict(each) for each in self.rows()],
         }
 
@@ -115,7 +120,7 @@ class MemberTable:
         """Return the table for a scrape."""
         rows = {(x.member, x.peer_id): x for x in self.rows() if x.link != SELF}
         return ConsortiumMetrics(
-            version=self.versions.current.version,
+            version=self.versions.current.taken.version,
             linked={key: int(x.link in _LINKED) for key, x in rows.items()},
             lag_messages={k: x.lag_messages for k, x in rows.items() if x.lag_messages is not None},
             lag_s={k: x.lag_s for k, x in rows.items() if x.lag_s is not None},
@@ -129,10 +134,7 @@ class MemberTable:
         if (fault := self.versions.file_fault) is not None:
             text = f"{fault.where}: {fault.what}" if fault.where else fault.what
             yield Problem("roster-file", text, fault.hint, failing=False)
-        if self.versions.signed_twice == roster.version:
-            text = f"the steward has signed two different rosters as version {roster.version}"
-            remedy = "the steward must make both changes in one file, as a higher version"
-            yield Problem("roster-conflict", text, remedy, failing=False)
+        yield from self._of_peers()
         if foreign := sorted({x.member for x in rows if x.version == 0}):
             text = f"the roster of {', '.join(foreign)} is of another steward, or unreadable"
             remedy = "compare the stewards in `luxrelay consortium status`, and the releases"
@@ -149,32 +151,19 @@ class MemberTable:
             )
             yield Problem("member-absent", text, remedy, failing=False)
 
+    def _of_peers(self) -> list[Problem]:
+        peers, known = self.versions.peers, self._known_of_peers
+        # Each statement and each roster replaces the event; to compare patterns is slow.
+        if known is None or known[0] is not peers.changed:
+            changed, stated = peers.changed, peers.statements
+            withheld = {peer_text(each): peers.withheld(each) for each in stated}
+            by_text = {peer_text(peer): each for peer, each in stated.items()}
+            found = list(peer_problems(self.versions.current, by_text, self._cluster, withheld))
+            known = self._known_of_peers = changed, found
+        return known[1]
+
     def _absent(self, rows: Sequence[MemberRow]) -> list[str]:
         now, earlier = self._clock(), self._absent_since
         away = {x.member for x in rows} - {x.member for x in rows if x.link in _LINKED}
         since = self._absent_since = {name: earlier.get(name, now) for name in away}
         return sorted(name for name, began in since.items() if now - began >= ABSENT_S)
-
-
-def roster_problems(
-    roster: Roster, own: str, cluster: Collection[str], share: Sequence[str]
-) -> Iterator[Problem]:
-    """Report where a roster and a relay's configuration disagree; peer ids are text."""
-    named = f"version {roster.version} of the roster"
-    if own not in roster.relays:
-        text = f"{named} does not list this relay, so it has no partners: removed, or not yet added"
-        remedy = (
-            "send the steward what `luxrelay node id --config FILE --address` prints, and copy the "
-            "new roster over this relay's"
-        )
-        yield Problem("roster-unlisted", text, remedy, failing=False)
-    elif others := {roster.relays[x] for x in cluster if x in roster.relays} - {roster.relays[own]}:
-        text = (
-            f"gossip.peers has a relay of {', '.join(sorted(others))}, which therefore gets every "
-            "topic and group, also after a removal"
-        )
-        yield Problem("roster-cluster", text, "list only this firm's relays there", failing=False)
-    if uncovered := roster.uncovered(share):
-        text = f"{named} does not share all of {', '.join(uncovered)}; the rest stays in this firm"
-        remedy = "ask the steward for `luxrelay consortium share`, or narrow consortium.share"
-        yield Problem("roster-share", text, remedy, failing=False)

@@ -9,6 +9,7 @@ Source: docs/reference/wire-formats.md.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 from contextlib import suppress
@@ -17,37 +18,45 @@ from typing import Final
 
 import trio
 
+from luxrelay._cluster.consortium.branches import BRANCHES_MAX, SEPARATOR, RosterBranches
 from luxrelay._cluster.consortium.files import RosterFiles
+from luxrelay._cluster.consortium.peers import PeerRosters, RosterStatement
 from luxrelay._cluster.consortium.roster import BYTES_MAX, Roster, peer_of
+from luxrelay._parsing.text import parse_json
 from luxrelay._relay.log import field_log
-from luxrelay._relay.membership import Firm, PeerMembership
+from luxrelay._relay.membership import Firm, PeerMembership, TopicLimits
 from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.errors import ConfigError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
 from luxrelay.net.addresses import peer_id_from_text
-from luxrelay.net.peer_streams import BROKEN, InboundStreams, OutboundStream
+from luxrelay.net.peer_streams import BROKEN, PAUSE_S, InboundStreams, Obstacle, OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 log = field_log(logging.getLogger(__name__))
 
 ROSTER: Final = "/lux/relay/roster/1.0.0"
+"""Of 0.5.0: a frame is one version."""
+BRANCHES: Final = "/lux/relay/roster/1.1.0"
+"""A frame has the limits that its sender confirms, and every branch."""
 LOOK_S: Final = 1.0
 """Between two looks at the configured file, and between two frames that a peer may send."""
 HANDOVER_S: Final = 1.0
 """The longest that a new version waits to be saved, and to be sent to the relays it removes."""
+LEAVING_S: Final = 5.0
+"""How long a relay that a version removes tries to pass that version on."""
 _SEND_S: Final = 60.0
 _RECEIVED: Final = b"ok"
 
 
-def put_in_force(roster: Roster, membership: PeerMembership) -> None:
+def put_in_force(roster: RosterBranches, membership: PeerMembership) -> None:
     """Tell the membership what a version says."""
     members = [
         Firm(name, addresses, frozenset(peer_id_from_text(peer_of(x)) for x in addresses))
         for name, addresses in roster.members.items()
     ]
-    membership.update(members, roster.share, roster.steward)
+    membership.update(members, roster.share, roster.taken.steward, roster.limits)
 
 
 class RosterVersions:
@@ -56,16 +65,13 @@ class RosterVersions:
     def __init__(self, host: RelayHost, membership: PeerMembership, files: RosterFiles) -> None:
         self._host, self._membership, self._files = host, membership, files
         self.current = self._newest = files.at_start
-        """The version in force."""
-        self.of_peers: dict[bytes, int] = {}
-        """The version that each peer has sent last; 0 for a roster that does not count."""
-        self.signed_twice = 0
-        """The last number of which this relay has seen two different versions."""
+        """The roster in force."""
         self.file_fault: ConfigError | None = None
         """Why the configured file does not count now, or the newest version is not saved."""
-        self._offered, self._replaced = LoopWakeup(), trio.Event()
-        self._inbound = InboundStreams()
-        host.handle(ROSTER, self._take, partners=True)
+        self._offered, self._inbound = LoopWakeup(), InboundStreams()
+        self.peers = PeerRosters(host, membership, self._inbound)
+        for protocol in (BRANCHES, ROSTER):
+            host.handle(protocol, self._take, partners=True)
 
     async def run(self) -> None:
         """Learn, apply and send versions until cancelled."""
@@ -73,7 +79,7 @@ class RosterVersions:
             nursery.start_soon(self._watch_file)
             senders: dict[bytes, trio.CancelScope] = {}
             while True:
-                peers = self._peers()
+                peers = self.peers.peers()
                 for peer in senders.keys() - peers:
                     senders.pop(peer).cancel()
                 for peer in peers - senders.keys():
@@ -83,42 +89,43 @@ class RosterVersions:
                     await self._offered.wait(math.inf)
                 await self._apply(self._newest)
 
-    def _peers(self) -> set[bytes]:
-        return {*self._membership.cluster, *self._membership.partners} - {self._host.peer_id}
-
-    def _offer(self, roster: Roster) -> None:
-        newest = self._newest
-        if roster.version == newest.version and roster.rank != newest.rank:
-            self.signed_twice = roster.version
-        if roster.rank > newest.rank:
-            self._newest = roster
+    def _offer(self, *versions: Roster) -> None:
+        if (joined := self._newest.joined(versions)) is not self._newest:
+            self._newest = joined
             self._offered.tell()
 
-    async def _apply(self, roster: Roster) -> None:
-        staying = set(map(peer_id_from_text, roster.relays))
+    async def _apply(self, roster: RosterBranches) -> None:
+        known, staying = self._membership, set(map(peer_id_from_text, roster.relays))
+        if leaves := self._host.peer_id not in staying:
+            # It may be the only relay with this version. Nothing crosses while it tells the others.
+            known.update(known.members, (), known.steward, known.limits)
+            staying.clear()
         # Neither a stalled disk nor the removed relay may put off a removal.
-        with trio.move_on_after(HANDOVER_S):
+        with trio.move_on_after(LEAVING_S if leaves else HANDOVER_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._save, roster)
-                for peer in self._membership.partners.keys() - staying:
-                    nursery.start_soon(self._tell_removed, PeerId(peer), roster)
-        put_in_force(roster, self._membership)
-        self.current, peers = roster, self._peers()
-        self.of_peers = {peer: x for peer, x in self.of_peers.items() if peer in peers}
-        self._replaced.set()
-        self._replaced = trio.Event()
-        members = ",".join(roster.members)
-        log(logging.INFO, "a new roster is in force", version=roster.version, members=members)
+                for peer in known.partners.keys() - staying:
+                    nursery.start_soon(self._hand_over, PeerId(peer), roster)
+        put_in_force(roster, known)
+        self.current = roster
+        self.peers.refresh()
+        version, members = roster.taken.version, ",".join(roster.members)
+        log(logging.INFO, "a new roster is in force", version=version, members=members)
 
-    async def _save(self, roster: Roster) -> None:
+    async def _save(self, roster: RosterBranches) -> None:
         with suppress(OSError):  # `_watch_file` tries again, and reports it
             await abandoned_on_cancel(partial(self._files.save, roster))
 
     async def _watch_file(self) -> None:
+        accepted = None
         while True:
             fault = None
             try:
-                self._offer(await abandoned_on_cancel(self._read))
+                self._offer(roster := await abandoned_on_cancel(self._read))
+                # A file that stays as it is falls behind in the normal course of things.
+                if accepted not in {None, roster.rank}:
+                    self._require_taken(roster)
+                accepted = roster.rank
             except ConfigError as error:
                 fault = error
             try:
@@ -127,11 +134,13 @@ class RosterVersions:
                 what = f"the newest roster is not saved: {error.strerror}"
                 fault = ConfigError(what, hint="check the data folder's disk")
             self.file_fault = fault
+            if self.peers.lacking:  # such a relay may have come or gone
+                self.peers.refresh()
             await trio.sleep(LOOK_S)
 
     def _read(self) -> Roster:
         roster = self._files.read()
-        if not roster.is_version_of(self.current):
+        if not roster.is_version_of(self.current.taken):
             raise ConfigError(
                 f"the file is now of {roster.name}, steward {roster.steward_address}, and ignored",
                 where=str(self._files.configured),
@@ -139,9 +148,23 @@ class RosterVersions:
             )
         return roster
 
+    def _require_taken(self, roster: Roster) -> None:
+        if all(each.rank != roster.rank for each in self._newest.versions):
+            raise ConfigError(
+                f"version {roster.version} of the roster is not taken, because version "
+                f"{self._newest.taken.version} is in force",
+                where=str(self._files.configured),
+                hint="`luxrelay consortium fetch` writes that one; sign any change on it",
+            )
+
     async def _keep_sending(self, peer: PeerId, scope: trio.CancelScope) -> None:
+        def ended(obstacle: Obstacle | None) -> None:
+            if obstacle is Obstacle.UNSUPPORTED:
+                self.peers.note(peer, RosterStatement(None))
+
         with scope:
-            await OutboundStream(self._host, peer, [ROSTER], self._send).keep()
+            protocols = BRANCHES, ROSTER
+            await OutboundStream(self._host, peer, protocols, self._send, ended=ended).keep()
 
     async def _send(self, stream: RelayStream) -> None:
         async def read_answers() -> None:
@@ -151,42 +174,73 @@ class RosterVersions:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read_answers)
+            sent = None
             while True:
-                replaced = self._replaced
-                with trio.fail_after(_SEND_S):
-                    await stream.send_all(encode_frame(self.current.encoded))
-                await replaced.wait()
+                changed, state = (
+                    self.peers.changed,
+                    (self.current, self.peers.confirmed_to(stream.peer)),
+                )
+                if state != sent:
+                    with trio.fail_after(_SEND_S):
+                        await stream.send_all(_frame(stream.protocol, *state))
+                sent = state
+                await changed.wait()
 
-    async def _tell_removed(self, peer: PeerId, roster: Roster) -> None:
-        """Send the version while the relay is still admitted, so that it can say why it is not."""
-        if self._host.is_connected(peer):
+    async def _hand_over(self, peer: PeerId, roster: RosterBranches) -> None:
+        """Send the version that ends a partnership, while the two still admit each other."""
+        while self._host.is_connected(peer):
             with suppress(*BROKEN):
-                stream = await self._host.open_stream(peer, ROSTER)
+                stream = await self._host.open_stream(peer, BRANCHES, ROSTER)
                 try:
-                    await stream.send_all(encode_frame(roster.encoded))
+                    await stream.send_all(_frame(stream.protocol, roster, {}))
                     await read_frame(stream, len(_RECEIVED))
+                    return
                 finally:
                     await stream.reset()
+            await trio.sleep(PAUSE_S)
 
     async def _take(self, stream: RelayStream) -> None:
         with self._inbound.serving(stream):
             while True:
-                version = self._received(await read_frame(stream, BYTES_MAX))
-                if stream.peer in self._peers():
-                    self.of_peers = self.of_peers | {stream.peer: version}
+                frame = await read_frame(stream, BRANCHES_MAX * BYTES_MAX)
+                try:
+                    statement = self._statement(stream.protocol, frame)
+                except ValueError:
+                    statement = RosterStatement(0)
+                self.peers.note(stream.peer, statement)
                 with trio.fail_after(_SEND_S):
                     await stream.send_all(encode_frame(_RECEIVED))
                 await trio.sleep(LOOK_S)
 
-    def _received(self, frame: bytes) -> int:
-        """Offer a peer's roster; return its version, or 0 if it does not count."""
-        if frame == self.current.encoded:
-            return self.current.version
-        try:
-            roster = Roster.decode(frame, "a peer")
-        except ConfigError:
-            return 0
-        if not roster.is_version_of(self.current):
-            return 0
-        self._offer(roster)
-        return roster.version
+    def _statement(self, protocol: str, frame: bytes) -> RosterStatement:
+        """Offer a peer's versions; raises `ValueError` if they do not count."""
+        parts = frame.split(SEPARATOR, BRANCHES_MAX)
+        if max(map(len, parts)) > BYTES_MAX:
+            raise ValueError("too large")
+        limits = _limits_of(parts.pop(0)) if protocol == BRANCHES else None
+        taken, *others = map(self._received, parts)
+        self._offer(taken, *others)
+        return RosterStatement(
+            taken.version, limits or {}, taken.listed if limits is None else None
+        )
+
+    def _received(self, data: bytes) -> Roster:
+        known = (each for each in self._newest.versions if each.encoded == data)
+        roster = next(known, None) or Roster.decode(data, "a peer")
+        if not roster.is_version_of(self.current.taken):
+            raise ValueError("of another steward")
+        return roster
+
+
+def _frame(protocol: str, roster: RosterBranches, confirmed: TopicLimits) -> bytes:
+    if protocol == ROSTER:
+        return encode_frame(roster.single.encoded)
+    limits = json.dumps({pattern: sorted(to) for pattern, to in confirmed.items()})
+    return encode_frame(limits.encode() + SEPARATOR + roster.encoded)
+
+
+def _limits_of(data: bytes) -> TopicLimits:
+    try:
+        return {pattern: frozenset(to) for pattern, to in parse_json(data).items()}
+    except (AttributeError, TypeError) as error:
+        raise ValueError("no limits") from error

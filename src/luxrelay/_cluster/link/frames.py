@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 import trio
@@ -10,22 +10,30 @@ import trio
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._limits.cost import Price, price_of_bytes
+from luxrelay.gossip import PeerId
 from luxrelay.net.streams import FrameCutError, FrameDecoder, RelayStream, encode_frame
 
 Frame = tuple[wire.Kind, list[bytes]]
 
 
 class FrameStream:
-    """On the loop; ``on_part`` is called when bytes have come that complete no frame."""
+    """On the loop; ``on_part`` is called when bytes have come that complete no frame.
+
+    ``cleared`` is awaited before each write.
+    """
 
     def __init__(
-        self, stream: RelayStream, peer: LinkPeer, on_part: Callable[[], None] = lambda: None
+        self,
+        stream: RelayStream,
+        peer: LinkPeer,
+        on_part: Callable[[], None] = lambda: None,
+        cleared: Callable[[PeerId], Awaitable[None]] | None = None,
     ) -> None:
         self.peer = peer
         self.linked = stream.protocol == wire.LINK
         """False with a relay of the last release."""
         self._stream = stream
-        self._on_part = on_part
+        self._on_part, self._cleared = on_part, cleared
         self._decoder = FrameDecoder(wire.FRAME_BYTES_MAX)
         self._writing = trio.Lock()
 
@@ -43,6 +51,8 @@ class FrameStream:
 
     async def send(self, frames: Iterable[bytes]) -> None:
         """Write encoded frames together; raises `trio.BrokenResourceError`."""
+        if self._cleared is not None:
+            await self._cleared(self.peer.id)
         data = b"".join(map(encode_frame, frames))
         if self._writing.locked() or not self._stream.send_now(data):
             async with self._writing:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import trio
@@ -50,6 +50,8 @@ class LinkServer:
     ) -> None:
         self._parts, self._table, self._direct, self._random = parts, table, direct, random
         self._streams = InboundStreams()
+        self.cleared: Callable[[PeerId], Awaitable[None]] | None = None
+        """With a roster: waits until a peer knows enough of it to be sent anything."""
         self._turns = defaultdict[PeerId, trio.Lock](trio.Lock)
         self._due = defaultdict[PeerId, dict[WorkKind, LoopWakeup]](
             lambda: {kind: LoopWakeup() for kind in WorkKind}
@@ -91,7 +93,7 @@ class LinkServer:
             await refuse(raw, wire.encode(Kind.REFUSED))
             return
         with self._streams.serving(raw):
-            stream = FrameStream(raw, other)
+            stream = FrameStream(raw, other, cleared=self.cleared)
             with trio.fail_after(_SUBSCRIBE_S):
                 ((kind, fields),) = await stream.receive()
             if kind is not Kind.SUBSCRIBE:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from luxrelay._cluster.consortium.files import RosterFiles
-from luxrelay._cluster.consortium.table import roster_problems
+from luxrelay._cluster.consortium.problems import roster_problems
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.groups.file import (
@@ -37,6 +37,7 @@ from luxrelay.net.addresses import (
 )
 from luxrelay.net.bans import BanList
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
+from luxrelay.node._lifecycle.shared_past import shared_past
 from luxrelay.node._parts.foundation import BANS_FILE
 from luxrelay.node._parts.store import require_ephemeral, require_same_signing, store_config_of
 from luxrelay.node._parts.tuning import read_places
@@ -46,6 +47,7 @@ from luxrelay.node.policies import CurrentPolicies, hosted_of
 from luxrelay.store import RelayStore
 from luxrelay.store.durability.folder import DATABASE, holds_no_store, is_older
 from luxrelay.store.layout import LAYOUT_VERSION
+from luxrelay.store.maintenance._forecast import stored_topics
 
 
 def start_problems(config: NodeConfig, now_ms: int) -> list[ConfigError]:
@@ -84,10 +86,20 @@ def peer_doubts(config: NodeConfig) -> Iterator[str]:
 def _roster_doubts(config: NodeConfig, own: bytes | None, peers: list[PeerId]) -> Iterator[str]:
     if (path := config.consortium.roster) is not None:
         with suppress(ConfigError):  # `start_problems` reports it
-            roster, cluster = RosterFiles(path, config.data_dir).at_start, map(peer_text, peers)
+            files, cluster = RosterFiles(path, config.data_dir), list(map(peer_text, peers))
             share = config.consortium.share
-            for each in roster_problems(roster, peer_text(own or b""), list(cluster), share):
+            for each in roster_problems(files.at_start, peer_text(own or b""), cluster, share):
                 yield f"{each.text}; {each.remedy}"
+            yield from shared_past(files, share, [own or b"", *peers], _stored_topics(config))
+
+
+def _stored_topics(config: NodeConfig) -> Mapping[str, int]:
+    path = config.data_dir / STORE_FOLDER
+    names = {x.namespace_id: x.content_topic for x in config.namespaces if x.content_topic}
+    with suppress(StoreError, OSError):  # `deletion_warnings` reports it
+        if (path / DATABASE).exists():
+            return stored_topics(path, store_config_of(config), names)
+    return {}
 
 
 def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:

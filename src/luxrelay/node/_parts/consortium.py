@@ -12,8 +12,10 @@ def consortium_of(base: BaseParts, links: PeerLinks) -> MemberTable | None:
     """Return the table of members, with the exchange of versions; None without a roster."""
     if base.roster is None:
         return None
+    versions = RosterVersions(base.host, base.membership, base.roster)
+    links.server.cleared = versions.peers.cleared
     return MemberTable(
-        RosterVersions(base.host, base.membership, base.roster),
+        versions,
         links,
         own=base.host.peer_id,
         cluster=base.membership.cluster,

@@ -6,10 +6,10 @@ It reads heads and names, not messages, so it is quick on a large store and besi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from luxrelay._settings.units import duration_text, size_text
 from luxrelay.bus import NamespaceId
@@ -26,6 +26,7 @@ from luxrelay.store.rocks import Database
 
 _SHOWN_MAX: Final = 3
 """Topics that a warning names."""
+_Answer = TypeVar("_Answer")
 
 
 def early_deletions(
@@ -39,12 +40,26 @@ def early_deletions(
         StoreError: the store cannot be read.
 
     """
+    return _ask(path, config, configured, lambda x: [*x.shortened(), *x.aged(now_ms), *x.evicted()])
 
-    def attempt() -> list[str]:
+
+def stored_topics(
+    path: Path, config: RelayStoreConfig, configured: Mapping[NamespaceId, str]
+) -> Mapping[str, int]:
+    """Return the number of messages of each topic with a name; otherwise as `early_deletions`."""
+    return _ask(path, config, configured, _Forecast.topics)
+
+
+def _ask(
+    path: Path,
+    config: RelayStoreConfig,
+    configured: Mapping[NamespaceId, str],
+    question: Callable[[_Forecast], _Answer],
+) -> _Answer:
+    def attempt() -> _Answer:
         folder, database = open_for_reading(path, config)
         try:
-            forecast = _Forecast(database, config, configured)
-            return [*forecast.shortened(), *forecast.aged(now_ms), *forecast.evicted()]
+            return question(_Forecast(database, config, configured))
         finally:
             database.close()
             folder.release()
@@ -63,6 +78,13 @@ class _Forecast:
         self._names = {**stored, **configured}
         states = (layout.decode_state(*row) for row in database.scan(layout.NAMESPACES, b"", b""))
         self._lanes = [each for each in states if each.messages]
+
+    def topics(self) -> Mapping[str, int]:
+        found = Counter[str]()
+        for lane in self._lanes:
+            if name := self._names.get(lane.parent):
+                found[name] += lane.messages
+        return found
 
     def shortened(self) -> Iterator[str]:
         changes: dict[tuple[int, int], list[NamespaceState]] = {}

@@ -5,6 +5,7 @@ from itertools import product
 
 import pytest
 
+from luxrelay._cluster.consortium.branches import RosterBranches
 from luxrelay._cluster.consortium.files import SAVED_ROSTER, RosterFiles
 from luxrelay._cluster.consortium.roster import (
     ADDRESSES_MAX,
@@ -161,18 +162,18 @@ def start(tmp_path):
 
 def test_a_start_takes_the_newer_of_the_two_files(start):
     files = start(roster(1))
-    files.save(roster(3))
-    files.save(roster(2))
-    assert start(roster(1)).at_start == roster(3)
-    assert start(roster(4)).at_start == roster(4)
+    files.save(RosterBranches(roster(3)))
+    files.save(RosterBranches(roster(2)))
+    assert start(roster(1)).at_start.taken == roster(3)
+    assert start(roster(4)).at_start.taken == roster(4)
 
 
 def test_the_configured_file_names_the_steward(start):
-    start(roster(9)).save(roster(9))
+    start(roster(9)).save(RosterBranches(roster(9)))
     files = start(successor := roster(1, steward=5))
-    assert files.at_start == successor
-    files.save(roster(2, steward=5))
-    assert start(successor).at_start.version == 2
+    assert files.at_start.taken == successor
+    files.save(RosterBranches(roster(2, steward=5)))
+    assert start(successor).at_start.taken.version == 2
 
 
 def test_a_damaged_saved_version_stops_the_start(start, tmp_path):
