@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, minus
 from luxrelay.store.namespaces import NamespaceHead
 
@@ -24,6 +25,10 @@ class Releasable(NamedTuple):
     """What peers have finished, whether or not it ever arrived here."""
     settled_ms: int = 0
     """No peer will fill a hole below a message that arrived before this time."""
+    passable_ms: int = MAX_U64
+    """The floor may pass only messages that arrived by then, because a hole lies below them."""
+    has_partners: bool = False
+    """Whether other firms may fill its holes, which can take as long as the time to live."""
 
     def shared_with(self, other: Releasable) -> Releasable:
         """Return what neither of two groups needs."""
@@ -33,6 +38,8 @@ class Releasable(NamedTuple):
             minus(self.finished, minus(self.finished, other.finished)),
             minus(self.elsewhere, minus(self.elsewhere, other.elsewhere)),
             min(self.settled_ms, other.settled_ms),
+            min(self.passable_ms, other.passable_ms),
+            self.has_partners or other.has_partners,
         )
 
 

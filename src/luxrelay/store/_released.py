@@ -77,7 +77,9 @@ class ReleasedRuns:
         while key := next(database.keys(layout.META, start, end), None):
             lane = layout.split_slot(key[len(_PREFIX) :])[0]
             start, state = layout.after(_PREFIX + lane), states.get(lane)
-            highest = state.latest if state is not None and (state.messages or state.erased) else 0
+            highest = 0
+            if state is not None and (state.messages or state.erased or state.latest > state.floor):
+                highest = state.latest
             if highest:
                 self.lanes.add(lane)
             for above in database.keys(layout.META, layout.after(_key(lane, highest)), start):
@@ -136,6 +138,12 @@ class RunChanges:
                 self._delete(lane, run)
                 state.delete_to(run.last, run.newest_ms, evicted=not inside(state.erased, run.last))
         self._emptied.append(lane)
+
+    def drop(self, lane: NamespaceId) -> None:
+        """Delete all runs of a lane."""
+        for run in (runs := self._within(lane, 1, c.MAX_U64)):
+            self._delete(lane, run)
+        self._emptied += [lane] * bool(runs)
 
     def publish(self) -> None:
         """Forget the lanes whose last run the written batch has deleted."""

@@ -33,6 +33,8 @@ class QueueRelease:
         """Each lane's state, and the time up to which it includes all arrivals."""
         self.settled_ms = 0
         """No peer has what is missing below a message that came before this time."""
+        self.partners_ms: int | None = None
+        """The same for the partners; None if the topic crosses to none."""
 
     def saved(self, lanes: Mapping[NamespaceId, SavedLane], checked_ms: int) -> None:
         """Learn of durable states."""
@@ -60,16 +62,19 @@ class QueueRelease:
             # After a later save the table may have deleted rows that this state still needs.
             finished = union(finished, among if self._lanes.get(head.namespace_id) is found else ())
         free = Releasable(position, checked_ms, finished, lane.elsewhere, self.settled_ms)
+        if (partners_ms := self.partners_ms) is not None:
+            free = free._replace(has_partners=True)
         if not lane.unfinished:
             return free
         absent = within(lane.elsewhere, 1, head.earliest_seq - 1)
         unfinished = within(minus(lane.unfinished, absent), gone_up_to(head) + 1, MAX_U64)
-        if unfinished and unfinished[0][0] < first == head.earliest_seq and not head.floor:
-            # The sender continues a lane that the store had forgotten, and would fill the queue.
+        if unfinished and unfinished[0][0] < first <= head.earliest_seq and not head.floor:
+            # The sender continues a lane that the store had forgotten, or its past is yet to come.
             unfinished = within(unfinished, first, MAX_U64)
-            checked_ms = min(checked_ms, self.settled_ms)
+            brought_ms = MAX_U64 if partners_ms is None else partners_ms
+            free = free._replace(passable_ms=min(self.settled_ms, brought_ms))
         last = unfinished[0][0] - 1 if unfinished else position
-        return free._replace(last=last, known_ms=checked_ms)
+        return free._replace(last=last)
 
     def _among_waiting(self, name: NamespaceId, lane: SavedLane) -> SeqRanges:
         """Return what is finished in the next part of the span of a lane's rows."""

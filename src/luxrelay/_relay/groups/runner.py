@@ -541,6 +541,8 @@ class GroupRunner:
 
     async def _follow_peers(self, now_ms: int) -> None:
         connected, listed = self._peers.connected()
+        if self._release:
+            self._release.partners_ms = 0 if self._parts.is_shared(self.record.topic) else None
         if self._release and connected == listed and not self._parts.feed.expects(self._topic):
             wait_ms = round(1000 * CATCH_UP_WAIT_S) if listed else self._parts.config.gap_wait_ms
             self._release.settled_ms = now_ms - wait_ms

@@ -4,7 +4,8 @@ An empty head counts against no limit on lanes. It goes through three stages:
 
 1. *Listed*: it is in memory, and readers learn their gaps from it. It stays until its newest
    message has expired everywhere, unless there are too many. A few stay longer, so that a relay
-   with a few lasting senders knows every gap however long a reader was away.
+   with a few lasting senders knows every gap however long a reader was away. A queue's head with a
+   hole stays exactly until that expiry, because a partner may still bring those jobs.
 2. *Unlisted*: it is on disk, where only a lookup by its id finds it. A lane that was evicted or
    released may still have messages at a peer, and the head keeps them from being fetched again.
 3. *Cached*: the same row, once its newest message has expired everywhere. It only spares a
@@ -18,8 +19,9 @@ Source: retention document, "Edge Cases"; LP-6411, "Replay Protection".
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from heapq import nsmallest
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from typing import Final
 
 from luxrelay.bus import NamespaceId
@@ -66,9 +68,13 @@ class EmptyHeads:
         empty = self._ledger.empty
         states = (x for x in map(self._ledger.states.__getitem__, empty) if not self._guards(x))
         if self.too_many:
-            return list(islice(states, min(limit, len(empty) - low_water(self._listed_max))))
-        if now_ms is None or len(empty) <= self._lasting_max:
+            in_turn = chain(filterfalse(self._awaits_jobs, states), self._awaiting())
+            return list(islice(in_turn, min(limit, len(empty) - low_water(self._listed_max))))
+        if now_ms is None:
             return []
+        overdue = [each for each in self._awaiting() if self._is_dispensable(each, now_ms)]
+        if overdue or len(empty) <= self._lasting_max:
+            return overdue[:limit]
         expired = (each for each in states if self._is_dispensable(each, now_ms))
         found = list(islice(expired, limit + self._lasting_max))
         return found[: max(0, len(found) - self._lasting_max)]
@@ -91,6 +97,16 @@ class EmptyHeads:
         chosen = nsmallest(most, free, key=lambda each: each.newest_ms)
         more = 0 < len(chosen) < excess and _WORTH_SHARE * len(free) >= len(states)
         return [each.namespace_id for each in chosen], more
+
+    def _awaiting(self) -> Iterator[NamespaceState]:
+        ledger = self._ledger
+        names = sorted(ledger.empty.keys() & ledger.released.lanes)
+        yield from filter(self._awaits_jobs, map(ledger.states.__getitem__, names))
+
+    def _awaits_jobs(self, state: NamespaceState) -> bool:
+        is_of_queue = state.parent in self._config.queues and state.namespace_id != state.parent
+        has_runs = state.namespace_id in self._ledger.released.lanes
+        return is_of_queue and has_runs and state.latest > state.contiguous
 
     def _guards(self, state: NamespaceState) -> bool:
         """Whether it is a topic's own row with the watermark that its listed lanes start from."""

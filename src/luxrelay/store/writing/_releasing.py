@@ -5,6 +5,9 @@ messages behind unfinished ones, which leave records (`luxrelay.store._released`
 message of such a lane goes last: a peer that lacks it cannot tell its absence from lag. When lanes
 get short, queues give up the lanes that are finished to their end.
 
+A hole that a partner may still fill keeps the floor down, and no room: the finished jobs above it
+all go, and the empty head keeps the hole open until they would have expired.
+
 A relay that was away may lack messages that all its peers have finished and deleted. Such a hole
 gets the same record, or catch-up would ask for it until the lane's next message expires.
 """
@@ -12,7 +15,7 @@ gets the same record, or catch-up would ask for it until the lane's next message
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
@@ -30,6 +33,7 @@ from luxrelay.store.writing.batch import PendingWrite
 _SEARCH_AGAIN_MS_PER_LANE: Final = 0.05
 """How long puts do not repeat a search for finished lanes that found none. A search takes some
 microseconds a lane, and every refused message would otherwise start one."""
+_SHARED_LANES_PERCENT: Final = 45
 
 _Part = tuple[NamespaceId, SeqRanges, int]
 """A lane, the sequences that may go, and by when their messages must have arrived."""
@@ -106,19 +110,35 @@ class Releaser:
     def for_lanes(self, limit: int) -> Victims:
         """Return up to ``limit`` messages in finished lanes of queues, if lanes are short."""
         ledger = self._ledger
-        excess = ledger.quotas.lanes - self._config.namespaces_max * RELEASE_LANES_PERCENT // 100
-        found: list[bytes] = []
+        # Partners get only half of the lanes for certain, and might never reach the usual level.
+        percent = _SHARED_LANES_PERCENT if ledger.quotas.routes else RELEASE_LANES_PERCENT
+        excess = ledger.quotas.lanes - self._config.namespaces_max * percent // 100
+        found, above_holes = list[bytes](), list[NamespaceId]()
         for queue in sorted(self._config.queues) if excess > 0 else ():
             for lane in ledger.quotas.namespaces(queue):
                 state = ledger.states[lane]
                 free = self._releasable(queue, state)
-                if free.last < state.latest or state.arrived_ms > free.known_ms:
-                    continue
-                keys = ledger.slices.keys(layout.HEADERS, lane, layout.after(lane))
-                found += islice(keys, limit - len(found))
-                if not (excess := excess - 1) or len(found) == limit:
-                    return Victims(found)
-        return Victims(found)
+                if free.last >= state.latest and state.arrived_ms <= _passable_ms(free):
+                    found += islice(self._keys(lane), limit - len(found))
+                    if not (excess := excess - 1) or len(found) == limit:
+                        return Victims(found)
+                elif self._has_only_holes(state, free):
+                    above_holes.append(lane)
+        if found or not above_holes:
+            return Victims(found)
+        keys = chain.from_iterable(map(self._keys, above_holes[:excess]))
+        return Victims(list(islice(keys, limit)), behind=True)
+
+    def _has_only_holes(self, state: NamespaceState, free: Releasable) -> bool:
+        """Return whether all messages of a lane may go, although its floor may not rise."""
+        if state.namespace_id == state.parent or self._end(state, free) == state.contiguous:
+            return False
+        holes = state.gaps(1, state.latest, self._config.gaps_max)
+        stored = minus([(state.earliest, state.latest)], holes)
+        return state.arrived_ms <= free.known_ms and not minus(stored, free.finished)
+
+    def _keys(self, lane: NamespaceId) -> Iterator[bytes]:
+        return self._ledger.slices.keys(layout.HEADERS, lane, layout.after(lane))
 
     def finished_holes(self, lane: NamespaceId) -> list[ReleasedRun]:
         """Return the holes of a lane that the groups have finished at peers, and none will fill."""
@@ -129,9 +149,11 @@ class Releaser:
         # A hole from 1 on is a lane that the store had forgotten, or whose beginning has expired.
         holes = [x for x in state.gaps(1, state.latest, self._config.gaps_max) if x[0] > 1]
         for first, last in minus(holes, minus(holes, free.elsewhere)):
-            for _, value in islice(self._scan(lane, last + 1, state.latest), 1):
-                if (above := layout.decode_row(value)).received_at < free.settled_ms:
-                    found.append(ReleasedRun(first, last, above.timestamp))
+            rows = (layout.decode_row(x) for _, x in self._scan(lane, last + 1, state.latest))
+            above = ((row.received_at, row.timestamp) for row in rows)
+            arrived_ms, timestamp = next(above, (state.arrived_ms, state.newest_ms))
+            if arrived_ms < free.settled_ms:
+                found.append(ReleasedRun(first, last, timestamp))
         return found
 
     def finished(self, lane: NamespaceId) -> SeqRanges:
@@ -161,7 +183,7 @@ class Releaser:
                 if free.finished and lane != state.parent:
                     lanes.append((state, free))
                 for key, value in self._scan(lane, state.earliest, free.last):
-                    if (row := layout.decode_row(value)).received_at > free.known_ms:
+                    if (row := layout.decode_row(value)).received_at > _passable_ms(free):
                         break
                     yield key, row
 
@@ -171,13 +193,19 @@ class Releaser:
             (x.namespace_id, within(free.finished, x.earliest, x.latest - 1), free.known_ms)
             for x, free in lanes
         )
-        # Above a hole it stays: its expiry is what closes the hole and ends the lane's records.
         ends = (
-            (x.namespace_id, within(free.finished, x.latest, x.contiguous), free.known_ms)
+            (x.namespace_id, within(free.finished, x.latest, self._end(x, free)), free.known_ms)
             for x, free in lanes
         )
         keys = _take(self._rows(inner), needed, limit) or _take(self._rows(ends), needed, limit)
         return Victims(keys, behind=True)
+
+    def _end(self, state: NamespaceState, free: Releasable) -> int:
+        """Return the highest sequence at which a lane may lose its latest message."""
+        # Above a hole that message is what closes the hole when it expires. Without it the head
+        # has to stay in memory, where there is room for only so many.
+        has_room = len(self._ledger.released.lanes) < self._config.namespaces_max
+        return state.latest if free.has_partners and has_room else state.contiguous
 
     def _rows(self, parts: Iterable[_Part]) -> Iterator[tuple[bytes, layout.MessageRow]]:
         for lane, ranges, known_ms in parts:
@@ -192,6 +220,10 @@ class Releaser:
             return iter(())
         start, stop = layout.slot_key(lane, first), layout.after(layout.slot_key(lane, last))
         return self._ledger.slices.scan(layout.HEADERS, start, stop)
+
+
+def _passable_ms(free: Releasable) -> int:
+    return min(free.known_ms, free.passable_ms)
 
 
 def _first(candidates: Iterable[Victims]) -> Victims:

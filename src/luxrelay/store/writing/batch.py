@@ -425,6 +425,7 @@ class PendingWrite:
         self._batch.delete(layout.NAMESPACES, name)
         self._batch.delete(layout.LANES, state.parent + name)
         self._batch.put(layout.FORGOTTEN, name, layout.encode_state(state))
+        self._released.drop(name)  # an unlisted head expects nothing
         self._unlisted.append(name)
         self._forgotten.append(state)
 

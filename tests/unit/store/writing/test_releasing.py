@@ -150,3 +150,39 @@ def test_no_unfinished_job_goes_whatever_the_order(queue, seed):
         assert queue.runs() == minus(of_seqs(had - stored), [(0, queue.head().floor)])
         if gone := sorted(had - stored):
             assert queue.put(rng.choice(gone), replicated=True) == [REFUSED]
+
+
+def awaits_partners(store, now):
+    """Let the groups have finished every job from 5 on, while a partner may bring those before."""
+    store.queues.released = lambda _queue, head: Releasable(
+        head.latest_seq, now, [(5, ALL)], passable_ms=0, has_partners=True
+    )
+
+
+@pytest.mark.parametrize("how", ["running", "reopened", "repaired"])
+def test_holes_that_a_partner_may_fill_take_no_room(queue, forge, tmp_path, now, how):
+    awaits_partners(queue.store, now)
+    queue.put(5, 6)
+    for sender in range(2, 30):
+        assert queue.store.put_many([forge.in_lane(5, sender, at=now)], now) == [STORED]
+    if how != "running":
+        queue.store.close()
+        if how == "repaired":
+            salvage(tmp_path / "store", tmp_path / how, RelayStoreConfig.small())
+        queue.open("store" if how == "reopened" else how)
+        awaits_partners(queue.store, now)
+    assert (queue.stored(), queue.store.expected(queue.lane)) == ([], [(1, 4)])
+    assert queue.put(*range(1, 7), replicated=True) == [STORED] * 4 + [REFUSED] * 2
+
+
+def test_such_holes_take_no_lanes_and_end_with_their_jobs(forge, open_store, parent, now):
+    store = open_store(namespaces_max=10, queues=frozenset({parent}))
+    awaits_partners(store, now)
+    for sender in range(1, 16):
+        assert store.put_many([forge.in_lane(5, sender, at=now)], now) == [STORED]
+    ttl_ms, lanes = store.config.cold_store_ttl_ms, list(map(forge.lane, range(1, 16)))
+    store.expire(now + ttl_ms - 1)
+    assert [store.expected(each) for each in lanes] == [[(1, 4)]] * 15
+    store.expire(now + 2 * ttl_ms)
+    assert not any(map(store.expected, lanes))
+    assert (store._ledger.released.lanes, store.verify()) == (set(), [])
