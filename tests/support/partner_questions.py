@@ -11,6 +11,8 @@ from mock_partner import NETWORK, MockPartner, protocols
 
 from luxrelay._cluster.erasure.streams import ERASURES
 from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.terms import Terms
+from luxrelay._cluster.link.terms_exchange import TERMS
 from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._cluster.peer_fitness import FITNESS
 from luxrelay._cluster.replicas.wire import STORAGE, Ask
@@ -85,6 +87,7 @@ def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[s
     lanes = sorted({each.header.namespace_id.hex() for each in targets})
     yield HELLO, [mock.hello()]
     yield POLICIES, [mock.policy_question()]
+    yield TERMS, [Terms(topics={each: {} for each in mock.guesses}).encode()]
     yield FITNESS, [b'{"retention":true}']
     yield REVOCATIONS, [b'"next"']
     yield ERASURES, [json.dumps({"lanes": lanes}).encode()]
@@ -107,7 +110,9 @@ def ask_everything(mock: MockPartner, relay: str, targets: Sequence[Target]) -> 
 
     def ask(protocol: str, frames: list[bytes]) -> bytes | None:
         answers = frames and protocol not in {*MESHSUB, members.MEMBERS}
-        return mock.ask(relay, protocol, frames, 30.0 if answers else 1.0)
+        # The relay answers terms on its own stream, within a second.
+        wait_s = 2.0 if protocol == TERMS else 30.0 if answers else 1.0
+        return mock.ask(relay, protocol, frames, wait_s)
 
     with ThreadPoolExecutor(_AT_ONCE) as threads:
         answers = list(threads.map(ask, *zip(*questions, strict=True)))

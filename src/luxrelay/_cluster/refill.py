@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -86,6 +86,7 @@ class StartupRefill:
         self._longest_s = longest_s
         self._unheard = unheard
         self._steps: dict[str, Step] = {}
+        self._passive: set[str] = set()
         self._missing: dict[str, str] = {}
         """What each ended step still lacks; empty if it is complete."""
         self._unserved: dict[str, bool] = {}
@@ -93,9 +94,14 @@ class StartupRefill:
         self._state = "it has just started"
         self._progressed_at = 0.0
 
-    def add(self, name: str, step: Step) -> None:
-        """Append a step before `keep` runs; ``name`` says what it fetches, in the plural."""
+    def add(self, name: str, step: Step, *, passive: bool = False) -> None:
+        """Append a step before `keep` runs; ``name`` says what it fetches, in the plural.
+
+        A ``passive`` step only looks at what others fetch, so its attempts need no backoff.
+        """
         self._steps[name] = step
+        if passive:
+            self._passive.add(name)
 
     def pending(self) -> Iterator[Problem]:
         """Report a pass that has not ended."""
@@ -121,14 +127,20 @@ class StartupRefill:
             self.done = True
             log(logging.INFO, "refilled", seconds=round(trio.current_time() - began, 1))
         with trio.move_on_after(self._ttl_s):
-            rechecks = 0
-            while left := [name for name, missing in self._missing.items() if missing]:
-                rechecks += 1
-                await trio.sleep(doubled(_PAUSE_MAX_S, rechecks, _RECHECK_MAX_S))
-                for name in left:
-                    self._missing[name] = (await self._attempt(name)).missing
+            async with trio.open_nursery() as nursery:
+                active = [name for name in self._steps if name not in self._passive]
+                nursery.start_soon(self._recheck, active, _RECHECK_MAX_S)
+                nursery.start_soon(self._recheck, self._passive, _PAUSE_MAX_S)
         self._missing.clear()
         await trio.sleep_forever()
+
+    async def _recheck(self, names: Collection[str], pause_max_s: float) -> None:
+        rechecks = 0
+        while left := list(filter(self._missing.get, names)):
+            rechecks += 1
+            await trio.sleep(doubled(_PAUSE_MAX_S, rechecks, pause_max_s))
+            for name in left:
+                self._missing[name] = (await self._attempt(name)).missing
 
     async def _finish(self, name: str) -> str:
         """Attempt a step until it is done or given up; return what is missing."""

@@ -222,6 +222,7 @@ class Payloads:
         clock_ms: Unix milliseconds.
         is_shared: Whether partners have a topic.
         ask_partners: Has them compare again, which brings `WantedBlobs.unfetched`.
+        only_partners: No other peer could have a payload.
 
     """
 
@@ -233,7 +234,9 @@ class Payloads:
         *,
         is_shared: Callable[[NamespaceId], bool],
         ask_partners: Callable[[], None],
+        only_partners: bool,
     ) -> None:
+        self._only_partners = only_partners
         self._is_shared, self._ask_partners = is_shared, ask_partners
         self._store = store
         self._wanted = wanted
@@ -285,9 +288,10 @@ class Payloads:
 
     async def _fetch(self, some: Sequence[tuple[MsgHeader, NamespaceId, bool]]) -> list[_Owed]:
         """Wait until each was asked for once; return those that have not come."""
-        for header, parent, sidecar in some:
+        asked = () if self._only_partners else some
+        for header, parent, sidecar in asked:
             self._wanted.add(header, parent, sidecar=sidecar)
-        waiting = [(header.content_id, sidecar) for header, _, sidecar in some]
+        waiting = [(header.content_id, sidecar) for header, _, sidecar in asked]
         while waiting := list(filter(self._wanted.is_awaited, waiting)):  # noqa: ASYNC110  no event
             await trio.sleep(_LOOK_S)
         return await abandoned_on_cancel(partial(self._owed, some))

@@ -142,7 +142,7 @@ def test_the_same_questions_find_every_kind_of_trace_within_the_cluster(scene):
 def test_a_partner_has_only_the_protocols_that_keep_to_shared_topics(scene):
     """Whoever adds one here must first give `partner_questions` its widest question."""
     names = {each.rsplit("/", 2)[1] for each in scene.accepted[scene.partner]}
-    assert names <= {"id", "hello", "roster", "topics", "storage", "policies"}
+    assert names <= {"id", "hello", "roster", "topics", "storage", "policies", "terms"}
     assert STORAGE in scene.accepted[scene.partner]
 
 

@@ -59,8 +59,8 @@ ADVICE: Final = {
     Cause.POLICY: (
         "the topic's policy does not allow them",
         (
-            "give both firms the topic's policy; for what was published without it, or by a removed "
-            "writer, ask its owner to run `luxrelay policy close` with the sending firm's relay"
+            "give both firms the topic's policy; for what was published without it, or by a "
+            "removed writer, ask its owner to run `luxrelay policy close` with the sender's relay"
         ),
     ),
     Cause.FEE: ("their fee is not accepted", "give both firms the same fees and issuers"),

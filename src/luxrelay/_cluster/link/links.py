@@ -162,6 +162,7 @@ class PeerLinks:
     def problems(self, loaded: Callable[[], bool]) -> Iterator[Problem]:
         """Report links that cannot open or keep up; the latter only warn while ``loaded``."""
         yield from self._parts.declined.problems()
+        yield from self.partners.exchange.problems()
         for peer, link in self._links.items():
             if self.awaited and link.state in _OBSTACLES:
                 why, remedy = _OBSTACLES[link.state]

@@ -19,6 +19,7 @@ from luxrelay._cluster.link.outbound import LinkServer
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.table import InboundLink, LinkTable, State
+from luxrelay._cluster.link.terms_exchange import TermsExchange
 from luxrelay._cluster.refill import Attempt
 from luxrelay._observers import Observers
 from luxrelay.gossip import PeerId
@@ -52,7 +53,9 @@ class PartnerLinks:
         *,
         patience_s: float,
         refills: bool,
+        exchange: TermsExchange,
     ) -> None:
+        self.exchange = exchange
         self._patience_s, self._began = patience_s, time.monotonic()
         self._refills = refills
         self._parts, self._host, self._table, self._server = parts, host, table, server
@@ -88,6 +91,7 @@ class PartnerLinks:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_for_each, lambda: self._terms, changed, self._subscribe)
             nursery.start_soon(keep_for_each, self._addresses, changed, self._connect)
+            nursery.start_soon(keep_for_each, lambda: self._terms, changed, self.exchange.keep)
             await self._first_pass()
 
     def _addresses(self) -> dict[bytes, tuple[str, ...]]:

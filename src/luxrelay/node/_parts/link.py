@@ -11,12 +11,15 @@ from luxrelay._cluster.link.onward import OnwardGossip
 from luxrelay._cluster.link.outbound import LinkServer
 from luxrelay._cluster.link.partner_links import PartnerLinks
 from luxrelay._cluster.link.parts import OwnSelection, StreamParts
+from luxrelay._cluster.link.terms import OwnTerms, Settings
+from luxrelay._cluster.link.terms_exchange import TermsExchange
 from luxrelay._cluster.replicas.storage_signer import StorageSigner
 from luxrelay._mesh.gossip.envelopes import GossipIngest
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.commit.receipts import ReceiptIssuer
 from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay.bus import topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.gossip import NodeRole, PeerId
 from luxrelay.net import GossipDriver
@@ -79,9 +82,35 @@ def links_of(
         driver.keep_connected,
         patience_s=patience_s,
         refills=base.store_is_new,
+        exchange=TermsExchange(parts, base.host, base.links, _terms_of(base)),
     )
     if base.membership.closed and base.store_is_new:
         partners.passed.subscribe(barrier.require("partners"))
     if base.membership.closed and not names_peers(config):
         barrier.open()  # only a peer of the cluster could end that wait
     return PeerLinks(parts, base.host, base.links, server, barrier, partners=partners)
+
+
+def _terms_of(base: BaseParts) -> OwnTerms:
+    config, store, rules = base.config, base.store.config, base.config.topic_rules
+
+    def of_topic(name: str) -> Settings:
+        topic = topic_namespace(name)
+        ttl = {"ttl_ms": store.ttl_ms_of(topic, name)}
+        if topic in store.queues:  # a full queue only makes its senders wait
+            return {**ttl, "queue": True}
+        # Only a quota that the operator has set: a default follows from the size of the disk.
+        quota_bytes = store.namespace_quotas.get(topic) or rules.resolve(topic, name)[2]
+        return {**ttl, "quota_bytes": quota_bytes or store.namespace_quota_bytes}
+
+    settings = {
+        "node.network": config.network,
+        "node.signing": config.signing,
+        "node.unsigned_sidecars": config.unsigned_sidecars,
+        "store.blobs_enabled": store.blobs_enabled,
+        "store.blob_bytes_max": store.blob_bytes_max,
+        "store.blob_cache_bytes": store.blob_cache_bytes,
+        "store.blob_ttl_ms": store.blob_ttl_ms,
+    }
+    names = [x.content_topic for x in config.namespaces] + [f"{x.text}*" for x in rules.prefixes]
+    return OwnTerms(settings, of_topic, [each.text for each in rules.patterns], names)

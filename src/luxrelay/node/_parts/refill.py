@@ -88,7 +88,7 @@ def refill_of(
     if links.awaited:
         refill.add("the topics of patterns", links.attempt)
     if base.membership.partners:
-        refill.add("the partners' messages", links.partners.attempt)
+        refill.add("the partners' messages", links.partners.attempt, passive=True)
     if joins:
         refill.add("messages", FirstRepair(repairer, lambda: not refill.done).attempt)
     elif compares and has_peers:
@@ -109,6 +109,7 @@ def refill_of(
         clock_ms,
         is_shared=lambda topic: base.membership.shares(base.names.name_of(topic)),
         ask_partners=links.partners.compare_again,
+        only_partners=base.membership.closed and not (named or config.sync_peers),
     )
     refill.add("payloads", payloads.attempt)
     return refill

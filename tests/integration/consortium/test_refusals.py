@@ -1,0 +1,123 @@
+"""What one firm does not take: both are told why, and it comes once the cause is gone."""
+
+import signal
+import time
+
+import pytest
+from partner_lies import frame, new_sender, now_ms, signed
+from tests.history.relays import wait_for
+
+from luxrelay._cluster.link.wire import Kind
+
+pytestmark = pytest.mark.slow
+ORDERS = "/freight/1/orders"
+
+
+def said(relay, check):
+    return " ".join(str(each) for each in relay.health()[1] if each["check"] == check)
+
+
+def until_said(relay, check, words):
+    wait_for(lambda: words in said(relay, check), f"{check} at {relay.name}", 90)
+
+
+def restart(firms, relay):
+    relay.end(signal.SIGTERM)
+    firms.start(relay)
+
+
+@pytest.mark.parametrize(
+    ("section", "key", "value", "cause"),
+    [
+        ("store", "blob_bytes_max", 1_000, "payloads are too large"),
+        pytest.param("store", "ttl_ms", 1_000, "older than", marks=pytest.mark.long),
+        pytest.param("node", "signing", "bound", "signatures", marks=pytest.mark.long),
+    ],
+)
+def test_a_refusal_shows_at_both_firms_and_is_made_good(firms, section, key, value, cause):
+    (shipper,), (carrier,) = map(firms.found, ("shipper", "carrier"))
+    agreed, payloads = carrier.config.read_text(), {b"a" * 2_000, b"b" * 100_000}
+    carrier.set(section, **{key: value})
+    firms.start(shipper)
+    with shipper.application() as client:
+        for each in payloads:
+            client.publish(ORDERS, each)
+    time.sleep(key == "ttl_ms")
+    firms.start(carrier)
+
+    until_said(carrier, "declined", f"shipper has messages of {ORDERS}")
+    until_said(shipper, "member-refuses", cause)
+    for relay in firms.relays:
+        until_said(relay, "member-settings", key)
+
+    carrier.config.write_text(agreed)
+    restart(firms, carrier)
+    wait_for(lambda: carrier.payloads(ORDERS) == payloads, "the arrival", 90)
+    checks = "declined", "member-refuses", "member-settings", "refill"
+    wait_for(lambda: not any(said(x, y) for x in firms.relays for y in checks), "no warning", 90)
+
+
+@pytest.mark.long
+def test_thousands_of_refused_payloads_come_and_an_erased_one_does_not(firms):
+    (shipper,), (carrier,) = map(firms.found, ("shipper", "carrier"))
+    carrier.set("store", blob_bytes_max=10)
+    firms.start(shipper, carrier)
+    payloads = {b"%20d" % number for number in range(2_500)}
+    with shipper.application() as client:
+        client.publish(erased := "/freight/1/erased", b"e" * 20)
+        for each in payloads:
+            client.send(ORDERS, each)
+        client.flush()
+    wait_for(lambda: len(carrier.messages(ORDERS)) == len(payloads), "the headers", every_s=2)
+    done = carrier.erase("--topic", erased)
+    assert done.returncode == 0, done.stderr
+
+    carrier.set("store", blob_bytes_max=None)
+    restart(firms, carrier)
+    wait_for(lambda: carrier.payloads(ORDERS) == payloads, "the payloads", every_s=2)
+    assert not carrier.messages(erased)
+    assert not said(carrier, "declined") + said(shipper, "member-refuses")
+
+
+@pytest.mark.long
+def test_a_new_store_waits_for_each_member_and_then_names_the_absent(firms):
+    (shipper,), (carrier,), (port,) = map(firms.found, ("shipper", "carrier", "port"))
+    shipper.set("sync", refill_wait_ms=3_600_000)
+    firms.hand_to(shipper)
+    shipper.launch()
+    firms.start(carrier)
+    until_said(carrier, "refill", "port has not sent")
+    wait_for(lambda: shipper.health()[0] and shipper.link_to(carrier) == "live", "the first link")
+    time.sleep(3)
+    assert shipper.health()[0] == 503
+
+    firms.start(port)
+    shipper.wait_ready()
+    wait_for(lambda: not said(carrier, "refill"), "the end of the warning")
+
+
+@pytest.mark.long
+def test_a_queue_runs_older_jobs_after_newer_ones_have_filled_it_many_times(firms, new_partner):
+    (carrier,), shipper = firms.found("carrier"), new_partner("shipper")
+    carrier.carry(ORDERS)
+    with carrier.config.open("a") as file:
+        file.write('queue_groups = ["drivers"]\nquota_bytes = 1048576\n')
+    carrier.set("gateway", gap_wait_ms=100)
+    firms.start(carrier)
+    senders, began_ms = [new_sender() for _ in range(16)], now_ms()
+
+    def run_jobs(seq):
+        with carrier.application() as client, client.subscribe(ORDERS, group="drivers") as jobs:
+            for number, sender in enumerate(senders):
+                payload = bytes([number, seq]) * 100_000
+                job = signed(ORDERS, payload, sender, seq=seq, timestamp=began_ms + seq)
+                sent = frame([job], Kind.HISTORY)
+                wait_for(lambda x=sent: shipper.call(carrier.address, x) == b"", "room", 60, 0.5)
+                taken = jobs.receive(60)
+                assert taken.payload == payload
+                taken.ack()
+
+    run_jobs(3)
+    restart(firms, carrier)
+    run_jobs(2)
+    run_jobs(1)
