@@ -218,8 +218,8 @@ model: $(STAMPS)/packages  ## 500 histories of 100 steps on real nodes, each ans
 	PYTHONPATH=tests/support $(BIN)/python tests/model/model_histories.py --jobs $(JOBS) --histories $(HISTORIES) $(ARGS)
 
 .PHONY: model-reader
-model-reader: $(STAMPS)/packages  ## 10,000 histories of a subscriber beside a liar, in virtual time; ARGS=--help
-	$(BIN)/python -m tests.unit.client.reader.histories --jobs $(JOBS) $(ARGS)
+model-reader: $(STAMPS)/packages  ## 20,000 histories of a subscriber beside a liar or under load, in virtual time; ARGS=--help
+	$(BIN)/python -m tests.unit.client.reader.run --jobs $(JOBS) $(ARGS)
 
 .PHONY: soak-whole
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"

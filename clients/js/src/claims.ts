@@ -16,6 +16,10 @@ export interface Claim {
   behindSince: number;
   /** The reader's own relay says that it has the message too. */
   isHeld?: boolean;
+  /** The highest sequence of the lane that the stream has brought since the head came. */
+  reachedSeq?: number;
+  /** When the stream was last seen in a backlog that precedes the head. */
+  deferredAt?: number;
 }
 
 const differ = (x: LaneEnd, y: LaneEnd): boolean =>
@@ -51,11 +55,11 @@ export class Claims {
   }
 
   /** Ends a claim; a newer head of its lane follows, with the time that it has waited. */
-  settle({ head, newest, newestSince, behindSince }: Claim): void {
+  settle({ head, newest, newestSince, behindSince, deferredAt }: Claim): void {
     if (!this.lanes.delete(head.lane) || !differ(head, newest)) return;
     this.add(newest);
     const later = this.lanes.get(head.lane);
-    if (later) [later.since, later.newestSince, later.behindSince] = [newestSince, newestSince, behindSince];
+    if (later) Object.assign(later, { since: newestSince, newestSince, behindSince, deferredAt });
   }
 
   /** Ends the claims that were met; returns those of at least this age, the newest first. */

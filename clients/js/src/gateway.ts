@@ -43,6 +43,8 @@ export interface LaneEnd {
   readonly lane: string;
   readonly latestSeq: number;
   readonly latestTimestamp: number;
+  /** The namespace of its topic, if a witness has pushed it. */
+  readonly parent?: string;
 }
 
 export interface Head extends LaneEnd {

@@ -134,9 +134,10 @@ export class HeadStreams {
         if (array(heads).length > HEADS_OF_A_FRAME) throw new RangeError("too many heads in a frame");
         this.hasListed = true;
         for (const head of array(heads).map(object)) {
+          const parent = hex(head["parentId"], 20);
           // A reader by pattern has no namespace.
-          const readers = byTopic.get("") ?? byTopic.get(hex(head["parentId"], 20)) ?? [];
-          for (const { claims } of readers) claims.add(endOf(head));
+          const readers = byTopic.get("") ?? byTopic.get(parent) ?? [];
+          for (const { claims } of readers) claims.add({ ...endOf(head), parent });
         }
         for (const { claims } of cursor ? pack : []) claims.listed(string(cursor), performance.now());
       });

@@ -22,8 +22,9 @@ export class Inbox {
   /** Counts the times that the application has made room. */
   #drains = 0;
   #yieldedAt = 0;
-  /** Until when a new message last had to wait for room. */
-  #fullUntil = -Infinity;
+  /** How many tasks wait for room, and when one last did. */
+  #waiting = 0;
+  #fullAt = -Infinity;
 
   constructor(private readonly signal: AbortSignal) {}
 
@@ -31,18 +32,19 @@ export class Inbox {
     return this.#items.length >= ITEMS_MAX || this.#bytes >= BYTES_MAX;
   }
 
-  /** Returns whether a new message has had to wait for room since a time. */
-  wasFull(since: number): boolean {
-    return this.#fullUntil >= since;
+  /** Returns whether a task waits for room, and whether one has got it since a time. */
+  waits(since: number): { isWaiting: boolean; hasWaited: boolean } {
+    return { isWaiting: this.#waiting > 0, hasWaited: this.#fullAt >= since };
   }
 
   /** Resolves once there was room, although a busier task may have taken it since. */
-  async room(isNew: boolean): Promise<void> {
+  async room(): Promise<void> {
     if (this.#isFull) {
       const drains = this.#drains;
-      if (isNew) this.#fullUntil = Infinity;
+      this.#waiting++;
       await this.changed.until(() => drains !== this.#drains, this.signal);
-      if (isNew) this.#fullUntil = performance.now();
+      this.#waiting--;
+      this.#fullAt = performance.now();
     }
     if (performance.now() - this.#yieldedAt > BUSY_MS_MAX) {
       await nextTask();

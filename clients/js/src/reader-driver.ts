@@ -96,7 +96,7 @@ export class ReaderDriver implements Witnessed {
 
   /** Gives the reader an event of the stream. */
   async take(event: Input): Promise<void> {
-    if (this.relays.opened) await this.inbox.room(event.type === "record" && !event.late);
+    if (this.relays.opened) await this.inbox.room();
     const began = performance.now();
     if (event.type === "gap" && this.senders.owns(event.lane) === undefined) await this.#identify(event.lane);
     await this.#drive(this.reader.take(event));
@@ -139,7 +139,7 @@ export class ReaderDriver implements Witnessed {
           relays.signal.throwIfAborted();
         }
         const wasPaused = stream.isHandling || this.#pausedMs > relays.failoverMs / 4;
-        const load = { receivedBytes: stream.bytes - bytes, wasPaused, isBehind: inbox.wasFull(began) };
+        const load = { receivedBytes: stream.bytes - bytes, wasPaused, ...inbox.waits(began) };
         const ignored = this.reader.claims.map(({ ignoredUntil }) => ignoredUntil);
         await this.#drive(this.reader.check(load));
         for (const [index, gateway] of relays.all.entries()) {
@@ -207,7 +207,7 @@ export class ReaderDriver implements Witnessed {
 
   async #fetch(gateway: Gateway, fetch: Fetch): Promise<Answer | undefined> {
     const { relays, inbox } = this;
-    if (relays.opened && !fetch.limit) await inbox.room(false);
+    if (relays.opened && !fetch.limit) await inbox.room();
     if (fetch.isPatient ? this.#failed.has(gateway) : gateway.http.state.silent) return undefined;
     // A relay that has the messages may not know the name.
     const { topic } = this.lanes.get(fetch.lane) ?? {};

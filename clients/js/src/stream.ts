@@ -64,7 +64,7 @@ export class Stream {
   /** Runs until the subscriber closes, or no relay can serve it. */
   async run(): Promise<never> {
     for (;;) {
-      await this.inbox.room(false);
+      await this.inbox.room();
       const gateway = this.relays.current;
       try {
         await this.#read(gateway);

@@ -45,7 +45,9 @@ function shortOf(value) {
   const { header, withheld } = value;
   const { namespaceId: lane, contentId: id, seq, timestamp } = header ?? {};
   const named = header ? { ...value, lane, id, seq, timestamp } : { ...value, withheld: !!withheld };
-  const members = Object.entries(named).filter(([name]) => !["topic", "header", "payload", "expiresMs"].includes(name));
+  const members = Object.entries(named).filter(
+    ([name]) => !["topic", "parent", "header", "payload", "expiresMs"].includes(name),
+  );
   const isSet = (each) => each && (typeof each !== "object" || Object.keys(each).length > 0);
   return Object.fromEntries(members.map(([name, each]) => [name, shortOf(each)]).filter(([, each]) => isSet(each)));
 }
@@ -74,7 +76,8 @@ for (const { name, given, steps } of cases) {
       nothing() {},
       opened: ({ relay = 0, hasStart = false }) => reader.opened(relay, hasStart),
       closed: () => reader.closed(),
-      heads: ({ witness = 0, heads = [] }) => heads.forEach((head) => reader.claims[witness].add(head)),
+      heads: ({ witness = 0, heads = [] }) =>
+        heads.forEach((head) => reader.claims[witness].add({ ...head, parent: topic.namespace })),
       take: ({ event }) => (tasks.take = reader.take(eventOf(event))).next(),
       refill: () => (tasks.refill = reader.refill()).next(),
       check: ({ load }) => (tasks.check = reader.check({ receivedBytes: 0, ...load })).next(),

@@ -455,7 +455,7 @@ async def test_a_witness_cannot_close_a_gap_of_a_relay_that_is_behind(read):
         assert await reader.gets(3 * TURN_S) == [1] * read + [4]
         a.log[:] = messages
         assert await reader.gets(3 * PERIOD_S) == [1, 2, 3][read:]
-    assert [each.reason for each in reader.of(Gap)] == ["missing"] * read
+    assert [each.reason for each in reader.of(Gap)] == ["missing"]
 
 
 @pytest.mark.parametrize("lie", ["start", "expiry"])

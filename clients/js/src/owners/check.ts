@@ -71,8 +71,8 @@ export class OwnerCheck {
   async settle(record: MessageRecord, since: number, waits = true): Promise<void> {
     const watch = this.#watch(record.topic.name);
     for (let failures = 0; watch;) {
-      const awaited =
-        waits && watch.absent.find(({ allowance }) => allowance > 0 && !watch.policy.counts(record.header));
+      const absent = waits && watch.awaited;
+      const awaited = absent && !watch.policy.counts(record.header) && absent;
       const isDoubtful = !!awaited || this.#isDoubtful(watch, record, since);
       if (watch.isFresh() && !isDoubtful) return;
       if (awaited && watch.beganAt >= since) {

@@ -1,7 +1,7 @@
 /**
  * Keeps one topic's `OwnerPolicy` up to date. A round asks all relays at once, and its documents take effect together
  * at its end, so a relay that is quick to serve an old version decides nothing. A round needs one answer, and waits a
- * period for the others; only briefly for one that has missed that before.
+ * period for the others; all topics together wait only briefly for one that has missed that before.
  *
  * A relay that has missed a round, or failed as in an outage, is absent. It may have the version that admits a sender,
  * so refusals wait for it. Its absence uses up an allowance of one turn, which grows back slowly while it answers.
@@ -29,18 +29,29 @@ const OVERDRAWN_PERIODS = 2;
 const PAGES_MAX = 80;
 const DOCUMENTS_MAX = 256;
 
-/** All that has come, for the readers of a connection. The lists are by relay. */
+/** All that has come, for the readers of a connection. The cursors are by relay. */
 interface Known {
   policy: OwnerPolicy;
   readonly cursors: string[];
-  readonly isLate: boolean[];
   /** Whose policy a relay has served while the named owner had none. */
   otherOwner?: string | undefined;
   hasWarned?: boolean;
 }
 const knownOf = new WeakMap<Connection, Map<string, Known>>();
 
+/** What all topics know of a relay. A stream waits for them in turn, and must not pay one timeout for each. */
+interface Presence {
+  /** It has missed a round, and has not answered within a period since. */
+  isLate: boolean;
+  /** When it failed a round, if it has not answered for any topic since. */
+  absentSince: number;
+  /** The end of the last wait for it while it was late. */
+  waitedUntil: number;
+}
+const presencesOf = new WeakMap<Connection, Presence[]>();
+
 interface Source {
+  readonly presence: Presence;
   readonly gateway: Gateway;
   readonly index: number;
   isAsking?: boolean;
@@ -83,19 +94,28 @@ export class PolicyWatch {
     private readonly store: Store | undefined,
   ) {
     const { all, namespace } = new Failover(connection, topic, reader.signal);
+    const presences = presencesOf.get(connection) ?? [];
+    presencesOf.set(connection, presences);
     this.#sources = all.map((gateway, index) => ({
+      presence: (presences[index] ??= { isLate: false, absentSince: Infinity, waitedUntil: -Infinity }),
       gateway,
       index,
       doneFor: -Infinity,
-      progressAt: 0,
+      progressAt: -Infinity,
       allowance: TURN_PERIODS,
     }));
     this.policy = new OwnerPolicy(namespace, owner);
   }
 
-  /** The relays whose answer `policy` lacks. A refusal waits for those that have an allowance. */
+  /** The relays whose answer `policy` lacks. */
   get absent(): Source[] {
     return this.#sources.filter(({ isAbsent }) => isAbsent);
+  }
+
+  /** An absent relay for which a refusal has to wait. */
+  get awaited(): Source | undefined {
+    const since = this.#endedAt - TURN_PERIODS * this.reader.failoverMs;
+    return this.absent.find(({ allowance, presence }) => allowance > 0 && presence.absentSince > since);
   }
 
   /** Throws what keeps the policy from being applied. Any relay can sign a policy, so that alone is no error. */
@@ -143,10 +163,13 @@ export class PolicyWatch {
     const began = (this.#askedAt = performance.now());
     for (const source of sources) if (!source.isAsking) void this.#follow(source, known);
     const hasAnswer = (): boolean => sources.some(({ doneFor, fault }) => doneFor === began && !fault);
-    // The relay in use has accepted the messages, so it is the first to have their version.
-    const deadline = ({ index, progressAt }: Source): number =>
-      Math.max(began, progressAt) +
-      failoverMs * (known.isLate[index] && reader.all[index] !== reader.current ? LATE_SHARE : 1);
+    const deadline = ({ index, progressAt, presence }: Source): number => {
+      if (presence.isLate && began >= presence.waitedUntil + failoverMs) {
+        // The relay in use has accepted the messages, so it is the first to have their version.
+        presence.waitedUntil = began + failoverMs * (reader.all[index] === reader.current ? 1 : LATE_SHARE);
+      }
+      return Math.max(presence.isLate ? presence.waitedUntil : began + failoverMs, progressAt + failoverMs);
+    };
     let waiting;
     while ((waiting = sources.filter(({ doneFor }) => doneFor < began)).length) {
       const leftMs = hasAnswer() ? Math.max(...waiting.map(deadline)) - performance.now() : Infinity;
@@ -154,7 +177,7 @@ export class PolicyWatch {
       await this.#changed.wait(leftMs, signal);
       signal.throwIfAborted();
     }
-    for (const { index } of waiting) known.isLate[index] = true;
+    for (const { presence } of waiting) presence.isLate = true;
     const faults = hasAnswer() ? [] : sources.map(({ fault }) => fault);
     const fault = faults.find(mayPass) ?? faults.find((each) => !isRelayError(each)) ?? faults[0];
     if (fault) throw fault;
@@ -173,6 +196,7 @@ export class PolicyWatch {
       const left = source.allowance + periods * (source.isAbsent ? -1 : REGAINED_SHARE);
       source.allowance = Math.min(Math.max(left, -OVERDRAWN_PERIODS), TURN_PERIODS);
       source.isAbsent = waiting.includes(source) || mayPass(source.fault);
+      if (source.isAbsent) source.presence.absentSince = Math.min(source.presence.absentSince, performance.now());
     }
     if (this.#mismatch && !known.hasWarned) {
       known.hasWarned = true;
@@ -189,7 +213,7 @@ export class PolicyWatch {
     this.#network = (await reader.knownLimits(reader.current)).network;
     const name = this.#nameFor(this.policy.named);
     const all = knownOf.get(connection) ?? new Map<string, Known>();
-    const known = all.get(name) ?? { policy: this.policy, cursors: [], isLate: [] };
+    const known = all.get(name) ?? { policy: this.policy, cursors: [] };
     knownOf.set(connection, all.set(name, known));
     await storing(name, async () => {
       const text = await store?.get(name);
@@ -208,13 +232,13 @@ export class PolicyWatch {
       const startedAt = performance.now();
       try {
         await this.#read(source, known);
-        known.isLate[source.index] = performance.now() - startedAt >= this.reader.failoverMs;
-        source.fault = undefined;
+        source.presence.isLate = performance.now() - startedAt >= this.reader.failoverMs;
+        [source.fault, source.presence.absentSince] = [undefined, Infinity];
       } catch (error) {
         const { url } = source.gateway.http;
         const isOlder =
           error instanceof RefusedError && error.status === 404 && /^\//.test(String(error.problem["where"]));
-        known.isLate[source.index] ||= performance.now() - startedAt >= this.reader.failoverMs;
+        source.presence.isLate ||= performance.now() - startedAt >= this.reader.failoverMs;
         source.fault = isOlder
           ? new PolicyError(`${url}: owners need signed policies, which the relay's release does not serve`)
           : (error as Error);

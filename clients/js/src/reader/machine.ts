@@ -13,6 +13,7 @@ import { intersect, minus, type Range, union } from "../ranges.js";
 import type { MessageRecord } from "../records.js";
 import { BYTES_PER_MS_MIN } from "../uplink.js";
 import type { Fetch, Input, Mark, Progress, Starts, Steps, Subscribed } from "./actions.js";
+import { Arrivals } from "./arrivals.js";
 import { CLOCKS_APART_MS, endOf, type Lane, type LaneTable } from "./lanes.js";
 import { dateOf } from "./retired.js";
 import { type Answer, answerOfGap, type Answers, judge, type Verdict } from "./verdicts.js";
@@ -28,6 +29,8 @@ const [BACKLOG_PER_S, BACKLOG_PATIENCE] = [20, 4];
 /** Heads of one witness that one check looks up at the stream's relay. */
 const LOOKUPS_MAX = 4;
 const WAITING_MAX = 4096;
+/** Checks in a row in which mere events may fill the inbox; more could be a relay's flood. */
+const EVENT_CHECKS_MAX = 2;
 
 export interface Settings {
   /** The addresses of the relays; elsewhere a relay is its index. */
@@ -47,8 +50,10 @@ export interface Load {
   readonly receivedBytes: number;
   /** It was not read for a while, as during a search. */
   readonly wasPaused: boolean;
-  /** A new message has had to wait for the application. */
-  readonly isBehind: boolean;
+  /** A task waits for room in the application's inbox. */
+  readonly isWaiting: boolean;
+  /** Such a wait has ended. */
+  readonly hasWaited: boolean;
 }
 
 /** The stream, or the last one. */
@@ -56,6 +61,8 @@ class StreamState {
   /** The relay's time and time to live when it began; 0 if it does not say. */
   nowMs = 0;
   ttlMs = 0;
+  /** What was dated up to here had expired then. */
+  beganExpiredMs = 0;
   /** What the relay has declared that it lacks: by date, by lane, or in lanes that it cannot follow. */
   expiredMs = 0;
   readonly waiting = new Map<string, number>();
@@ -101,9 +108,9 @@ export class Reader {
   #movedAt = -Infinity;
   #checkedAt = -Infinity;
   #takenAt = -Infinity;
-  /** How many messages the stream has brought since the last check, and the oldest of them. */
-  #taken = 0;
-  #oldestMs = Infinity;
+  #behindAt = -Infinity;
+  #arrivals = new Arrivals();
+  #eventChecks = 0;
   /** The periods after which a slow relay is left; it doubles, for the link may be slow. */
   #patience = TURN_PERIODS;
 
@@ -158,7 +165,7 @@ export class Reader {
 
   #begin({ lanes, since, nowMs, expiredMs, horizonMs, forgottenMs }: Subscribed): void {
     const [table, stream] = [this.table, this.#stream];
-    [stream.nowMs, stream.ttlMs] = [nowMs, expiredMs && nowMs - expiredMs];
+    [stream.nowMs, stream.ttlMs, stream.beganExpiredMs] = [nowMs, expiredMs && nowMs - expiredMs, expiredMs];
     [stream.expiredMs, stream.forgottenMs] = [Math.min(expiredMs, table.clockMs), table.memory.retired.forgottenMs];
     table.relayHorizonMs = horizonMs;
     // Later a relay chooses only by `since`, and passes over nothing that is newer.
@@ -186,15 +193,15 @@ export class Reader {
 
   *#message(record: MessageRecord): Steps {
     const [table, stream] = [this.table, this.#stream];
-    const { namespaceId: name, seq, timestamp } = record.header;
+    const { namespaceId: name, seq } = record.header;
     if (this.#expectsOldest) this.#noteOldest(record);
     const found = seq - 1 === table.lanes.get(name)?.seq ? undefined : yield* this.#approach(record);
     const lane = table.get(name);
     if (seq > lane.seq && !record.contested) lane.movedAt = table.now;
-    [this.#taken, this.#oldestMs] = [this.#taken + 1, Math.min(this.#oldestMs, timestamp)];
     this.#takenAt = table.now;
     // An archive sends a forgotten lane again; no stored message had expired at the start.
-    table.take(record, false, record.expiresMs <= stream.nowMs);
+    const isDelivered = table.take(record, false, record.expiresMs <= stream.nowMs);
+    if (this.claims.length > 1) this.#arrivals.add(record, isDelivered, this.claims);
     // A contested message only proves that the others exist; they may still follow.
     if (found && !record.contested) yield* this.#name(stream.relay, name, found);
   }
@@ -307,23 +314,30 @@ export class Reader {
     const storedOnly = !!table.get(gap.lane).isFresh && retired.forgottenMs > 0;
     yield* this.#search({ lane: gap.lane, ranges, storedOnly }, relays, found, (first, last, answers) => {
       for (const verdict of judge({ ...gap, first, last }, [...given, ...answers])) {
-        table.settle(verdict, this.#isExcused(gap, verdict, given.length > 0));
+        table.settle(verdict, this.#isExcused(gap, verdict, given, answers));
       }
     });
   }
 
   /**
-   * Returns whether a gap precedes the first run, or is of a lane that was forgotten. Dates are a relay's word. So no
-   * excuse holds above a message that was delivered, and an excused gap is still asked for until it is confirmed.
+   * Returns whether a wanted lane's gap may pass without an event; nothing else decides that. It may if it is shown to
+   * precede the first run, or was read in a lane that is forgotten. Dates are a relay's word. So no excuse holds above a
+   * message that was delivered, and an excused gap is still asked for until it is confirmed.
    */
-  #isExcused(gap: Gap, verdict: Verdict, isOfStream: boolean): boolean {
+  #isExcused(gap: Gap, verdict: Verdict, own: Answers, others: Answers): boolean {
     const { horizonMs, memory } = this.table;
-    const [{ isFresh, skippedBy }, { startMs, passedMs }] = [this.table.get(gap.lane), memory.start];
-    if (!isFresh) return false;
-    if (!isDeleted(gap)) return !!verdict.deletedAt && (!isOfStream || skippedBy !== undefined || this.#hasForgotten);
-    if (gap.newestMs) return gap.newestMs <= Math.max(startMs, passedMs, memory.retired.forgottenMs && horizonMs);
-    // What expired at the peers is undated; a new reader meets it before any progress.
-    return passedMs > 0 && !horizonMs && verdict.gap.reason === "expired";
+    const { startMs, passedMs } = memory.start;
+    if (!this.table.get(gap.lane).isFresh) return false;
+    const excusedMs = Math.max(startMs, passedMs, memory.retired.forgottenMs && horizonMs);
+    if (isDeleted(gap)) {
+      if (gap.newestMs) return gap.newestMs <= excusedMs;
+      // What expired at the peers is undated; a new reader meets it before any progress.
+      const isFirstRun = this.#stream.expiredMs <= passedMs + CLOCKS_APART_MS;
+      return passedMs > 0 && isFirstRun && !horizonMs && verdict.gap.reason === "expired";
+    }
+    if (own.some((each) => each?.expiredTo)) return true; // this very stream has sent it
+    const expired = others.filter((each) => verdict.gap.last <= (each?.expiredTo ?? 0));
+    return expired.length > 0 && expired.every((each) => each?.expiredMs && each.expiredMs <= excusedMs);
   }
 
   /** Asks the first relay, and the following ones for what it lacks, in order of sequence. */
@@ -443,34 +457,56 @@ export class Reader {
   }
 
   /** Compares the witnesses' heads with what has arrived; call it about once a period. */
-  *check({ receivedBytes, wasPaused, isBehind }: Load): Steps {
+  *check(load: Load): Steps {
     const [table, stream] = [this.table, this.#stream];
-    const [spanMs, taken, oldestMs] = [table.now - this.#checkedAt, this.#taken, this.#oldestMs];
-    [this.#checkedAt, this.#taken, this.#oldestMs] = [table.now, 0, Infinity];
-    if (this.#periods(this.#movedAt) < 1 || (isBehind && !taken) || !this.#hasBegun) return;
-    const isBusy = stream.isOpen && (receivedBytes >= BYTES_PER_MS_MIN * spanMs || wasPaused || isBehind);
+    const [spanMs, arrivals] = [table.now - this.#checkedAt, this.#arrivals];
+    [this.#checkedAt, this.#arrivals] = [table.now, new Arrivals()];
+    const isLoaded =
+      load.receivedBytes >= BYTES_PER_MS_MIN * spanMs || load.wasPaused || load.isWaiting || load.hasWaited;
+    const isBusy = stream.isOpen && isLoaded;
+    if (isLoaded) arrivals.defer(table.now, table.clockMs);
+    if (this.#awaitsApplication(load, arrivals) || this.#periods(this.#movedAt) < 1 || !this.#hasBegun) return;
     const isOwed = ({ head }: Claim): boolean => table.owes(head);
     let longest: readonly [number, Claim] | undefined;
     for (const [witness, claims] of this.claims.entries()) {
       if (witness === stream.relay) continue;
       const unmet = claims.unmet(this.settings.periodMs);
-      const overdue = unmet.filter((claim) => !isBusy || this.#isPassed(claim));
+      const overdue = unmet.filter((claim) => this.#isOverdue(claim, isBusy));
       yield* this.#fetchHeads(witness, overdue.length ? overdue : yield* this.#admitted(unmet), stream.relay);
       if (this.source !== stream.relay || (isBusy && !stream.isOpen)) return;
       const slow = isBusy ? unmet.filter(isOwed).reverse() : [];
-      const away = slow.filter((claim) => this.#staysAway(claim, oldestMs));
+      const away = slow.filter((claim) => this.#staysAway(claim, arrivals.oldestMs));
       yield* this.#fetchHeads(witness, away);
       for (const claim of slow.filter(isOwed))
         if (!longest || claim.since < longest[1].since) longest = [witness, claim];
     }
     if (!longest) this.#patience = TURN_PERIODS;
-    else if (!isBehind) {
-      const patience = this.#patience * (1000 * taken >= BACKLOG_PER_S * spanMs ? BACKLOG_PATIENCE : 1);
-      if (this.#periods(longest[1].since) < patience) return;
+    else {
+      const patience = this.#patience * (1000 * arrivals.count >= BACKLOG_PER_S * spanMs ? BACKLOG_PATIENCE : 1);
+      if (this.#periods(Math.max(longest[1].since, this.#behindAt)) < patience) return;
       if ((yield* this.#proof(...longest))?.header.seq !== longest[1].head.latestSeq) return;
       this.#patience *= 2;
       yield { type: "leave", witness: longest[0] };
     }
+  }
+
+  /** Returns whether the application is why the stream has shown nothing. */
+  #awaitsApplication({ isWaiting, hasWaited }: Load, { count }: Arrivals): boolean {
+    const [{ now, clockMs }, stream, isBehind] = [this.table, this.#stream, isWaiting || hasWaited];
+    if (isBehind) {
+      this.#behindAt = now;
+      // The relay may delete what it could not send.
+      if (stream.beganExpiredMs) stream.expiredMs = Math.min(stream.beganExpiredMs + now - stream.openedAt, clockMs);
+    }
+    if (isBehind && !count) return !hasWaited || ++this.#eventChecks <= EVENT_CHECKS_MAX;
+    this.#eventChecks = 0;
+    return false;
+  }
+
+  #isOverdue(claim: Claim, isBusy: boolean): boolean {
+    // A backlog pauses for a reconnection.
+    const hasPaused = this.table.now - (claim.deferredAt ?? -Infinity) < BUSY_PERIODS * this.settings.periodMs;
+    return !(isBusy || hasPaused) || this.#isPassed(claim);
   }
 
   /** Returns the periods since a time, of which only those at the stream's relay count. */
@@ -485,7 +521,8 @@ export class Reader {
   }
 
   /** A stream that brings older messages may be in a backlog, so the lane has to stand for a turn. */
-  #staysAway({ head, since, behindSince }: Claim, oldestMs: number): boolean {
+  #staysAway({ head, since, behindSince, deferredAt = -Infinity }: Claim, oldestMs: number): boolean {
+    if (this.table.now - deferredAt < TURN_PERIODS * this.settings.periodMs) return false;
     if (head.latestTimestamp < oldestMs) return this.#periods(since) >= BUSY_PERIODS;
     const movedAt = this.table.find(head.lane)?.movedAt ?? -Infinity;
     // Unless another lane has moved since, the whole stream has stood.
@@ -528,7 +565,7 @@ export class Reader {
     const proof = answer?.messages?.[0];
     if (proof && proof.header.seq !== claim.head.latestSeq) {
       // It has to wait too, or a witness could show a message a moment before the stream does.
-      const head = { lane: claim.head.lane, latestSeq: proof.header.seq, latestTimestamp: proof.header.timestamp };
+      const head = { ...claim.head, latestSeq: proof.header.seq, latestTimestamp: proof.header.timestamp };
       claims?.settle(claim);
       claims?.add(head);
     } else claims?.answered(claim, answer && !!proof, TURN_PERIODS * this.settings.periodMs);

@@ -21,6 +21,8 @@ export interface Answer {
   readonly erased?: readonly Range[];
   /** If it has no message of the lane: it would refuse one that is dated before this. */
   readonly windowMs?: number;
+  /** What has expired there is dated up to here; 0 if it does not say. */
+  readonly expiredMs?: number;
 }
 
 /** One for each listed relay; undefined for one that is silent. */
@@ -47,6 +49,7 @@ export function answerOfHead(head: Head): Answer {
     // A queue deletes above its floor, and what it has deleted counts as contiguous.
     deletedTo: messages <= head.latestSeq - earliestSeq ? contiguousSeq : 0,
     erased,
+    expiredMs: Math.max(0, head.windowStartMs - 1),
     ...(!messages && { windowMs: head.windowStartMs }),
   };
 }

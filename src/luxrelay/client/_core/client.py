@@ -33,6 +33,7 @@ from luxrelay.client._core.network import (
     disagreement,
     majority,
 )
+from luxrelay.client._core.owners.presence import RelayPresence
 from luxrelay.client._core.ports import Job, LaneRelay, Limits, Result, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, Round, may_retry
 from luxrelay.client._core.witnesses.turns import Witnesses
@@ -115,6 +116,7 @@ class ClientCore(Generic[Port]):
         self.senders_check = BackgroundCheck(runtime)
         self.owners: dict[NamespaceId, PolicyWatch] = {}
         """Of the topics whose owner the application has named."""
+        self.presences = [RelayPresence() for _ in relays.clients]
         self.witnesses = Witnesses(runtime, relays)
         self.uplinks: list[Uplink] = [
             getattr(each, "uplink", None) or Uplink(runtime, measured=False)

@@ -2,21 +2,15 @@
 
 A history has up to three relays, of which one may lie, and a real subscription that is restarted
 from its position. docs/development/reader.md lists what is drawn and what is checked.
-
-Usage: ``make model-reader``, or ``python -m tests.unit.client.reader.histories --seed 7 --count 1``
 """
 
 from __future__ import annotations
 
-import argparse
-import gc
 import json
 import logging
 import math
 import random
-import sys
 from collections import Counter, defaultdict
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -84,6 +78,8 @@ class Published:
     kept: dict = field(default_factory=dict)
     """From when to when each honest relay has had it."""
     precedes_start: bool = False
+    lagged_at: object = None
+    """The honest relay that has got it over a period late."""
 
     def __str__(self):
         lane = self.message.header.namespace_id.hex()[:4]
@@ -92,6 +88,8 @@ class Published:
 
 class History:
     """What a seed draws, and what the reader has made of it."""
+
+    end_s = END_S
 
     def __init__(self, seed):
         self.seed, self.rng = seed, (rng := random.Random(seed))
@@ -151,14 +149,17 @@ class History:
             self.signers.append(signer(len(self.signers) + 1, self.topics[0]))
             plan.append((START_S - 30, partial(self.episode, len(self.signers) - 1)))
         async with trio.open_nursery() as self._tasks:
-            self._tasks.start_soon(self._read)
+            self._begin()
             for at, action in sorted(plan, key=lambda each: each[0]):
                 await trio.sleep_until(at)
                 self._tasks.start_soon(action)
-            await trio.sleep_until(END_S)
+            await trio.sleep_until(self.end_s)
             lanes = [each.namespace_id for each in self.signers]
             self._last_heads = {(x, y): x.true_head(y) for x in self.honest for y in lanes}
             self._tasks.cancel_scope.cancel()
+
+    def _begin(self):
+        self._tasks.start_soon(self._read)
 
     # What happens.
 
@@ -298,7 +299,7 @@ class History:
         core = ClientCore(VirtualRuntime(self.seed), choice, connect_s=5.0)
         names = Patterns("/model/**") if self.is_pattern else Topics(map(TOPICS.get, self.topics))
         log = partial(MemoryLog, self._file, names.names)
-        options = {"on_event": self._note, "config": SubscriberConfig()}
+        options = {"on_event": self._note, **self._options(core)}
         since = StoredStart(since_ms=EPOCH_MS + 1000 * SINCE_S)
         options |= {"latest": self.start == "latest", "start": {"time": since}.get(self.start)}
         reader = ClientSubscription(core, names, log=log, **options)
@@ -324,7 +325,12 @@ class History:
             self.open_gaps = [(x.name, *y) for x in reader.position.lanes.values() for y in x.gaps]
             with trio.CancelScope(shield=True):
                 await reader.stop()
+                for watch in core.owners.values():
+                    await watch.stop()
                 await core.witnesses.aclose()
+
+    def _options(self, _core):
+        return {"config": SubscriberConfig()}
 
     def _mark_start(self):
         """Mark what the reader can know to be older; ``latest`` needs an honest answer."""
@@ -345,6 +351,10 @@ class History:
             if entry := self.published.get(message.header):
                 self.tell("deliver", entry, "late" * message.late)
                 self.delivered[entry].append((trio.current_time(), message.late))
+                await self._handle(entry)
+
+    async def _handle(self, _entry):
+        """This application takes no time."""
 
     def _note(self, event):
         self.tell(str(event)[:150])
@@ -388,7 +398,7 @@ class History:
                 for first, last in sorted(self.disturbed):
                     due = max(due, last + bound) if first <= due else due
                 times = [at for at, _ in self.delivered.get(entry, ())]
-                if due < min(until, END_S, *times) and not self._is_outgrown(entry, due):
+                if due < min(until, self.end_s, *times) and not self._is_outgrown(entry, due):
                     yield f"not delivered by {due:.0f} s: {entry}"
                     break
 
@@ -421,6 +431,7 @@ class History:
             named = [each for each in lane if event.first <= seq_of(each.message) <= event.last]
             is_allowed = all(each.message.parent in relay.allowed for each in named)
             has_lost = self.eras[event.namespace_id] or any(relay not in x.kept for x in named)
+            has_lost = has_lost or any(each.lagged_at is relay for each in named)
             if relay is not self.liar and not (is_allowed and has_lost):
                 yield f"honest relay named: {event}"
 
@@ -452,33 +463,3 @@ def play(history):
     finally:
         logging.disable(logging.NOTSET)
     return history
-
-
-def broken(seed):
-    try:
-        return play(History(seed)).broken()
-    except Exception as error:  # noqa: BLE001  the other histories go on
-        return [f"raised: {error!r}"]
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=int, default=0, help="of the first history")
-    parser.add_argument("--count", type=int, default=10_000, help="with 1, its story is printed")
-    parser.add_argument("--jobs", type=int, default=1)
-    options, failed = parser.parse_args(), 0
-    seeds = range(options.seed, options.seed + options.count)
-    if options.count == 1:
-        print(play(History(options.seed)))
-    gc.freeze()  # or each collection would read all imported modules again
-    with ProcessPoolExecutor(options.jobs) as pool:
-        for seed, faults in zip(seeds, pool.map(broken, seeds, chunksize=10), strict=True):
-            failed += bool(faults)
-            if faults:
-                print(f"seed {seed}: {faults[0]}", f"(and {len(faults) - 1} more)", flush=True)
-    print(f"{len(seeds) - failed} of {len(seeds)} histories kept every promise")
-    return int(bool(failed))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 
 import trio
 from tests.unit.client.virtual import ROUND_TRIP_S, true_ms
 
-from luxrelay._model.events import Beyond, Live, Progress, Waiting
+from luxrelay._model.events import Beyond, Dropped, Live, Progress, Waiting
 from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus._policy_pages import page_of
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.keys import SignatureScheme
 from luxrelay.bus.seq_ranges import minus, of_seqs
@@ -19,14 +22,18 @@ from luxrelay.client._core.ports import Limits
 from luxrelay.client._wire.events import Began, HeadsReported, TopicNamed
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
-TOPICS = {topic_namespace(each): each for each in ("/model/1/a", "/model/1/b")}
+TOPICS = {topic_namespace(each): each for each in (f"/model/1/{x}" for x in "abcdef")}
 DAY_MS = 86_400_000
 PAGE = 5
+FROZEN_CALL_S = 5.0
+
+
+def key_of(number):
+    return SigningKey.from_seed(SignatureScheme.ED25519, bytes([number]) * 32)
 
 
 def signer(number, parent, next_seq=1):
-    key = SigningKey.from_seed(SignatureScheme.ED25519, bytes([number]) * 32)
-    return LaneSigner(key, parent, next_seq=next_seq)
+    return LaneSigner(key_of(number), parent, next_seq=next_seq)
 
 
 def signed(lane, time_ms):
@@ -86,11 +93,13 @@ class HonestRelay:
     """Implements what a subscriber needs of `ports.ReadRelay`."""
 
     checks, pushes_heads = Checks(), True
+    merges = drops_late = is_frozen = False
+    """It sends a backlog by timestamp; it has no room for late messages; it answers no call."""
 
     def __init__(self, ttl_s, allowed=TOPICS):
         self.ttl_ms, self.allowed = 1000 * ttl_s, set(allowed)
         self.outages = self.forgotten_ms = self.messages_sent = 0
-        self._lanes, self.streams = {}, []
+        self._lanes, self.streams, self.policies = {}, [], {}
 
     # What happens to it.
 
@@ -175,7 +184,7 @@ class HonestRelay:
         return self
 
     async def _call(self, lane=None):
-        await trio.sleep(ROUND_TRIP_S)
+        await trio.sleep(FROZEN_CALL_S if self.is_frozen else ROUND_TRIP_S)
         if not self.is_up:
             raise ClientUnreachableError("it is down", where="model")
         topic = self.lanes[lane].parent if lane in self.lanes else lane
@@ -186,7 +195,11 @@ class HonestRelay:
 
     async def limits(self):
         await self._call()
-        return Limits({"archive": "", "positionsMax": 100_000}, true_ms())
+        return Limits({"archive": "", "positionsMax": 100_000, "network": "model"}, true_ms())
+
+    async def policy_page(self, topic, cursor):
+        await self._call()
+        return page_of(self.policies.get(topic), cursor)
 
     async def impairments(self):
         if not self.is_up:
@@ -295,8 +308,8 @@ class Subscription(Stream):
         if is_first := not self.has_begun:
             self.has_begun = True
             events.append(self._began())
-        for lane in relay.names(self.parents):
-            events += self._read(lane)
+        lanes = {lane: list(self._read(lane)) for lane in relay.names(self.parents)}
+        events += self._merged(lanes) if relay.merges else (y for x in lanes.values() for y in x)
         if now >= self.progress_at:
             events.append(Progress(true_ms(), relay.horizon_ms))
             self.progress_at = now + 10
@@ -305,6 +318,21 @@ class Subscription(Stream):
         self.due_at = min(self.progress_at, now + self.period_s)
         relay.messages_sent += sum(isinstance(each, Message) for each in events)
         return list(self._named(events)) if "patterns" in self.request else events
+
+    def _merged(self, lanes):
+        """Topics take turns by pages. A gap comes with the message above it."""
+
+        def dated(events):
+            for at, event in enumerate(events):
+                times = (x.header.timestamp for x in events[at:] if isinstance(x, Message))
+                yield next(times, math.inf), event
+
+        topics = {}
+        for lane in filter(lanes.get, lanes):
+            topics.setdefault(self.relay.lanes[lane].parent, []).append(dated(lanes[lane]))
+        merged = ([y for _, y in heapq.merge(*x, key=lambda x: x[0])] for x in topics.values())
+        pages = ([x[at : at + 2 * PAGE] for at in range(0, len(x), 2 * PAGE)] for x in merged)
+        return [each for turn in zip_longest(*pages, fillvalue=()) for x in turn for each in x]
 
     def _named(self, events):
         for event in events:
@@ -337,7 +365,7 @@ class Subscription(Stream):
             at = same
         for seq in sorted(seq for seq in kept if (lane, seq) in self.holes):
             self.holes.remove((lane, seq))
-            yield replace(kept[seq], late=True)
+            yield Dropped(0, 1) if self.relay.drops_late else replace(kept[seq], late=True)
         gap = Gap(lane, at + 1, head.floor_seq, "expired", None, rows.parent, head.floor_ms)
         yield from [gap] * (at < head.floor_seq)
         for seq in range(max(at, head.floor_seq) + 1, head.latest_seq + 1):

@@ -4,6 +4,7 @@ import pytest
 
 from . import traces
 from .histories import History, play
+from .loads import LoadedHistory
 
 SAMPLE = (
     *range(40),
@@ -17,6 +18,12 @@ SAMPLE = (
 @pytest.mark.parametrize("seed", SAMPLE)
 def test_history(seed):
     history = play(History(seed))
+    assert not history.broken(), str(history)
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3, 5, 6, 11, 16, 27, 37, 57, 62, 87])
+def test_history_under_load(seed):
+    history = play(LoadedHistory(seed))
     assert not history.broken(), str(history)
 
 

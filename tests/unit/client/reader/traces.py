@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from tests.unit.client.virtual import EPOCH_MS
 
-from luxrelay._model.events import Beyond, Live, Missed, Progress, Waiting, Withheld
+from luxrelay._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, Withheld
 from luxrelay.client import Gap, Message
 from luxrelay.client._core.reader import saved
 from luxrelay.client._core.reader.actions import (
@@ -32,6 +32,7 @@ from luxrelay.client._core.subscriptions import opening
 from luxrelay.client._wire.events import Began
 
 from .histories import History, play
+from .loads import LoadedHistory
 
 FILE = Path(__file__).parents[4] / "vectors" / "reader" / "traces.jsonl"
 SEEDS = (
@@ -39,6 +40,7 @@ SEEDS = (
     *(2437, 2782, 3825, 8512),
 )
 """Histories of one topic that reach many branches of the machine in few steps."""
+LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53
 SHIFT_MS = EPOCH_MS - 10**9
 """Is taken off every timestamp, to keep the file short."""
 
@@ -100,6 +102,8 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
         case Beyond():
             more = {"held": x.held, "position": x.position, "anew": x.anew}
             return {"type": "beyond", "lane": lane(x.namespace_id), **more}
+        case Dropped():
+            return {"type": "dropped", "late": x.late}
         case Waiting():
             return {"type": "waiting", **span(x)}
         case Withheld():
@@ -126,6 +130,7 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
                 "hasMore": x.has_more,
             }
             found |= {"expiredTo": x.expired_to, "deletedTo": x.deleted_to, "erased": x.erased}
+            found["expiredMs"] = time(x.expired_ms)
             return found | ({} if x.window_ms is None else {"windowMs": max(1, time(x.window_ms))})
     return x
 
@@ -208,7 +213,7 @@ class Recorded(Reader):
         return self.recorded("refill", self._refill())
 
     def check(self, load):
-        names = "receivedBytes", "wasPaused", "isBehind"
+        names = "receivedBytes", "wasPaused", "isWaiting", "hasWaited"
         return self.recorded("check", self._check(load), load=dict(zip(names, load, strict=True)))
 
     def recorded(self, task, steps, **arguments):
@@ -227,9 +232,9 @@ class Recorded(Reader):
             self.note("reply", task=task, reply=[encoded(reply, self.topic)])
 
 
-def traces(seed):
+def traces(history):
     """Return a trace for each run of a history's reader; none unless it has one topic."""
-    history, cases = History(seed), []
+    seed, cases = history.seed, []
     is_flagged = history.liar and history.liar.lies["replays"] == "completes"
     if history.is_pattern or len(history.topics) > 1 or is_flagged:
         return []
@@ -239,12 +244,13 @@ def traces(seed):
         stack.enter_context(patch.object(LaneTable, "compare", lambda *_: None))
         stack.enter_context(patch.object(saved, "RETIRED_MAX", 1 + 99 * (seed % 3 > 0)))
         play(history)
-    return [short({"name": f"history {seed}, run {n}", **x}) for n, x in enumerate(cases, 1)]
+    name = "loaded history" if isinstance(history, LoadedHistory) else "history"
+    return [short({"name": f"{name} {seed}, run {n}", **x}) for n, x in enumerate(cases, 1)]
 
 
 def text():
-    rows = []
-    for case in (each for seed in SEEDS for each in traces(seed)):
+    rows, histories = [], [*map(History, SEEDS), *map(LoadedHistory, LOADED_SEEDS)]
+    for case in (each for history in histories for each in traces(history)):
         steps = case.pop("steps")
         rows += [case, *steps]
     return "".join(json.dumps(each, separators=(",", ":")) + "\n" for each in rows)

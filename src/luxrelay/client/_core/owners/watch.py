@@ -3,7 +3,8 @@
 A *round* asks all relays at once, and its documents take effect together at its end. So a relay
 that is quick to serve an old version decides nothing. A round needs one answer, and waits a period
 (``failover_s``) for the others. A relay that has missed that is *late*: it is still asked, and
-waited for only briefly. Rounds begin when messages arrive, so an idle topic costs no request.
+all topics together wait for it only briefly. Rounds begin when messages arrive, so an idle topic
+costs no request.
 
 A relay that has missed a round, or failed as in an outage, is *absent*. It may have the version
 that admits a sender, so refusals wait for it. Its absence uses up an allowance of one turn, which
@@ -26,6 +27,7 @@ from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage
 from luxrelay.client._core.activity import LOG, Activity
 from luxrelay.client._core.backoff import WAIT_S, patiently
 from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._core.owners.presence import RelayPresence
 from luxrelay.client._core.ports import Limits, ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import RelayChoice, may_retry
 from luxrelay.client._core.witnesses.claims import TURN_PERIODS
@@ -42,8 +44,6 @@ FRESH_PERIODS: Final = 3
 """No message is judged by a round that began longer ago."""
 _REST_S: Final = 0.2
 """Between two rounds."""
-_LATE_SHARE: Final = 0.1
-"""Of a period: how long a round waits for a relay that is late."""
 _REGAINED_SHARE: Final = 0.25
 """Of the time for which a relay answers: what its allowance gains."""
 _OVERDRAWN_PERIODS: Final = 2
@@ -57,6 +57,7 @@ class _WatchingClient(Protocol):
     explain: Callable[[Exception], None]
     failover_s: float
     network: NetworkIdentity
+    presences: list[RelayPresence]
 
     def relays_for(self, topics: Sequence[str]) -> RelayChoice[ReadRelay]: ...
     async def limits(self, relays: RelayChoice[ReadRelay], relay: ReadRelay) -> Limits: ...
@@ -67,9 +68,9 @@ class _Source:
     """One relay; times are those at which rounds began."""
 
     index: int
+    presence: RelayPresence
     cursor: bytes = b""
     is_asking: bool = False
-    is_late: bool = False
     done_for: float = -math.inf
     """The last round for which it has answered or failed."""
     fault: Exception | None = None
@@ -78,12 +79,14 @@ class _Source:
     is_absent: bool = False
     allowance_periods: float = TURN_PERIODS
 
-    def account(self, began: float, periods: float) -> None:
+    def account(self, began: float, now: float, periods: float) -> None:
         """Note the end of a round that has an answer, so many periods after the last round's."""
         left = self.allowance_periods + periods * (-1 if self.is_absent else _REGAINED_SHARE)
         self.allowance_periods = min(max(left, -_OVERDRAWN_PERIODS), TURN_PERIODS)
         is_outage = self.fault is not None and may_retry(self.fault, known=True)
         self.is_absent = self.done_for < began or is_outage
+        if self.is_absent:
+            self.presence.absent_since = min(self.presence.absent_since, now)
 
 
 class PolicyWatch(Activity):
@@ -96,7 +99,7 @@ class PolicyWatch(Activity):
         """As of the end of the last round, and with all that has come since."""
         self.began_at = self.fresh_until = -math.inf
         """Of the last round that a relay has answered."""
-        self._sources = [_Source(index) for index in range(len(self._relays.clients))]
+        self._sources = [_Source(index, each) for index, each in enumerate(core.presences)]
         self._asked_at = self._ended_at = -math.inf
         self._is_running = False
         self._fault: Exception | None = None
@@ -113,7 +116,9 @@ class PolicyWatch(Activity):
     def awaited(self) -> str | None:
         """Return the place of an absent relay for which a refusal has to wait."""
         for each in self._sources:
-            if each.is_absent and each.allowance_periods > 0:
+            if not each.is_absent or each.allowance_periods <= 0:
+                continue
+            if self._ended_at - each.presence.absent_since < TURN_PERIODS * self._core.failover_s:
                 return self._relays.place(self._relays.clients[each.index])
         return None
 
@@ -174,7 +179,7 @@ class PolicyWatch(Activity):
                     break
                 await self._change(until - runtime.now())
             for source in waiting:
-                source.is_late = True
+                source.presence.is_late = True
             faults = [x.fault for x in sources if x.done_for == began and x.fault is not None]
             if len(faults) == len(sources):
                 self._fault = max(faults, key=_weight)
@@ -182,7 +187,9 @@ class PolicyWatch(Activity):
                 self.policy, self.began_at, self._fault = self._merged, began, None
                 self.fresh_until = max(began + FRESH_PERIODS * period_s, runtime.now() + period_s)
                 for source in sources:
-                    source.account(began, (runtime.now() - self._ended_at) / period_s)
+                    source.account(
+                        began, runtime.now(), (runtime.now() - self._ended_at) / period_s
+                    )
                 self._warn_of_other_owner()
         finally:
             self._is_running, self._ended_at = False, runtime.now()
@@ -196,23 +203,23 @@ class PolicyWatch(Activity):
             LOG.warning(words, self.name, self.other_owner.hex(), self.policy.named.hex())
 
     def _deadline(self, source: _Source, began: float) -> float:
-        # The relay in use has accepted the messages, so it is the first to have their version.
-        is_current = source.index == self._relays.index(self._relays.current)
-        share = _LATE_SHARE if source.is_late and not is_current else 1
-        return max(began, source.progress_at) + share * self._core.failover_s
+        period_s, current = self._core.failover_s, self._relays.index(self._relays.current)
+        until = source.presence.deadline(began, period_s, is_current=source.index == current)
+        return max(until, source.progress_at + period_s)
 
     async def _ask(self, source: _Source) -> None:
         """Read a relay's documents, and again if another round has begun meanwhile."""
         try:
             while source.done_for < (asked_at := self._asked_at):
-                started_at = self._runtime.now()
+                started_at, presence = self._runtime.now(), source.presence
                 try:
                     await self._read(source)
                 except Exception as fault:  # noqa: BLE001  also a token callback's; `refresh` raises it
                     source.fault = fault
                 else:
-                    source.fault = None
-                    source.is_late = self._runtime.now() - started_at >= self._core.failover_s
+                    source.fault, presence.absent_since = None, math.inf
+                    presence.is_late = False
+                presence.is_late |= self._runtime.now() >= started_at + self._core.failover_s
                 source.done_for = asked_at
                 self._changes.notify()
         finally:

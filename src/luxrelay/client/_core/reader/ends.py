@@ -7,18 +7,23 @@ like a slow link, so what follows depends on the stream. There is no I/O here.
 |---|---|
 | was quiet, has since been called complete, or its relay admits the lag | is fetched, and named |
 | was busy, and has brought nothing as old as the head | is fetched a period later, in parts |
-| was busy with older messages, as in a backlog | likewise, once its lane has stood for a turn |
+| was busy with older messages that the witness has announced too | waits behind that backlog |
+| was busy with other old messages | is fetched in parts, once its lane has stood for a turn |
+| was not read, because the application took nothing | waits |
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 from luxrelay._model.pacing import MIN_BYTES_PER_S
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.reader.actions import FetchRanges, Lacks, Leave, Prove, Steps
 from luxrelay.client._core.reader.search import Fetched, GapSearch
@@ -33,6 +38,9 @@ _BACKLOG_PER_S: Final = 20
 """Messages of a stream that counts as reading a backlog: about the slowest link's rate."""
 _BACKLOG_PATIENCE: Final = 4
 """By this factor such a stream is left later, and still within the default time to live."""
+_EVENT_CHECKS_MAX: Final = 2
+"""Checks in a row in which mere events may fill the queue; more could be a relay's flood."""
+_TOPICS_MAX: Final = 4096
 
 
 class Load(NamedTuple):
@@ -42,8 +50,30 @@ class Load(NamedTuple):
     """On its connection, also for other streams."""
     was_paused: bool = False
     """It was not read for a while, as during a search."""
-    is_behind: bool = False
-    """A new message has had to wait for the application."""
+    is_waiting: bool = False
+    """A task waits for room in the application's queue."""
+    has_waited: bool = False
+    """Such a wait has ended."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the application has held up the stream."""
+        return self.is_waiting or self.has_waited
+
+
+@dataclass(slots=True)
+class _Arrivals:
+    """The messages of the stream since the last check."""
+
+    count: int = 0
+    oldest_ms: float = math.inf
+    topics: dict[NamespaceId, int] = field(default_factory=dict)
+    """The oldest timestamp in each."""
+    delivered: int = 0
+    announced: Counter[int] = field(default_factory=Counter)
+    """How many of the delivered ones each witness's heads had covered."""
+    announced_ms: float = math.inf
+    """The oldest of those."""
 
 
 class EndCheck:
@@ -52,28 +82,44 @@ class EndCheck:
     def __init__(self, search: GapSearch, claims: HeadClaims) -> None:
         self.table, self.claims = search.table, claims
         self._search, self._period_s = search, search.period_s
-        self.moved_at = self.checked_at = self._taken_at = -math.inf
-        self._taken, self._oldest_ms = 0, math.inf
-        """How many messages the stream has brought since the last check, and the oldest of them."""
+        self._has_witnesses = bool(search.others)
+        self.moved_at = self.checked_at = self._taken_at = self._behind_at = -math.inf
+        self._arrivals, self._event_checks = _Arrivals(), 0
         self._patience = TURN_PERIODS
         """The periods after which a slow relay is left; it doubles, for the link may be slow."""
 
-    def note(self, time_ms: int) -> None:
+    def note(self, message: Message, *, is_delivered: bool) -> None:
         """Count a message of the stream."""
-        self._taken, self._taken_at = self._taken + 1, self.table.now
-        self._oldest_ms = min(self._oldest_ms, time_ms)
+        if not self._has_witnesses:
+            return
+        arrivals, header, time_ms = self._arrivals, message.header, message.header.timestamp
+        arrivals.count, self._taken_at = arrivals.count + 1, self.table.now
+        if time_ms < arrivals.topics.get(message.parent, math.inf):
+            arrivals.oldest_ms = min(arrivals.oldest_ms, time_ms)
+            if len(arrivals.topics) < _TOPICS_MAX:
+                arrivals.topics[message.parent] = time_ms
+        arrivals.delivered += is_delivered
+        for witness, account in self.claims.accounts.items() if is_delivered else ():
+            claim = account.claims.get(header.namespace_id)
+            # A lane that is signed again and again must not pass for an endless backlog.
+            if claim and claim.reached_seq < header.seq <= claim.newest.seq:
+                claim.reached_seq = header.seq
+                arrivals.announced[witness] += 1
+                arrivals.announced_ms = min(arrivals.announced_ms, time_ms)
 
     def check(self, load: Load) -> Steps[None]:
         """Compare the witnesses' heads with what has arrived; call it about once a period."""
         now, stream = self.table.now, self._search.stream
         span_s, self.checked_at = now - self.checked_at, now
-        taken, oldest_ms = self._taken, self._oldest_ms
-        self._taken, self._oldest_ms = 0, math.inf
-        if self._periods(self.moved_at) < 1 or (load.is_behind and not taken):
-            return
-        is_busy = stream.is_open and (
+        arrivals, self._arrivals = self._arrivals, _Arrivals()
+        is_loaded = (
             load.received_bytes >= MIN_BYTES_PER_S * span_s or load.was_paused or load.is_behind
         )
+        is_busy = stream.is_open and is_loaded
+        for witness in arrivals.announced if is_loaded else ():
+            self._defer(witness, arrivals)
+        if self._awaits_application(load, arrivals) or self._periods(self.moved_at) < 1:
+            return
         if not self.table.has_begun:
             waited = self._periods(stream.opened_at) / (_BACKLOG_PATIENCE if is_busy else 1)
             if stream.is_open and waited >= self._patience:
@@ -83,21 +129,55 @@ class EndCheck:
         waiting: list[tuple[int, HeadClaim]] = []
         for witness in sorted(self.claims.accounts.keys() - {stream.relay}):
             unmet = self.claims.unmet(witness, self.table.now, self._period_s)
-            overdue = [each for each in unmet if not is_busy or self._is_passed(each)]
+            overdue = [each for each in unmet if self._is_overdue(each, is_busy=is_busy)]
             overdue = overdue or (yield from self._admitted(unmet))
             yield from self._fetch_heads(witness, overdue, stream.relay)
             if self._search.stream.relay != stream.relay or (is_busy and not stream.is_open):
                 return
             slow = [x for x in reversed(unmet) if is_busy and self.table.owes(x.end)]
-            yield from self._fetch_heads(
-                witness, filter(partial(self._stays_away, oldest_ms), slow)
-            )
+            yield from self._fetch_heads(witness, filter(partial(self._stays_away, arrivals), slow))
             waiting += [(witness, each) for each in slow if self.table.owes(each.end)]
         if not waiting:
             self._patience = TURN_PERIODS
-        elif not load.is_behind:
-            factor = _BACKLOG_PATIENCE if taken >= _BACKLOG_PER_S * span_s else 1
+        else:
+            factor = _BACKLOG_PATIENCE if arrivals.count >= _BACKLOG_PER_S * span_s else 1
             yield from self._leave_if_slow(*min(waiting, key=lambda x: x[1].since), factor)
+
+    def _awaits_application(self, load: Load, arrivals: _Arrivals) -> bool:
+        """Return whether the application is why the stream has shown nothing."""
+        now, stream = self.table.now, self._search.stream
+        if load.is_behind:
+            self._behind_at = now
+            if stream.began.expired_ms:  # the relay may delete what it could not send
+                expired_ms = stream.began.expired_ms + round(1000 * (now - stream.opened_at))
+                stream.expired_ms = min(expired_ms, self.table.clock_ms)
+        if arrivals.count or not load.is_behind:
+            self._event_checks = 0
+            return False
+        self._event_checks += load.has_waited
+        return not load.has_waited or self._event_checks <= _EVENT_CHECKS_MAX
+
+    def _defer(self, witness: int, arrivals: _Arrivals) -> None:
+        """Let the heads wait that lie behind a backlog, which a fetch would overtake.
+
+        A relay can sign any number of old messages, so only those count that the witness has
+        announced. They must be the greater part, unless its heads were too many to keep.
+        """
+        table, account = self.table, self.claims.accounts[witness]
+        if 2 * arrivals.announced[witness] < arrivals.delivered and not account.lost_claims:
+            return
+        for claim in account.claims.values():
+            # Topics take turns, so anything that was stored when the head came may precede it.
+            came_ms = table.clock_ms - 1000 * (table.now - claim.since)
+            if arrivals.topics.get(claim.end.parent, 0) > claim.end.timestamp:
+                claim.deferred_at = -math.inf
+            elif arrivals.announced_ms <= max(came_ms, claim.end.timestamp):
+                claim.deferred_at = table.now
+
+    def _is_overdue(self, claim: HeadClaim, *, is_busy: bool) -> bool:
+        # A backlog pauses for a reconnection.
+        has_paused = self.table.now - claim.deferred_at < _BUSY_PERIODS * self._period_s
+        return not (is_busy or has_paused) or self._is_passed(claim)
 
     def _periods(self, since: float) -> float:
         """Return the periods since a time, of which only those at the stream's relay count."""
@@ -111,8 +191,10 @@ class EndCheck:
             stream.began.now_ms > 0 and stream.began.now_ms + 1000 * due_s <= self.table.complete_ms
         )
 
-    def _stays_away(self, oldest_ms: float, claim: HeadClaim) -> bool:
-        if claim.end.timestamp < oldest_ms:
+    def _stays_away(self, arrivals: _Arrivals, claim: HeadClaim) -> bool:
+        if self.table.now - claim.deferred_at < TURN_PERIODS * self._period_s:
+            return False
+        if claim.end.timestamp < arrivals.oldest_ms:
             return self._periods(claim.since) >= _BUSY_PERIODS
         lane = self.table.peek(claim.end.lane)
         is_overtaken = lane.moved_at < self._taken_at  # or the whole stream has stood
@@ -192,7 +274,7 @@ class EndCheck:
             self._search.take_fetched(witness, proof, found)
 
     def _leave_if_slow(self, witness: int, claim: HeadClaim, factor: int) -> Steps[None]:
-        is_due = self._periods(claim.since) >= self._patience * factor
+        is_due = self._periods(max(claim.since, self._behind_at)) >= self._patience * factor
         proof = (yield from self._proof(witness, claim)) if is_due else None
         if proof and proof.header.seq == claim.end.seq:
             self._patience *= 2

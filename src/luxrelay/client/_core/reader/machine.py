@@ -157,9 +157,9 @@ class Reader:
             lane = table.get(name)
         if seq > lane.seq and not message.contested:
             lane.moved_at = table.now
-        self.ends.note(header.timestamp)
         # An archive sends a forgotten lane again; no stored message had expired at the start.
-        table.take(message, is_old=message.expires_at <= stream.began.now_ms)
+        is_delivered = table.take(message, is_old=message.expires_at <= stream.began.now_ms)
+        self.ends.note(message, is_delivered=is_delivered)
         # A contested message only proves that the others exist; they may still follow.
         if found and not message.contested:
             yield from self.search.name(stream.relay, name, found)

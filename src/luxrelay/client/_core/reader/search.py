@@ -19,7 +19,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, minus, union, within
 from luxrelay.client._core.reader.actions import FetchRanges, Leave, Steps
-from luxrelay.client._core.reader.lanes import Lane, LaneTable
+from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, Lane, LaneTable
 from luxrelay.client._core.reader.verdicts import GapVerdict, RangeAnswer, judge
 from luxrelay.client._wire.events import Began
 from luxrelay.client.values import Message
@@ -96,30 +96,35 @@ class GapSearch:
 
         def lacking(first: int, last: int, answers: _Answers) -> None:
             for verdict in judge(replace(gap, first=first, last=last), (*given, *answers)):
-                table.settle(verdict, is_excused=self._is_excused(gap, verdict, bool(given)))
+                table.settle(verdict, is_excused=self._is_excused(gap, verdict, given, answers))
 
         # An archive would bring all the past of a lane that was forgotten.
         stored_only = table.get(name).is_fresh and table.forgotten_ms > 0
         fetch = FetchRanges(0, name, ranges, stored_only=stored_only)
         yield from self._search(fetch, relays, found, lacking)
 
-    def _is_excused(self, gap: Gap, verdict: GapVerdict, is_of_stream: bool) -> bool:
-        """Return whether a gap precedes the first run, or is of a lane that was forgotten.
+    def _is_excused(self, gap: Gap, verdict: GapVerdict, own: _Answers, others: _Answers) -> bool:
+        """Return whether a wanted lane's gap may pass without an event; nothing else decides that.
 
-        Dates are a relay's word. So no excuse holds above a message that was delivered, and an
-        excused gap is still asked for until it is confirmed.
+        It may if it precedes the first run, or was read in a lane that is forgotten. Where neither
+        is shown, it is reported. Dates are a relay's word. So no excuse holds above a message that
+        was delivered, and an excused gap is still asked for until it is confirmed.
         """
-        table = self.table
+        table, last = self.table, verdict.gap.last
         if not table.get(gap.namespace_id).is_fresh:
             return False
         start = table.start_of(gap.parent_id, gap.topic)
+        excused_ms = max(*start, table.horizon_ms * (table.forgotten_ms > 0))
         if gap.final and gap.newest_ms:
-            return gap.newest_ms <= max(*start, table.horizon_ms * (table.forgotten_ms > 0))
+            return gap.newest_ms <= excused_ms
         if gap.final:  # what expired at the peers is undated; a new reader meets it before progress
-            is_new_reader = start.passed_ms > 0 and not table.horizon_ms
+            is_first_run = self.stream.expired_ms <= start.passed_ms + CLOCK_ERROR_MS
+            is_new_reader = start.passed_ms > 0 and is_first_run and not table.horizon_ms
             return is_new_reader and verdict.gap.reason == "expired"
-        is_declared = is_of_stream and table.get(gap.namespace_id).skipped_by is None
-        return verdict.deleted_at > 0 and (not is_declared or self.has_forgotten)
+        if any(each and each.expired_to for each in own):  # this very stream has sent it
+            return True
+        dates = [x.expired_ms for x in others if x and last <= x.expired_to]
+        return bool(dates) and all(0 < each <= excused_ms for each in dates)
 
     def _search(
         self,

@@ -40,6 +40,8 @@ class RangeAnswer(NamedTuple):
     erased: SeqRanges = ()
     window_ms: int | None = None
     """If it has no message of the lane: it would refuse one that is dated before this."""
+    expired_ms: int = 0
+    """What has expired there is dated up to here; 0 if it does not say."""
 
     @classmethod
     def of_head(cls, head: Head) -> RangeAnswer:
@@ -53,6 +55,7 @@ class RangeAnswer(NamedTuple):
             deleted_to=head.contiguous_seq * has_holes,
             erased=union(head.erased),
             window_ms=None if head.messages else head.window_start_ms,
+            expired_ms=max(0, head.window_start_ms - 1),
         )
 
     @classmethod

@@ -68,9 +68,9 @@ class FeedTarget(Protocol):
 
     @property
     def is_full(self) -> bool: ...
-    def is_behind(self, since: float) -> bool: ...
+    def waits(self, since: float) -> tuple[bool, bool]: ...
     def began(self, began: Began) -> None: ...
-    async def room(self, *, is_new: bool) -> None: ...
+    async def room(self) -> None: ...
     def put(self, event: Queued) -> None: ...
 
 
@@ -168,7 +168,7 @@ class StreamFeed:
             for received in events:
                 again.received(relay, received, self._opening.wanted)
                 if into.is_full and self._opening.is_done:  # until then nobody makes room
-                    await into.room(is_new=isinstance(received, Message) and not received.late)
+                    await into.room()
                     self._set_time()
                 if owners and isinstance(received, Message):
                     await self._settle(owners, self._topics.checked(received), arrived_at)
@@ -239,7 +239,7 @@ class StreamFeed:
         since, until = self._paused
         was_paused = until > began and min(until, now) - since > self._relays.failover_s / 4
         self._set_time()
-        load = Load(self._received - received, was_paused, self._into.is_behind(began))
+        load = Load(self._received - received, was_paused, *self._into.waits(began))
         await self._drive(self._reader.ends.check(load))
 
     async def _refill(self, every_s: float) -> NoReturn:
@@ -313,7 +313,7 @@ class StreamFeed:
                 return RangeAnswer()
             return RangeAnswer([await with_payload(self._runtime, relays, proof)])
         if self._into.is_full and self._opening.is_done and not request.limit:
-            await self._into.room(is_new=False)
+            await self._into.room()
         if relays.is_silent(relay) if request.is_urgent else request.relay in self._failed:
             return None
         return await self._fetcher.fetch(relay, request)

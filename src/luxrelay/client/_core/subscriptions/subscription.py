@@ -122,7 +122,7 @@ class ClientSubscription(Activity):
         self._missed_until_ms = 0
         """`Missed` was reported for an absence up to here."""
         self._waiting, self._full_at = 0, -math.inf
-        """How many new messages wait for room in the queue, and when one last did."""
+        """How many tasks wait for room in the queue, and when one last did."""
         self._files = ExitStack()
         self._queue: deque[Queued] = deque()
         """Includes what is handed over, until that is taken back."""
@@ -261,9 +261,9 @@ class ClientSubscription(Activity):
 
     # The feeds' calls.
 
-    def is_behind(self, since: float) -> bool:
-        """Return whether a new message has had to wait for room in the queue since a time."""
-        return bool(self._waiting) or self._full_at >= since
+    def waits(self, since: float) -> tuple[bool, bool]:
+        """Return whether a task waits for room in the queue, and if one has got it since a time."""
+        return bool(self._waiting), self._full_at >= since
 
     def began(self, began: Began) -> None:
         """Note that a stream has begun."""
@@ -278,16 +278,16 @@ class ClientSubscription(Activity):
         is_over = len(queue) >= config.queue_max or self._queued_bytes >= config.queue_bytes_max
         return is_over and bool(queue)
 
-    async def room(self, *, is_new: bool) -> None:
+    async def room(self) -> None:
         """Return once there was room, although a busier task may have taken it since."""
         drains = self._drains
-        self._waiting += is_new
+        self._waiting += 1
         try:
             while self.is_full and drains == self._drains:
                 await self._changes.wait()
         finally:
-            self._waiting -= is_new
-            self._full_at = self._runtime.now() if is_new else self._full_at
+            self._waiting -= 1
+            self._full_at = self._runtime.now()
 
     def put(self, event: Queued) -> None:
         """Queue an event without waiting, so that the queue has the order of the decisions."""

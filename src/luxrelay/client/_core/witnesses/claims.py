@@ -39,6 +39,10 @@ class HeadClaim:
     """Since when the lane has had a claim; the heads between those two are not kept."""
     is_held: bool = False
     """The reader's own relay says that it has the message too."""
+    reached_seq: int = 0
+    """The highest sequence of the lane that the stream has brought since the head came."""
+    deferred_at: float = -math.inf
+    """When the stream was last seen in a backlog that precedes the head."""
 
 
 @dataclass(slots=True)
@@ -116,7 +120,7 @@ class HeadClaims:
             self.add(witness, [claim.newest], now)
             if later := claims.get(claim.end.lane):
                 later.since = later.newest_since = claim.newest_since
-                later.behind_since = claim.behind_since
+                later.behind_since, later.deferred_at = claim.behind_since, claim.deferred_at
 
     def answered(
         self, witness: int, claim: HeadClaim, now: float, turn_s: float, *, shows: bool | None
