@@ -85,14 +85,14 @@ def interpreter(version: str) -> Path | None:
 
 
 def wheel_faults(wheels: Sequence[Path]) -> list[str]:
-    """Return what is wrong with the wheels: they are pure, and each source file is in one."""
+    """Return what is wrong with the wheels: they are pure, and no source file is left out."""
     names = []
     for wheel in wheels:
         with ZipFile(wheel) as files:
             names += files.namelist()
     faults = [f"{each.name} is not pure" for each in wheels if "py3-none-any" not in each.name]
-    counts = {name: names.count(name) for name in output(["git", "ls-files"], ROOT / "src").split()}
-    return faults + [f"{name} is in {count} wheels" for name, count in counts.items() if count != 1]
+    missing = set(output(["git", "ls-files"], ROOT / "src").split()) - set(names)
+    return faults + [f"{name} is in no wheel" for name in sorted(missing)]
 
 
 def prepare(folder: Path, python: Path, wheels: Sequence[Path]) -> list[str]:

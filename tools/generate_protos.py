@@ -26,12 +26,28 @@ WITH_SERVICES: Final = (
     "luxrelay/sync/rpc/relay_gateway.proto",
 )
 MESSAGES_ONLY: Final = ("luxrelay/gossip/rpc.proto",)
+_VERSION_CHECKS: Final = (
+    r"^from google.protobuf import runtime_version .*?\n",
+    r"^_runtime_version.ValidateProtobufRuntimeVersion\(.*?^\)\n",
+    r"^\nGRPC_GENERATED_VERSION = .*?^    \)\n",
+)
 
 
 def relocated(code: str) -> str:
     """Return generated code with the names of generated modules pointing into ``_proto``."""
     code = re.sub(r"luxrelay[\w.]*( import |\.)(\w+_pb2)\b", r"luxrelay._proto\1\2", code)
     return re.sub(r"luxrelay/[\w/]*/(\w+_pb2)", rf"{PACKAGE}/\1", code)
+
+
+def without_version_checks(code: str) -> str:
+    """Return generated code that also loads with libraries older than the generator.
+
+    Spark platforms bring their own grpcio and protobuf. The code is only a serialized descriptor
+    and calls that those have too; the extra ``spark`` states the oldest that are tested.
+    """
+    for check in _VERSION_CHECKS:
+        code = re.sub(check, "", code, flags=re.MULTILINE | re.DOTALL)
+    return code
 
 
 def compile_proto(src: Path, proto: str, out: Path) -> None:
@@ -62,7 +78,8 @@ def generate(src: Path, out: Path) -> list[str]:
             compile_proto(src, proto, Path(scratch))
         for path in sorted(Path(scratch).rglob("*.py*")):
             name = f"{PACKAGE}/{path.name}"
-            (out / name).write_text(relocated(path.read_text(encoding="utf-8")), encoding="utf-8")
+            code = without_version_checks(relocated(path.read_text(encoding="utf-8")))
+            (out / name).write_text(code, encoding="utf-8")
             written.append(name)
     return written
 

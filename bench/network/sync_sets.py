@@ -37,7 +37,7 @@ class Tree:
     """A set of ids as the tree method wants it."""
 
     def __init__(self, ids: np.ndarray[Any, np.dtype[np.uint8]]) -> None:
-        from luxrelay.store.merkle import MerkleTree
+        from luxrelay.bus._merkle import MerkleTree
 
         self._sorted = sorted(row.tobytes() for row in ids)
         self._tree = MerkleTree(self._sorted)

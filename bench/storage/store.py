@@ -28,6 +28,7 @@ from typing import Any
 
 from bench.storage.messages import NOW, Arrival, arrivals, checked, percentile, result
 from luxrelay.bus import MessageId, NamespaceId
+from luxrelay.bus._merkle import MerkleTree
 from luxrelay.store import (
     Durability,
     IncomingMessage,
@@ -38,7 +39,6 @@ from luxrelay.store import (
     layout,
 )
 from luxrelay.store.layout import BlobLocation, MessageRow
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.rocks import Database
 from luxrelay.store.slices import expiry_of
 

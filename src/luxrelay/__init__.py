@@ -142,12 +142,12 @@ def __getattr__(name: str) -> object:
     try:
         package = __import__(home, fromlist=(name,))  # importlib takes longer
     except ModuleNotFoundError as error:
-        if error.name != home:
+        lacks_extra = _HOMES[name] == "sync" and error.name in {"google", "grpc", "numpy"}
+        if error.name != home and not lacks_extra:
             raise
+        wanted = "luxrelay[spark]" if lacks_extra else "luxrelay-node"
         # Not an ImportError: help() and hasattr() catch only AttributeError.
-        raise AttributeError(
-            f"{name} needs luxrelay-node, which is not installed", name=name
-        ) from error
+        raise AttributeError(f"{name} needs {wanted}, which is not installed", name=name) from error
     return getattr(package, name)
 
 

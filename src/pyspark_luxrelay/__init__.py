@@ -22,7 +22,7 @@ class DefaultSource(DataSource):
         try:
             from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415
         except ImportError as error:
-            error.add_note("the format luxrelay needs: pip install luxrelay-node pyarrow")
+            error.add_note("the format luxrelay needs: pip install 'luxrelay[spark]'")
             raise
         return LuxRelaySource(options)
 

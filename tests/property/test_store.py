@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._merkle import MerkleTree, bucket_of
 from luxrelay.store import (
     BucketQuery,
     NamespaceQuery,
@@ -29,7 +30,6 @@ from luxrelay.store import (
     SenderQuery,
     TimeQuery,
 )
-from luxrelay.store.merkle import MerkleTree, bucket_of
 
 TTL_MS = 1_000
 CONFIG = RelayStoreConfig(

@@ -1,4 +1,4 @@
-"""Two distributions share no file, and the base works without the node's.
+"""The base works without the node's distribution, and so do its extras for Spark.
 
 The base is laid out here as its wheel would be, beside links to its requirements and nothing else.
 tools/first_hour.py does the same with real wheels, which needs a package index.
@@ -23,18 +23,30 @@ ROOT = Path(__file__).resolve().parents[2]
 BASE = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXCLUDED = BASE["tool"]["hatch"]["build"]["targets"]["wheel"]["exclude"]
 NEED_MORE = {
-    "archive", "cluster", "completion", "consortium", "demo", "dev", "head", "node", "query", "sim",
+    "cluster", "completion", "consortium", "demo", "dev", "head", "node", "query", "sim",
     "store", "sync", "vectors",
 }  # fmt: skip
 """Commands that the base alone does not have."""
 IMPORT_ALL = """
 import importlib, pkgutil, pydoc, luxrelay
+of_extras = "cli.", "bus.structure_batch", "bus._merkle"
+of_extras += "archive.", "sync", "_proto.", "_limits.", "_http."
 for found in pkgutil.walk_packages(luxrelay.__path__, "luxrelay."):
-    if not found.name.startswith(("luxrelay.cli.", "luxrelay.bus.structure_batch")):
+    if not found.name.removeprefix("luxrelay.").startswith(of_extras):
         importlib.import_module(found.name)
 pydoc.render_doc(luxrelay)
 luxrelay.RelayStore
 """
+IMPORT_ARCHIVE = """
+import importlib, pkgutil, luxrelay.archive, luxrelay.cli.archive
+for found in pkgutil.walk_packages(luxrelay.archive.__path__, "luxrelay.archive."):
+    try:
+        importlib.import_module(found.name)
+    except ImportError:
+        print(found.name.removeprefix("luxrelay.archive."))
+"""
+MOVED = [f"src/luxrelay/{name}" for name in ("_http", "_limits", "_proto", "archive", "sync")]
+"""What 0.5.0 had in the node's wheel alone."""
 
 
 def required(requirements: list[str]) -> set[str]:
@@ -49,12 +61,15 @@ def required(requirements: list[str]) -> set[str]:
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with what installing the base gives."""
-    folder = tmp_path_factory.mktemp("base")
+    return laid_out(tmp_path_factory.mktemp("base"), [])
+
+
+def laid_out(folder: Path, more: list[str]) -> Path:
     (folder / "luxrelay").mkdir()
     for path in (ROOT / "src" / "luxrelay").iterdir():
         if str(path.relative_to(ROOT)) not in EXCLUDED:
             (folder / "luxrelay" / path.name).symlink_to(path)
-    for package in map(distribution, required(BASE["project"]["dependencies"])):
+    for package in map(distribution, required(BASE["project"]["dependencies"] + more)):
         for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
             if not (folder / name).exists():
                 (folder / name).symlink_to(package.locate_file(name))
@@ -73,12 +88,12 @@ def python(base: Path, *words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_node_has_exactly_what_the_base_leaves_out() -> None:
+def test_the_node_has_what_the_base_leaves_out_and_what_has_moved() -> None:
     """And it requires the base of its own version."""
     node = tomllib.loads((ROOT / "packaging" / "node" / "pyproject.toml").read_text())
 
     included = node["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
-    assert included == [*EXCLUDED, "src/pyspark_luxrelay"]
+    assert included == [*EXCLUDED, *MOVED, "src/pyspark_luxrelay"]
     assert f"luxrelay=={__version__}+src" in node["project"]["dependencies"]
     assert len({"luxrelay"} | required(BASE["project"]["dependencies"])) < 12
 
@@ -88,6 +103,17 @@ def test_every_module_of_the_base_imports_without_the_node(base: Path) -> None:
     told = python(base, "-c", IMPORT_ALL).stderr
 
     assert told.endswith("RelayStore needs luxrelay-node, which is not installed\n"), told
+
+
+@pytest.mark.slow
+def test_only_restore_serve_and_charts_need_more_than_the_extra_delta(tmp_path: Path) -> None:
+    extras = BASE["tool"]["hatch"]["metadata"]["hooks"]["custom"]["extras"]
+    wanted = [x for x in extras["spark"] + extras["delta"] if not x.startswith("luxrelay")]
+    assert not {"pyspark", "libp2p", "rocksdict"} & required(wanted)
+
+    done = python(laid_out(tmp_path, [*wanted, "pyspark"]), "-c", IMPORT_ARCHIVE)
+
+    assert done.stdout.split() == ["query.charts", "query.serving", "upkeep.recovery"], done.stderr
 
 
 def test_a_star_import_works_with_the_base_alone(base: Path) -> None:
@@ -132,6 +158,8 @@ def test_the_help_says_which_commands_need_more(base: Path) -> None:
     [
         ("node run --config relay.toml", "luxrelay-node"),
         ("keys vouch a.pem --peer x", "luxrelay-node"),
+        ("archive query --out . --sql SELECT", "luxrelay[delta]"),
+        ("head --topic /a/1/b", "luxrelay[spark]"),
         ("completion bash", "luxrelay[completion]"),
     ],
 )

@@ -11,7 +11,7 @@ five schemes, keys and signatures of a buffer have five lengths at most.
 *Bounds*: a buffer has at most `BUFFER_BYTES_MAX` bytes; memory is about twice the buffer.
 *What else to change when you change this*: `luxrelay.archive.rows.decode`, which reads the columns.
 
-Needs pyarrow (``luxrelay-node[archive]``); no other module of this package imports this one.
+Needs pyarrow (``luxrelay[spark]``); no other module of this package imports this one.
 
 Rules
 -----

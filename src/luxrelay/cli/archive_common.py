@@ -24,8 +24,8 @@ from luxrelay.cli.arguments import (
     whole_number,
 )
 from luxrelay.cli.output import ProgressDisplay, print_json, table
+from luxrelay.client._policy_file import read_policy_file
 from luxrelay.errors import UsageError
-from luxrelay.node.policies import read_policy_file
 
 if TYPE_CHECKING:
     from luxrelay.archive import ArchiveSession

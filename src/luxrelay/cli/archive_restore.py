@@ -12,14 +12,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
-from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.cli.archive_common import add_out, add_rules, rules_of, show
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, printable
 from luxrelay.errors import ArchiveError, UsageError
-from luxrelay.node.folder import STORE_FOLDER, complete_folder
-from luxrelay.store import RelayStore
-from luxrelay.store.config import tool_config
 
 if TYPE_CHECKING:
     from luxrelay.archive.query.serving import ArchiveStore
@@ -109,9 +105,13 @@ def _register_serve(actions: SubParsers) -> None:
 
 
 def _restore(arguments: argparse.Namespace) -> int:
+    from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile  # noqa: PLC0415  of luxrelay-node
     from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
     from luxrelay.archive.rows.schema import TOPICS  # noqa: PLC0415  as above
     from luxrelay.archive.upkeep.recovery import restore  # noqa: PLC0415  as above
+    from luxrelay.node.folder import STORE_FOLDER, complete_folder  # noqa: PLC0415  of luxrelay-node
+    from luxrelay.store import RelayStore  # noqa: PLC0415  of luxrelay-node
+    from luxrelay.store.config import tool_config  # noqa: PLC0415  of luxrelay-node
 
     names = [hex_bytes(text, 20, "--namespace") for text in arguments.namespace or ()]
     reader, now_ms = ArchiveReader(arguments.out), time.time_ns() // 1_000_000

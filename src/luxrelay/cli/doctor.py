@@ -20,7 +20,7 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_nu
 from luxrelay.cli.diagnosis import Finding
 from luxrelay.cli.doctor_relay import relay_findings
 from luxrelay.cli.gateway import add_gateway, use_context
-from luxrelay.cli.installed import NODE, has_node
+from luxrelay.cli.installed import NODE, has_node, has_package
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import CATALOGUE, ArchiveError, LuxRelayError, UsageError
 
@@ -112,6 +112,9 @@ def _libraries() -> Iterator[Finding]:
     install = CATALOGUE["cli.not_installed"].remedy
     if not has_node():
         yield Finding(NODE, "note", "missing; only a relay needs it", install)
+        for name, extra in (("grpc", "spark"), ("pyarrow", "spark"), ("deltalake", "delta")):
+            if has_package("pyspark") and not has_package(name):
+                yield Finding(name, "note", "missing", f"pip install 'luxrelay[{extra}]'")
         return
     for name, extra in (
         ("rocksdict", ""),
@@ -119,7 +122,7 @@ def _libraries() -> Iterator[Finding]:
         ("grpc", ""),
         ("nacl", ""),
         ("pyspark", "archive"),
-        ("delta", "archive"),
+        ("deltalake", "archive"),
         ("pyarrow", "archive"),
     ):
         if importlib.util.find_spec(name) is not None:
@@ -191,7 +194,7 @@ def _folder() -> Iterator[Finding]:
 
 
 def _java_and_jars() -> Iterator[Finding]:
-    if not has_node() or importlib.util.find_spec("pyspark") is None:
+    if not (has_package("pyspark") and has_package("luxrelay.archive")):
         yield Finding("java", "note", "not asked", "only the archive needs it")
         return
     from luxrelay.archive.jars import find_jars, jar_folders  # noqa: PLC0415  only with the extra

@@ -12,32 +12,27 @@ _POSIX: Final = "Linux or macOS"
 _EXTRAS: Final = {
     "shtab": "luxrelay[completion]",
     "matplotlib": f"{NODE}[plots]",
-    **dict.fromkeys(("delta", "deltalake", "pandas", "pyarrow", "pyspark"), f"{NODE}[archive]"),
+    **dict.fromkeys(("deltalake", "obstore", "pandas", "pyarrow", "pyspark"), f"{NODE}[archive]"),
 }
 """The requirement that provides each library, by its import name."""
 _POSIX_ONLY: Final = frozenset({"fcntl", "resource", "termios"})
 _OF_THE_NODE: Final = frozenset(
-    {
-        "archive",
-        "cluster",
-        "consortium",
-        "demo",
-        "dev",
-        "head",
-        "node",
-        "query",
-        "sim",
-        "store",
-        "sync",
-        "vectors",
-    }
+    {"cluster", "consortium", "demo", "dev", "node", "sim", "store", "sync", "vectors"}
 )
 """Commands whose modules do not load without luxrelay-node."""
+_SPARK: Final = "luxrelay[spark]"
+_WITHOUT_NODE: Final = {"archive": "luxrelay[delta]", "head": _SPARK, "query": _SPARK}
+"""The extra with which a command works without luxrelay-node."""
 
 
 def has_node() -> bool:
     """Return whether luxrelay-node is installed, without loading it."""
-    spec = find_spec("luxrelay.node")
+    return has_package("luxrelay.node")
+
+
+def has_package(package: str) -> bool:
+    """Return whether a package is installed, without loading it."""
+    spec = find_spec(package)
     return spec is not None and spec.origin is not None  # uninstalling may leave an empty folder
 
 
@@ -45,17 +40,22 @@ def missing_for(command: str) -> str:
     """Return what to install before a command loads, without loading it; empty for nothing."""
     if command == "completion" and find_spec("shtab") is None:
         return _EXTRAS["shtab"]
+    if _WITHOUT_NODE.get(command) == _SPARK and find_spec("grpc") is None:
+        return _SPARK
     return NODE if command in _OF_THE_NODE and not has_node() else ""
 
 
-def requirement_of(error: ImportError) -> str:
+def requirement_of(error: ImportError, command: str = "") -> str:
     """Return what to install after an import has failed, as pip names it.
 
     Raises:
         ImportError: ``error`` itself, when no distribution or extra is missing that explains it.
 
     """
-    extra = _EXTRAS.get((error.name or "").partition(".")[0])
+    library = (error.name or "").partition(".")[0]
+    if command in _WITHOUT_NODE and library != "luxrelay" and not has_node():
+        return library if library in {"pyspark", "matplotlib"} else _WITHOUT_NODE[command]
+    extra = _EXTRAS.get(library)
     if extra is not None and isinstance(error, ModuleNotFoundError):
         return extra
     if has_node():
@@ -65,9 +65,15 @@ def requirement_of(error: ImportError) -> str:
     return NODE
 
 
-def not_installed(error: ImportError) -> NotInstalledError:
+def not_installed(error: ImportError, command: str = "") -> NotInstalledError:
     """Return the error that tells a user what to install; raises as `requirement_of` does."""
-    wanted = requirement_of(error)
+    if command in _WITHOUT_NODE and not has_package("luxrelay.archive"):
+        return NotInstalledError(
+            f"files of luxrelay are missing, as after uninstalling {NODE}, which has them too",
+            where=f"no module {error.name}",
+            hint="install the wheel of luxrelay again, with pip's --force-reinstall --no-deps",
+        )
+    wanted = requirement_of(error, command)
     if wanted == _POSIX:
         return NotInstalledError(
             f"this needs {wanted}",

@@ -44,7 +44,7 @@ def build_parser(only: str = "") -> argparse.ArgumentParser:
             if only in homes:
                 raise
             for command in (each for each, home in homes.items() if home == name):
-                parser.missing[command] = requirement_of(error)
+                parser.missing[command] = requirement_of(error, command)
                 commands.add_parser(command, help=f"needs {parser.missing[command]}")
         else:
             module.register(commands)
@@ -129,7 +129,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             code = _run(arguments)
         sys.stdout.flush()
     except (LuxRelayError, ImportError) as error:
-        told = not_installed(error) if isinstance(error, ImportError) else error
+        command = words[0] if words else ""
+        told = not_installed(error, command) if isinstance(error, ImportError) else error
         print(f"luxrelay: {printable(str(told))}", file=sys.stderr)
         return 1
     except Terminated:

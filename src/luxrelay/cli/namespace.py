@@ -30,6 +30,7 @@ from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_pat
 from luxrelay.cli.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client import FollowedNamespace, RelayClient
+from luxrelay.client._policy_file import read_policy_file
 from luxrelay.errors import UsageError
 
 
@@ -135,8 +136,6 @@ def _admin(arguments: argparse.Namespace) -> RelayClient:
 def _follow(arguments: argparse.Namespace) -> int:
     documents = []
     if arguments.policy_file is not None:
-        from luxrelay.node.policies import read_policy_file  # noqa: PLC0415  of luxrelay-node
-
         documents = [each.encode() for each in read_policy_file(arguments.policy_file)]
     namespace = None if arguments.topic else _hex_id(arguments.namespace, "--namespace")
     with _admin(arguments) as client:

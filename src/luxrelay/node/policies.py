@@ -9,10 +9,8 @@ Source: LP-6410 §2; decisions H19, H20, H21.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._parsing.textfile import read_text
 from luxrelay._relay.topics.hosted import (
     FOLLOWED_FILE,
     HostedNamespace,
@@ -22,7 +20,7 @@ from luxrelay._relay.topics.hosted import (
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._policy_file import DOCUMENTS_MAX as DOCUMENTS_MAX  # noqa: PLC0414  public here
-from luxrelay.bus._policy_file import TEXT_BYTES_MAX, parse_policy_file
+from luxrelay.bus._policy_file import TEXT_BYTES_MAX
 from luxrelay.bus._saved_chain import CHAINS_FOLDER
 from luxrelay.bus.registry import (
     PoliciesInForce,
@@ -32,6 +30,7 @@ from luxrelay.bus.registry import (
     _in_force,
 )
 from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.client._policy_file import read_policy_file
 from luxrelay.errors import ConfigError, PolicyError
 
 if TYPE_CHECKING:  # the configuration loads gRPC, which the archive commands start without
@@ -40,24 +39,6 @@ if TYPE_CHECKING:  # the configuration loads gRPC, which the archive commands st
 
 FILE_BYTES_MAX: Final = TEXT_BYTES_MAX
 """Largest policy file that is read, bytes."""
-
-
-def read_policy_file(path: Path) -> list[SignedPolicy]:
-    """Return the documents of a policy file, in its order; signatures are not checked.
-
-    Raises:
-        ConfigError: the file cannot be read or a line is no document; says which line.
-
-    """
-    try:
-        content = read_text(path, FILE_BYTES_MAX)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot read the policy file: {error.strerror}",
-            where=str(path),
-            hint="give the path of a file that `luxrelay policy sign` made",
-        ) from error
-    return parse_policy_file(content, str(path))
 
 
 def read_policies(config: NodeConfig) -> dict[NamespaceId, list[SignedPolicy]]:

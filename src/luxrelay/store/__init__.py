@@ -1,7 +1,7 @@
 """The relay's message store: `RelayStore`, on RocksDB."""
 
+from luxrelay.bus._slots import Equivocation
 from luxrelay.store._quotas import Lack
-from luxrelay.store._slots import Equivocation
 from luxrelay.store.config import Durability, RelayStoreConfig, WhenFull
 from luxrelay.store.durability.sync import PutReceipt
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage

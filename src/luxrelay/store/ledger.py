@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import MerkleTree
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store._handoff import Holds
@@ -26,7 +27,6 @@ from luxrelay.store._released import ReleasedRuns
 from luxrelay.store._routes import decode_route
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.index import DisplacedIndex
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.namespaces import NamespaceHead, NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.slices import Slices

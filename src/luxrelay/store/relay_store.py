@@ -20,6 +20,8 @@ from typing import Any, Self
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import MerkleTree
+from luxrelay.bus._slots import Equivocation
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -32,7 +34,6 @@ from luxrelay.store._locks import CallBarrier
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack
 from luxrelay.store._routes import LaneRoute, Provenance
-from luxrelay.store._slots import Equivocation
 from luxrelay.store._topic_rows import TopicRows, read_names
 from luxrelay.store.config import Durability, RelayStoreConfig, with_names
 from luxrelay.store.displaced.reading import DisplacedMessages
@@ -52,7 +53,6 @@ from luxrelay.store.maintenance._room import make_room
 from luxrelay.store.maintenance._scrub import Scrub
 from luxrelay.store.maintenance.topic_index import complete_topic_index
 from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writing
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
 from luxrelay.store.namespaces import NamespaceState, check_names
 from luxrelay.store.reading.store_reading import StoreReading

@@ -32,11 +32,11 @@ from typing import Any, Final, TypeVar
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import MerkleTree
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.layout import SliceShare
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.rocks import Database, RocksTable
 
 NEVER: Final = 2**64

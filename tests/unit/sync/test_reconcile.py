@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from luxrelay.bus._merkle import MerkleTree, bucket_of
 from luxrelay.errors import ReconcileError, SyncArgumentError
-from luxrelay.store.merkle import MerkleTree, bucket_of
 from luxrelay.sync.reconcile import NODE_BYTES, TreeConfig, TreeInitiator, TreeResponder
 
 

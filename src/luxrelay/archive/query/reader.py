@@ -45,10 +45,10 @@ from luxrelay.archive.tables.folder import committed_offsets, open_folder
 from luxrelay.archive.tables.missing_reasons import passed_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.tables.snapshot import TableSnapshot
+from luxrelay.bus._slots import SlotCandidate, settle
 from luxrelay.bus.header import ContentId, MsgHeader
 from luxrelay.bus.inclusion import InclusionProof, MessageProof, ServedCopy
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, ProofError
-from luxrelay.store._slots import SlotCandidate, settle
 
 if TYPE_CHECKING:
     from pyarrow.dataset import Expression

@@ -114,7 +114,7 @@ def open_table(folder: ArchiveFolder, table: Table) -> DeltaTable:
         from deltalake.exceptions import DeltaError, TableNotFoundError  # noqa: PLC0415
     except ImportError:
         raise ArchiveError(
-            "Python package deltalake is not installed", hint="pip install 'luxrelay-node[archive]'"
+            "Python package deltalake is not installed", hint="pip install 'luxrelay[delta]'"
         ) from None
     path = folder.table(table)
     try:

@@ -82,11 +82,11 @@ from luxrelay.archive.tables.delta import (
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.root import spark_path
 from luxrelay.archive.tables.snapshot import TableSnapshot
+from luxrelay.bus._slots import SlotCandidate
+from luxrelay.bus._slots import settle as settle_slot
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.header import ContentId
 from luxrelay.errors import ArchiveError
-from luxrelay.store._slots import SlotCandidate
-from luxrelay.store._slots import settle as settle_slot
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

@@ -248,7 +248,7 @@ def _bucket(path: S3Path) -> Iterator[S3Store]:
         from obstore import exceptions  # noqa: PLC0415  # with the extra only
     except ImportError:
         raise ArchiveError(
-            "Python package obstore is not installed", hint="pip install 'luxrelay-node[archive]'"
+            "Python package obstore is not installed", hint="pip install 'luxrelay[delta]'"
         ) from None
     settings = frozenset(_aws.client_settings(os.environ).items())
     try:

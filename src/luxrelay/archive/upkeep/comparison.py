@@ -21,7 +21,7 @@ on purpose, what a class or a rule keeps out of the archive, what is past its ti
 *Bounds*: the constants below, those of `expected_contents`, and those of the client.
 
 *No proof*: an attacker who chooses content ids can make two sets look equal
-(`luxrelay.store.merkle`), and a relay can lie about itself. A relay that hides a message looks like
+(`luxrelay.bus._merkle`), and a relay can lie about itself. A relay that hides a message looks like
 one that lacks it. What a relay serves is checked as in `ingest` before it counts as missing here.
 
 *What else to change when you change this*: `expected_contents`, `verification`.

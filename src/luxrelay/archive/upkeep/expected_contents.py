@@ -25,10 +25,10 @@ from numpy.typing import NDArray
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.schema import prune_key
 from luxrelay.archive.tables._account import superseded
+from luxrelay.bus._merkle import MerkleTree
+from luxrelay.bus._slots import SlotCandidate, settle
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.header import ContentId
-from luxrelay.store._slots import SlotCandidate, settle
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.sync.heads import SeqRange
 
 if TYPE_CHECKING:

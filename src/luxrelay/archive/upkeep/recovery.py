@@ -15,24 +15,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-import pyarrow as pa
-
 from luxrelay._settings.units import YEAR_MS
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.tables._account import restarts_of
 from luxrelay.archive.tables._scan import BATCH_BYTES
-from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.store.merkle import MerkleTree
+from luxrelay.archive.upkeep.verification import valid_messages
+from luxrelay.bus import MsgHeader
+from luxrelay.bus._merkle import MerkleTree
 from luxrelay.store.messages import IncomingMessage, PutOutcome
 
 PAGE: Final = 1_000
 """Messages that are read and stored at a time."""
-_OWN: Final = "archive"
 
 
 class RestoreTarget(Protocol):
@@ -108,7 +104,7 @@ def restore(
         losers, erased = reader.contended_losers(name), set[bytes]()
         for page in _pages(reader, name):
             read += len(page)
-            good = checked_messages(page, rules)
+            good = _incoming(page, rules)
             refused += len(page) - len(good)
             if name in restarted:  # the store would choose by content id, also an earlier message
                 kept = [x for x in good if x.header.content_id not in losers]
@@ -160,33 +156,15 @@ def _pages(reader: ArchiveReader, namespace: bytes) -> Iterator[Sequence[Archive
             return
 
 
-def checked_messages(page: Sequence[ArchivedMessage], rules: ArchiveRules) -> list[IncomingMessage]:
+def _incoming(page: Sequence[ArchivedMessage], rules: ArchiveRules) -> list[IncomingMessage]:
     """Return those of some archived messages that pass every check again, as a store takes them."""
-    rows = [
-        {
-            "relay": _OWN,
-            "namespace": message.place.namespace_id,
-            "seq": message.place.seq,
-            "header": message.header,
-            "blob": message.blob,
-            "received_at": message.received_at,
-            "expires_at": message.expires_at,
-            "parent": message.parent_id,
-            "sidecar": message.sidecar,
-        }
-        for message in page
-    ]
-    checked = check_batch(pa.RecordBatch.from_pylist(rows, schema=RAW.arrow()), rules)
-    codes = checked.column("code").to_pylist()
-    parents = checked.column("parent_id").to_pylist()
     return [
         IncomingMessage(
             header=MsgHeader.decode(message.header),
             blob=message.blob,
-            parent=NamespaceId(parent or message.place.namespace_id),
+            parent=parent,
             received_at=message.received_at,
             sidecar=message.sidecar,
         )
-        for message, code, parent in zip(page, codes, parents, strict=True)
-        if code == 0
+        for message, parent in valid_messages(page, rules)
     ]

@@ -18,16 +18,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+import pyarrow as pa
+
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage, NamespaceReach
 from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.archive.tables.delta import erasures
 from luxrelay.archive.upkeep.comparison import Archived, RelayComparison, compare
-from luxrelay.archive.upkeep.recovery import checked_messages
+from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.errors import ArchiveError
 
 SAMPLE_MAX: Final = 100_000
@@ -148,12 +152,39 @@ def _check(
     place = message.place
     where = f"namespace {place.namespace_id.hex()} seq {place.seq}"
     report.messages += 1
-    good = checked_messages([message], rules)
-    if not good:
+    if not valid_messages([message], rules):
         report.note(f"an invalid message: {where}")
-    elif good[0].header.content_id != place.content_id:
+    elif MsgHeader.decode(message.header).content_id != place.content_id:
         report.note(f"a message under another content id: {where}")
     try:
         report.proofs += reader.prove(message) is not None
     except ArchiveError as error:
         report.note(f"{error.what}: {where}")
+
+
+def valid_messages(
+    page: Sequence[ArchivedMessage], rules: ArchiveRules
+) -> list[tuple[ArchivedMessage, NamespaceId]]:
+    """Return the archived messages that pass every check again, each with its topic."""
+    rows = [
+        {
+            "relay": "archive",
+            "namespace": message.place.namespace_id,
+            "seq": message.place.seq,
+            "header": message.header,
+            "blob": message.blob,
+            "received_at": message.received_at,
+            "expires_at": message.expires_at,
+            "parent": message.parent_id,
+            "sidecar": message.sidecar,
+        }
+        for message in page
+    ]
+    checked = check_batch(pa.RecordBatch.from_pylist(rows, schema=RAW.arrow()), rules)
+    codes = checked.column("code").to_pylist()
+    parents = checked.column("parent_id").to_pylist()
+    return [
+        (message, NamespaceId(parent or message.place.namespace_id))
+        for message, code, parent in zip(page, codes, parents, strict=True)
+        if code == 0
+    ]

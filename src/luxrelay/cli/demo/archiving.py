@@ -17,7 +17,7 @@ from luxrelay.cli.output import ProgressDisplay
 if TYPE_CHECKING:
     from luxrelay.archive.upkeep.completeness import AuditReport
 
-PACKAGES: Final = ("pyspark", "delta", "deltalake", "pyarrow", "pandas", "matplotlib")
+PACKAGES: Final = ("pyspark", "deltalake", "pyarrow", "pandas", "matplotlib")
 """What the extra ``archive`` brings."""
 
 

@@ -26,6 +26,8 @@ from luxrelay.node._deployment.plan import (
 
 _RESOURCES_FILE: Final = "kubernetes.yaml"
 _CAN_STOP_S: Final = 300
+_GRPC: Final = 2
+"""From the gateway's port to the one that the manual gives to its gRPC listener."""
 
 _KUSTOMIZATION: Final = """\
 # Written by `luxrelay cluster init`. Apply it with `kubectl apply -k .`, also after each change.
@@ -101,6 +103,8 @@ spec:
         - podSelector:
             matchLabels: {{app.kubernetes.io/name: luxrelay}}
     - ports: [{{port: {sync_port}}}, {{port: {http_port}}}, {{port: {gateway_port}}}]
+    # For Spark with a token, once gateway.grpc_listen is set.
+    - ports: [{{port: {grpc_port}}}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -275,6 +279,7 @@ def _resources(plan: ClusterPlan, image: str) -> str:
         sync_port=first.sync_port,
         http_port=first.http_port,
         gateway_port=first.port,
+        grpc_port=min(first.port + _GRPC, 65_535),
         grace_s=_CAN_STOP_S + STOP_S,
         can_stop=can_stop_command(plan, f"{CONFIG_DIR}/$POD_NAME/{CONFIG_FILE}", _CAN_STOP_S),
         mounts="\n".join(mounts),

@@ -24,8 +24,8 @@ from typing import Final
 from zlib import crc32
 
 from luxrelay._os.files import read_bounded, sync_folder, write_whole
+from luxrelay.bus._merkle import TABLE_BYTES, MerkleTree
 from luxrelay.errors import StoreError
-from luxrelay.store.merkle import TABLE_BYTES, MerkleTree
 from luxrelay.store.rocks import Database
 
 TREES: Final = "luxrelay-trees"

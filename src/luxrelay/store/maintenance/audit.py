@@ -13,11 +13,11 @@ from collections.abc import Iterator
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import MerkleTree
 from luxrelay.errors import BusArgumentError, HeaderError, StoreError
 from luxrelay.store import layout
 from luxrelay.store.layout import BlobLocation, MessageRow, SliceShare
 from luxrelay.store.ledger import Ledger
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.slices import Slice

@@ -25,11 +25,11 @@ from numpy.typing import NDArray
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId, sender_address
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import BUCKETS, bucket_of, bucket_prefix
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import blobs, layout
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.layout import MessageRow
-from luxrelay.store.merkle import BUCKETS, bucket_of, bucket_prefix
 from luxrelay.store.messages import StoredMessage, require_ms
 from luxrelay.store.reading.query import PageBounds, PageScan, stored_message, take_message
 from luxrelay.store.slices import Slice, Slices

@@ -14,6 +14,7 @@ from itertools import islice
 
 from luxrelay.bus import ContentId, MessageId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import root_of
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import layout
@@ -35,7 +36,6 @@ from luxrelay.store.blobs import (
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.reading import DisplacedMessages
 from luxrelay.store.ledger import Ledger, read_heads
-from luxrelay.store.merkle import root_of
 from luxrelay.store.messages import Fate, MessageTrace, StoredMessage, require_ms
 from luxrelay.store.namespaces import NamespaceHead
 from luxrelay.store.reading.descending import read_descending

@@ -19,6 +19,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._slots import Equivocation, SlotCandidate, settle
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import StoreError
@@ -26,7 +27,6 @@ from luxrelay.store import blobs, layout
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._released import RunChanges
-from luxrelay.store._slots import Equivocation, SlotCandidate, settle
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.changes import DisplacedChanges
 from luxrelay.store.displaced.rows import DisplacedRow

@@ -12,10 +12,10 @@ from typing import Final
 
 from luxrelay.bus import ContentId, NamespaceId, sender_address
 from luxrelay.bus import constants as c
+from luxrelay.bus._merkle import MerkleTree
 from luxrelay.store import blobs, layout
 from luxrelay.store._hot_cache import HotCache
 from luxrelay.store.layout import BlobLocation, MessageRow, SliceShare
-from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import RowBatch
 from luxrelay.store.slices import NEVER, Slice, Slices

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus._erasure import Erasures
+from luxrelay.bus._slots import Equivocation
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
 from luxrelay.bus.seq_ranges import SeqRanges, inside
@@ -33,7 +34,6 @@ from luxrelay.store._locks import FairLock
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._routes import LaneRoute, Provenance
-from luxrelay.store._slots import Equivocation
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.durability.marks import HEADS_MAX, HighWaterMark
 from luxrelay.store.durability.sync import Durable

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from luxrelay.bus import ContentId
+from luxrelay.bus._merkle import MerkleTree, bucket_of, differing_buckets, differing_nodes
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import BucketQuery, RelayStore
-from luxrelay.store.merkle import MerkleTree, bucket_of, differing_buckets, differing_nodes
 
 Opener = Callable[..., RelayStore]
 

@@ -9,9 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[4]
-VERSIONS = re.compile(
-    r"^# Protobuf Python Version: .*$|^    \d+,$|^GRPC_GENERATED_VERSION = .*$", re.MULTILINE
-)
+VERSIONS = re.compile(r"^# Protobuf Python Version: .*$", re.MULTILINE)
 """Lines that name the version of the generator; they differ between environments."""
 
 

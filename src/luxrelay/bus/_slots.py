@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from luxrelay.bus import ContentId
+from luxrelay.bus.header import ContentId
 
 CANDIDATES_MAX: Final = 4
 """Senders a slot keeps (H17)."""

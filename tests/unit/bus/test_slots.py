@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.bus import ContentId
-from luxrelay.store._slots import CANDIDATES_MAX, SlotCandidate, settle
+from luxrelay.bus._slots import CANDIDATES_MAX, SlotCandidate, settle
 
 
 def candidate(number: int, sender: str) -> SlotCandidate:

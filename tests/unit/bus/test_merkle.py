@@ -6,8 +6,7 @@ from hashlib import sha3_256
 
 import pytest
 
-from luxrelay.errors import StoreArgumentError
-from luxrelay.store.merkle import (
+from luxrelay.bus._merkle import (
     BUCKET_BYTES,
     BUCKETS,
     NODES,
@@ -18,6 +17,7 @@ from luxrelay.store.merkle import (
     differing_buckets,
     differing_nodes,
 )
+from luxrelay.errors import StoreArgumentError
 
 
 def ids(count: int, seed: int = 1) -> list[bytes]:
