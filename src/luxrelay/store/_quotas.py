@@ -11,6 +11,7 @@ none stands out, as with a topic for each order, size is chance: the longest unc
 
 A partner has any number of keys, so the lanes of an account are grouped by their `_routes`, and all
 of that applies within the largest group. A firm that floods first shrinks to the others' size.
+`writing._routed` has the rule for how much all partners get.
 
 There is one entry per namespace. An account has a heap only from an eviction until that has twice
 as many entries as members. Changes here also concern `writing.eviction` and
@@ -28,8 +29,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
-from luxrelay.store._routes import OWN, LaneRoute, LaneRoutes, largest_route
-from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store._routes import OWN, UNKNOWN, LaneRoute, LaneRoutes, largest_route
+from luxrelay.store.config import RelayStoreConfig, WhenFull
 
 LOW_WATER_PERCENT: Final = 90
 """After a quota or the store was full, eviction continues down to this percentage of it."""
@@ -86,6 +87,18 @@ def low_water(size_bytes: int) -> int:
     return size_bytes * LOW_WATER_PERCENT // 100
 
 
+def partners_least(limit_bytes: int) -> int:
+    """Return what partners keep of a limit that the firm itself fills, so that they get through.
+
+    It lies above the low-water mark, where the firm's messages are evicted without partners too.
+    """
+    return (limit_bytes - low_water(limit_bytes)) // 2
+
+
+def _step(limit_bytes: int) -> int:
+    return (limit_bytes - low_water(limit_bytes)) // _SHARES
+
+
 @dataclass(slots=True)
 class _StorageAccount:
     """One quota and the namespaces that share it."""
@@ -116,6 +129,25 @@ class _StorageAccount:
     def largest_group(self) -> _StorageAccount:
         """Return the members that are evicted from first."""
         return self.groups[largest_route(self.sizes_by_route())] if self.groups else self
+
+    def partners(self) -> dict[LaneRoute, int]:
+        """Return the sizes of partners' routes; a lane with an unknown one may be the firm's."""
+        return {k: v.size_bytes for k, v in self.groups.items() if k not in {OWN, UNKNOWN}}
+
+    def payment(self, excess: int, limit_bytes: int, *, of_topics: bool) -> Payment | None:
+        """Return the next step that frees a part of ``excess``; None if there is none."""
+        if excess <= 0 or not (largest := self.largest()):
+            return None
+        size, payer = largest[0]
+        next_size = largest[1][0] if len(largest) > 1 else 0
+        count = len(self.members)
+        if count >= _MANY and size * count <= _STANDS_OUT * self.size_bytes:
+            payer, size = next(iter(self.members.items()))
+            next_size = size
+        step = _step(limit_bytes)
+        if of_topics:  # a step would be all that one of many small topics has
+            step = min(step, size // 2)
+        return Payment(payer, min(excess, max(size - next_size, step, 1)))
 
     def resize(self, namespace: NamespaceId, size_bytes: int) -> None:
         self.size_bytes += size_bytes - self.members.pop(namespace, 0)
@@ -149,9 +181,12 @@ class QuotaAccounts:
         "_accounts",
         "_config",
         "_default",
+        "_evictable",
         "_full",
         "_homes",
+        "_kept",
         "_patterns",
+        "foreign",
         "lanes_by_route",
         "rerouted",
         "routes",
@@ -169,6 +204,11 @@ class QuotaAccounts:
         self.rerouted: set[NamespaceId] = set()
         """The lanes whose routes are not saved yet."""
         self.lanes_by_route = Counter[LaneRoute]()
+        self.foreign: set[NamespaceId] = set()
+        """The lanes of the current write that do not come from the relay's own firm."""
+        # The lanes of `routes` in the whole store, as groups alone.
+        self._evictable = _StorageAccount(config.max_storage_bytes, of_pattern=True)
+        self._kept = _StorageAccount(config.max_storage_bytes, of_pattern=True)
 
     def account_of(self, namespace: NamespaceId, parent: NamespaceId) -> NamespaceId:
         """Return the account whose quota ``namespace`` uses."""
@@ -210,7 +250,7 @@ class QuotaAccounts:
         else:
             self._homes.pop(namespace, None)
         self._resize(account, namespace, size_bytes)
-        if home is not None and not size_bytes:
+        if home is not None and not size_bytes and namespace not in self.foreign:
             self.reroute(namespace, (OWN,))
 
     def has_messages(self, namespace: NamespaceId) -> bool:
@@ -235,13 +275,40 @@ class QuotaAccounts:
             if not self.lanes_by_route[route]:
                 del self.lanes_by_route[route]
         if old != new and (home := self._homes.get(namespace)) is not None:
-            known = self._accounts[home]
-            known.group(old, namespace, 0)
-            known.group(new, namespace, known.members[namespace])
+            self._group(home, old, namespace, 0)
+            self._group(home, new, namespace, self._accounts[home].members[namespace])
 
-    def sizes_by_route(self, account: NamespaceId) -> dict[LaneRoute, int]:
-        """Return the bytes of a shared account's routes."""
-        return known.sizes_by_route() if (known := self._accounts.get(account)) else {}
+    def _group(self, account: NamespaceId, route: LaneRoute, lane: NamespaceId, size: int) -> None:
+        self._accounts[account].group(route, lane, size)
+        if route != OWN:
+            (self._evictable if self.evicts(account) else self._kept).group(route, lane, size)
+
+    def evicts(self, account: NamespaceId) -> bool:
+        """Return whether an account's messages can be evicted to make room."""
+        return self._config.when_full is WhenFull.EVICT and account not in self._config.queues
+
+    def kept_by_route(self, account: NamespaceId | None) -> dict[LaneRoute, int]:
+        """Return others' bytes that cannot be evicted, in such an account or else in the store."""
+        known = self._kept if account is None else self._accounts.get(account)
+        return {k: v for k, v in known.sizes_by_route().items() if k != OWN} if known else {}
+
+    def partner_bytes(self, account: NamespaceId | None) -> int:
+        """Return the partners' bytes that can be evicted, in such an account or in the store."""
+        known = self._evictable if account is None else self._accounts.get(account)
+        return sum(known.partners().values()) if known else 0
+
+    def partner_payment(self, account: NamespaceId | None, down_to: int) -> Payment | None:
+        """Return a small eviction step while `partner_bytes` is above ``down_to``."""
+        known = self._evictable if account is None else self._accounts.get(account)
+        if known is None or (excess := sum((sizes := known.partners()).values()) - down_to) <= 0:
+            return None
+        group, needed = known.groups[largest_route(sizes)], min(excess, _step(known.quota) + 1)
+        return group.payment(needed, known.quota, of_topics=known.of_pattern)
+
+    def partners_half(self) -> int:
+        """Return how large `partner_bytes` may grow in the store."""
+        most = self._config.max_storage_bytes
+        return max(most // 2 - sum(self._kept.partners().values()), partners_least(most))
 
     def take_next_route(self, namespace: NamespaceId) -> bool:
         """Spare a lane that is due for eviction if it has another route; return whether it has."""
@@ -270,22 +337,8 @@ class QuotaAccounts:
         known = self._accounts.get(account)
         if known is None:
             return None
-        excess = known.size_bytes - low_water(known.quota)
-        group = known.largest_group()
-        largest = group.largest()
-        if excess <= 0 or not largest:
-            return None
-        size, payer = largest[0]
-        next_size = largest[1][0] if len(largest) > 1 else 0
-        count = len(group.members)
-        if count >= _MANY and size * count <= _STANDS_OUT * group.size_bytes:
-            payer, size = next(iter(group.members.items()))
-            next_size = size
-        step = (known.quota - low_water(known.quota)) // _SHARES
-        if known.of_pattern:  # a step would be all that one of many small topics has
-            step = min(step, size // 2)
-        share = max(size - next_size, step, 1)
-        return Payment(payer, min(excess, share))
+        excess = known.size_bytes - self.partner_bytes(account) - low_water(known.quota)
+        return known.largest_group().payment(excess, known.quota, of_topics=known.of_pattern)
 
     def largest(self, account: NamespaceId) -> NamespaceId | None:
         """Return the account's largest namespace, which is evicted from first; None if empty."""
@@ -299,7 +352,7 @@ class QuotaAccounts:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
             self._accounts[account] = known
         if known.groups or namespace in self.routes:
-            known.group(self.routes_of(namespace)[0], namespace, size_bytes)
+            self._group(account, self.routes_of(namespace)[0], namespace, size_bytes)
         known.resize(namespace, size_bytes)
         if known.size_bytes > known.quota:
             self._full.add(account)

@@ -44,6 +44,9 @@ class TopicRules:
     """Each topic of one has its quota."""
     exempt: frozenset[NamespaceId] = frozenset()
     """Topics that are configured one by one."""
+    shared: frozenset[str] = frozenset()
+    """Patterns of a consortium whose quota is not the operator's. Each of their topics has it for
+    itself, unless the next rule gives more, so that sharing a topic never lowers its quota."""
 
     @cached_property
     def _index(self) -> PatternIndex[int]:
@@ -84,8 +87,13 @@ class TopicRules:
         rules += [(each.text, each, topic) for each in self.prefixes if name.startswith(each.text)]
         rules.sort(key=lambda each: -len(each[0]))
         ttl_ms = next((rule.ttl_ms for _, rule, _ in rules if rule.ttl_ms), 0)
-        quotas = ((account, rule.quota_bytes) for _, rule, account in rules if rule.quota_bytes)
-        return ttl_ms, *next(quotas, (topic, 0))
+        least = 0
+        for _, rule, account in rules:
+            if rule.text in self.shared and account != topic:
+                least = rule.quota_bytes
+            elif rule.quota_bytes:
+                return ttl_ms, topic if least else account, max(least, rule.quota_bytes)
+        return ttl_ms, topic, least
 
     def ttls_of(self, names: Mapping[NamespaceId, str], default_ms: int) -> dict[NamespaceId, int]:
         """Return the times to live of the named and the exempt topics; nothing is inherited."""

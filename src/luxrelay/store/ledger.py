@@ -272,6 +272,12 @@ class Ledger:
                 f"the queue is full: it holds {held:,} of {quota:,} bytes of {jobs}; "
                 f"{remedy}, or raise the topic's quota_bytes"
             )
+        if (
+            self.quotas.routes
+            and held + size_bytes <= quota
+            and self.size_bytes + size_bytes <= most
+        ):
+            return "partners have used their share of the topic's quota or of the store"
         if held + size_bytes > quota:
             what, of = f"its namespace holds {held:,}", quota
         else:

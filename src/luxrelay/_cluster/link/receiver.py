@@ -271,6 +271,8 @@ class Receiver:
     def _may_come_again(self, header: MsgHeader, parent: NamespaceId, verdict: Verdict) -> bool:
         store = self._parts.store
         if verdict.code is Code.STORE_FULL and store.config.when_full is WhenFull.EVICT:
+            if self._peer.member and header.seq > store.head(header.namespace_id).earliest_seq:
+                return True  # the firm's own messages fill the room, and will leave it
             # If the lane has room, the message is older than all that it could evict, and stays so.
             return parent in store.config.queues or not store.has_room_for(header.namespace_id)
         # Our own clock may be slow, so a timestamp is no final objection.

@@ -53,6 +53,8 @@ class Evictions:
         )
         if lack is Lack.STORE:
             cause, keys = f"the store is full (last: {topic})", "store.max_storage_bytes"
+            if self._store._has_partners:  # noqa: SLF001  no user needs it
+                cause = f"the store or the partners' half of it is full (last: {topic})"
         else:
             account, _ = self._store.config.topic_accounts.get(namespace, (namespace, 0))
             owner = topic if account == namespace else f"the pattern that carries {topic}"

@@ -19,7 +19,7 @@ from luxrelay.store.stats import DeclaredRate
 
 def store_config_of(config: NodeConfig) -> RelayStoreConfig:
     """Return the bounds of the store."""
-    return RelayStoreConfig(
+    store = RelayStoreConfig(
         # The window ends every message's life, so it must not be shorter than the TTL.
         retention_window_ms=max(config.longest_ttl_ms, RelayStoreConfig().retention_window_ms),
         namespace_quotas={
@@ -28,7 +28,7 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
             if entry.quota_bytes
         },
         namespace_ttls=config.namespace_ttls,
-        topic_rules=_with_shared_quotas(config),
+        topic_rules=config.topic_rules,
         queues=frozenset(x.namespace_id for x in config.namespaces if x.queue_groups),
         thin_ratios={
             entry.namespace_id: entry.thin_ratio for entry in config.namespaces if entry.thin_ratio
@@ -38,12 +38,13 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
         lasting_heads_max=config.store_limits.namespaces_max if config.gateway.archive else None,
         **arguments_for(RelayStoreConfig, values_in(config, config.store_limits)),
     )
+    return replace(store, topic_rules=_with_shared_quotas(config, store.default_quota_bytes()))
 
 
-def _with_shared_quotas(config: NodeConfig) -> TopicRules:
-    """Return the rules, in which the shared patterns without a quota divide half of the store.
+def _with_shared_quotas(config: NodeConfig, default_bytes: int) -> TopicRules:
+    """Return the rules, in which a topic of a shared pattern without a quota has half the store.
 
-    Names are free, so with a quota for each topic a partner could evict the private ones.
+    Release 0.5.0 has let such a topic grow so large, and a lower quota would evict from it.
     """
     rules = config.topic_rules
     bounded = [TopicPattern.parse(each.text) for each in rules.patterns if each.quota_bytes]
@@ -55,11 +56,11 @@ def _with_shared_quotas(config: NodeConfig) -> TopicRules:
     }
     if not unbounded:
         return rules
-    quota_bytes = config.max_storage_bytes // (2 * len(unbounded))
+    quota_bytes = max(config.max_storage_bytes // 2, default_bytes)
     patterns = (
         x._replace(quota_bytes=quota_bytes) if x.text in unbounded else x for x in rules.patterns
     )
-    return replace(rules, patterns=tuple(patterns))
+    return replace(rules, patterns=tuple(patterns), shared=frozenset(unbounded))
 
 
 def require_ephemeral(config: NodeConfig, policies: CurrentPolicies, now_ms: int) -> None:

@@ -412,6 +412,9 @@ class StoreReading:
         thinned = config.thin_ratios.get(namespace_id) or config.thin_ratios.get(parent)
         if thinned or parent in config.queues:
             return False
+        is_own = quotas.has_messages(namespace_id) and namespace_id not in quotas.routes
+        if not is_own and 100 * quotas.partner_bytes(None) > ROOMY_PERCENT * quotas.partners_half():
+            return False
         account = quotas.account_of(namespace_id, parent)
         return (
             100 * quotas.size_bytes(account) < ROOMY_PERCENT * quotas.quota(account)
@@ -540,6 +543,11 @@ class StoreReading:
         """Return the namespaces of an account that have messages."""
         with self._ledger.lock:
             return self._ledger.quotas.namespaces(account)
+
+    @property
+    def _has_partners(self) -> bool:
+        """Whether some lane counts against another firm."""
+        return bool(self._ledger.quotas.routes)
 
     def _route_of(self, lane: NamespaceId) -> LaneRoute:
         """Return whom a lane counts against in a consortium; reads no disk."""

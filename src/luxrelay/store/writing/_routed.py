@@ -1,14 +1,25 @@
-"""`RoutedWrites`: writes to a store that partners share; see `luxrelay.store._routes`."""
+"""`RoutedWrites`: writes to a store that partners share; see `luxrelay.store._routes`.
+
+Partners get only room that the firm's own messages leave free, in the store and in each quota:
+
+- Where messages can be evicted, a partner's message evicts only partners' messages, and the firm's
+  own take the room back. Partners have half of the store at most.
+- Where none can, in a queue or with ``when_full = "refuse"``, they get a part of that room
+  (`spare_of`), and the rest of their messages waits at the sender.
+
+The rule acts only on arriving messages, so no change of the configuration deletes any through it.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from functools import reduce
+from dataclasses import dataclass
+from functools import cache, reduce
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
-from luxrelay.store._quotas import QuotaAccounts
+from luxrelay.store._quotas import low_water
 from luxrelay.store._routes import (
     OWN,
     UNKNOWN,
@@ -19,24 +30,46 @@ from luxrelay.store._routes import (
     spare_of,
     with_route,
 )
-from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store.config import RelayStoreConfig, WhenFull
+from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage, PutOutcome
 from luxrelay.store.rocks import Database
 from luxrelay.store.writing.batch import new_row
 
 
+@dataclass(slots=True)
+class _Room:
+    """What the firm's own messages leave of a limit, and what others keep in it for good."""
+
+    size_bytes: int
+    used: Counter[LaneRoute]
+
+    def spare(self, route: LaneRoute, firms: int) -> int:
+        taken = self.used.total()
+        # A peer of the cluster has divided the room already. The first message may be large, or it
+        # would wait for ever.
+        if not (firms and taken):
+            return 3 * self.size_bytes // 4 - taken
+        return spare_of(route, self.used, taken=taken, limit=self.size_bytes, firms=firms)
+
+
 class RoutedWrites:
-    """Under the writer's lock; ``release`` deletes finished jobs of a queue, and counts them."""
+    """Under the writer's lock.
+
+    ``release`` deletes finished jobs of a queue, and counts them. ``trim`` evicts partners'
+    messages down to a size.
+    """
 
     def __init__(
         self,
         database: Database,
-        quotas: QuotaAccounts,
+        ledger: Ledger,
         config: RelayStoreConfig,
         release: Callable[[NamespaceId], int],
+        trim: Callable[[int], None],
     ) -> None:
-        self._database, self._quotas, self._config = database, quotas, config
-        self._release = release
+        self._database, self._ledger, self._config = database, ledger, config
+        self._quotas, self._release, self._trim = ledger.quotas, release, trim
 
     def put(
         self,
@@ -50,8 +83,14 @@ class RoutedWrites:
         before = {lane: quotas.routes_of(lane) for lane in lanes}
         after = {lane: self._routes_after(lane, stated.get(lane, OWN)) for lane in lanes}
         stored = set[NamespaceId]()
+        # The route against which each counts: a partner may also extend a lane of this firm's.
+        routes = {x: after[x][0] or stated.get(x, OWN) for x in lanes}
+        routes = {k: v for k, v in routes.items() if after[k][0] or v not in {OWN, UNKNOWN}}
+        quotas.foreign, held = set(routes), quotas.partner_bytes(None)
         try:
-            refused = self._make_room(messages, after, firms)
+            for lane, each in after.items():  # the write's evictions must see them
+                quotas.reroute(lane, each)
+            refused = self._make_room(messages, routes, firms) if routes else ()
             others = iter(put([x for at, x in enumerate(messages) if at not in refused]))
             outcomes = []
             for at, each in enumerate(messages):
@@ -59,10 +98,12 @@ class RoutedWrites:
                 if outcomes[-1] is PutOutcome.STORED:
                     stored.add(each.header.namespace_id)
         finally:
-            # Also the same routes again: an eviction within the write may have emptied the lane.
+            quotas.foreign = set()
             for lane in lanes:
-                routes = after[lane] if lane in stored else before[lane]
-                quotas.reroute(lane, routes if quotas.has_messages(lane) else (OWN,))
+                kept = after[lane] if lane in stored else before[lane]
+                quotas.reroute(lane, kept if quotas.has_messages(lane) else (OWN,))
+        if routes:  # afterwards, so that a flood is the largest branch and evicts itself
+            self._trim(max(held, quotas.partners_half()))
         self._save()
         return outcomes
 
@@ -84,37 +125,50 @@ class RoutedWrites:
     def _make_room(
         self,
         messages: Sequence[IncomingMessage],
-        routes: Mapping[NamespaceId, LaneRoutes],
+        routes: Mapping[NamespaceId, LaneRoute],
         firms: int,
     ) -> set[int]:
-        """Set the routes, which the write's evictions must see; return the places to refuse."""
-        queues = self._config.queues & {each.parent for each in messages if firms}
+        """Return the places of the messages to refuse."""
         while True:
-            for lane, each in routes.items():
-                self._quotas.reroute(lane, each)
-            refused = {queue: self._beyond_share(queue, messages, firms) for queue in queues}
-            if not any(places and self._release(queue) for queue, places in refused.items()):
-                return set[int]().union(*refused.values())
+            refused = self._beyond_share(messages, routes, firms)
+            queues = self._config.queues & {messages[at].parent for at in refused}
+            if not any(map(self._release, queues)):
+                return refused
 
     def _beyond_share(
-        self, queue: NamespaceId, messages: Sequence[IncomingMessage], firms: int
-    ) -> list[int]:
-        quotas, refused, stopped = self._quotas, list[int](), set[NamespaceId]()
-        used, quota = Counter(quotas.sizes_by_route(queue)), quotas.quota(queue)
-        free, taken = quota - quotas.size_bytes(queue), used.total() - used[OWN]
+        self,
+        messages: Sequence[IncomingMessage],
+        routes: Mapping[NamespaceId, LaneRoute],
+        firms: int,
+    ) -> set[int]:
+        quotas, refused, stopped = self._quotas, set[int](), set[NamespaceId]()
+        room_of = cache(self._room)
         for at, each in enumerate(messages):
-            if each.parent != queue:
+            account = quotas.account_of(lane := each.header.namespace_id, each.parent)
+            # The relays of a cluster need the same jobs, so one that a peer has accepted is taken.
+            is_accepted = not firms and account in self._config.queues
+            if lane not in routes or quotas.evicts(account) or is_accepted:
                 continue
-            route = quotas.routes_of(lane := each.header.namespace_id)[0]
+            route, rooms = routes[lane], (room_of(account), room_of(None))
             size = layout.charge_bytes(new_row(each, 0, self._config.inline_blob_bytes_max))
-            # The first job may have any size, or a large one would wait for ever.
-            spare = spare_of(route, used, taken=taken, limit=quota, firms=firms) if taken else free
-            if lane in stopped or size > min(free, spare):
-                stopped.add(lane)  # its later jobs would take the room of this one
-                refused.append(at)
+            if lane in stopped or any(size > room.spare(route, firms) for room in rooms):
+                stopped.add(lane)  # its later messages would take the room of this one
+                refused.add(at)
             else:
-                used[route], free, taken = used[route] + size, free - size, taken + size
+                for room in rooms:
+                    room.used[route] += size
         return refused
+
+    def _room(self, account: NamespaceId | None) -> _Room:
+        """Return that of an account that evicts nothing, or else of the store."""
+        quotas, most = self._quotas, self._config.max_storage_bytes
+        used = Counter(quotas.kept_by_route(account))
+        if account is not None:
+            return _Room(quotas.quota(account) - quotas.size_bytes(account) + used.total(), used)
+        own = self._ledger.size_bytes - used.total() - quotas.partner_bytes(None)
+        if self._config.when_full is WhenFull.EVICT:
+            own = min(own, low_water(most))
+        return _Room(most - own, used)
 
     def _save(self) -> None:
         """Without these rows a flood would be the relay's own after a restart."""

@@ -4,6 +4,8 @@ The order is: expired messages, then the oldest of accounts above their quota, t
 the store. A full quota evicts from its own account only. A message older than everything that could
 be evicted for it is refused, because it would be the next to go.
 
+In a consortium, partners' messages go before the firm's own, and evict only each other (`_routed`).
+
 A queue gives up only what is finished (`_releasing`). A full store spares the rest of it while the
 queue is within its quota.
 
@@ -31,7 +33,8 @@ from typing import Final
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.store import layout
-from luxrelay.store._quotas import Lack, Shortage, low_water
+from luxrelay.store._quotas import Lack, Payment, Shortage, low_water, partners_least
+from luxrelay.store._routes import OWN, UNKNOWN
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.slices import NEVER, Slice, Slices
@@ -94,18 +97,62 @@ class Evictor:
 
     def victims_for(self, shortage: Shortage, header: MsgHeader) -> list[bytes]:
         """Return messages to evict so that ``header`` may fit; none if it must be refused."""
-        if shortage.lack is Lack.ACCOUNT:
-            if shortage.account in self._config.queues:
-                return []
-            self._pressed.add(shortage.account)
-            return self._of_account(shortage.account, header, self._config.gc_chunk_size)
-        if shortage.lack is not Lack.STORE:
+        quotas, account = self._ledger.quotas, None
+        if shortage.lack is Lack.ACCOUNT and quotas.evicts(shortage.account):
+            account = shortage.account
+        elif shortage.lack is not Lack.STORE:
             return []
+        if header.namespace_id in quotas.foreign:
+            return self._for_partner(account, header)
+        if found := self.of_partners(account, partners_least(self._limit(account))):
+            return found
+        if account is not None:
+            self._pressed.add(account)
+            return self._of_account(account, header, self._config.gc_chunk_size)
         self._store_pressed = True
         over = self._ledger.quotas.over()
         if over is not None:
             return self._of_account(over, None, self._config.gc_chunk_size)
         return self._of_store(header, self._config.gc_chunk_size)
+
+    def _limit(self, account: NamespaceId | None) -> int:
+        quotas = self._ledger.quotas
+        return self._config.max_storage_bytes if account is None else quotas.quota(account)
+
+    def _held(self, account: NamespaceId | None) -> int:
+        ledger = self._ledger
+        return ledger.size_bytes if account is None else ledger.quotas.size_bytes(account)
+
+    def _for_partner(self, account: NamespaceId | None, header: MsgHeader) -> list[bytes]:
+        quotas, lane = self._ledger.quotas, header.namespace_id
+        room = self._limit(account) - self._held(account) + quotas.partner_bytes(account)
+        # A message that cannot fit must not cost other partners theirs.
+        if header.blob_len < room and (found := self.of_partners(account, 0, header=header)):
+            return found
+        # A key that also publishes at this firm replaces its own messages, as it does there.
+        is_own = quotas.routes_of(lane)[0] in {OWN, UNKNOWN} and quotas.has_messages(lane)
+        return self._of_lane(Payment(lane, 1), header, 1) if account and is_own else []
+
+    def of_partners(
+        self,
+        account: NamespaceId | None,
+        down_to: int,
+        *,
+        header: MsgHeader | None = None,
+        limit: int = 0,
+    ) -> list[bytes]:
+        """Return some of the partners' messages above a size, in an account or in the store."""
+        quotas = self._ledger.quotas
+        while payment := quotas.partner_payment(account, down_to):
+            if not quotas.take_next_route(payment.namespace):
+                return self._of_lane(payment, header, limit or self._config.gc_chunk_size)
+        return []
+
+    def _of_partners_first(self, account: NamespaceId | None, limit: int) -> list[bytes]:
+        """Return their part of what is above the low-water mark."""
+        most, theirs = self._limit(account), self._ledger.quotas.partner_bytes(account)
+        down_to = max(theirs + low_water(most) - self._held(account), partners_least(most))
+        return self.of_partners(account, down_to, limit=limit)
 
     def victims_of_pressure(self, limit: int) -> tuple[list[bytes], Lack]:
         """Return up to ``limit`` messages above a low-water mark, and the limit concerned."""
@@ -160,6 +207,8 @@ class Evictor:
         self, account: NamespaceId, header: MsgHeader | None, limit: int
     ) -> list[bytes]:
         """Return the oldest messages of the account's largest namespace, for its low-water mark."""
+        if found := self._of_partners_first(account, limit):
+            return found
         quotas = self._ledger.quotas
         while True:
             # Below the mark it may still be full: the message is larger than the space above it.
@@ -168,7 +217,10 @@ class Evictor:
             if payer is None:
                 return []
             if not quotas.take_next_route(payer):
-                break
+                return self._of_lane(Payment(payer, needed), header, limit)
+
+    def _of_lane(self, payment: Payment, header: MsgHeader | None, limit: int) -> list[bytes]:
+        payer, needed = payment
         state = self._ledger.states[payer]
         if header is not None and payer == header.namespace_id and header.seq <= state.earliest:
             return []
@@ -178,7 +230,10 @@ class Evictor:
 
     def _of_store(self, header: MsgHeader | None, limit: int) -> list[bytes]:
         """Return the oldest messages of the store, towards its low-water mark."""
-        needed = self._ledger.size_bytes - low_water(self._config.max_storage_bytes)
+        if found := self._of_partners_first(None, limit):
+            return found
+        own_bytes = self._ledger.size_bytes - self._ledger.quotas.partner_bytes(None)
+        needed = own_bytes - low_water(self._config.max_storage_bytes)
         if needed <= 0 and header is None:
             return []
         keys = self._oldest()
@@ -204,8 +259,7 @@ class Evictor:
         """Return the oldest messages of the largest namespace that is not spared."""
         if (payer := self._ledger.quotas.largest_unspared()) is None:
             return []
-        start = layout.slot_key(payer, self._ledger.states[payer].earliest)
-        return _take(self._slices.scan(layout.HEADERS, start, layout.after(payer)), needed, limit)
+        return self._of_lane(Payment(payer, needed), None, limit)
 
     def _oldest(self) -> Iterator[bytes]:
         start = layout.u64(min(self._ledger.time_hint, c.MAX_U64))

@@ -156,7 +156,9 @@ class StoreWriter:
         self._config = config
         self._queues = queues
         self._evictor = Evictor(ledger, config)
-        self._routed = RoutedWrites(database, ledger.quotas, config, self._release_for_share)
+        self._routed = RoutedWrites(
+            database, ledger, config, self._release_for_share, self._trim_partners
+        )
         self._releaser = Releaser(ledger, config, queues)
         self._blobs = BlobCapacity(ledger, config)
         self._bounds_blobs = config.bounds_blobs()
@@ -605,6 +607,10 @@ class StoreWriter:
         if outcome is PutOutcome.FULL and shortage is not None:
             self.counters.refused[shortage.lack] += 1
         return group, outcome
+
+    def _trim_partners(self, size_bytes: int) -> None:
+        while self._evict(self._evictor.of_partners(None, size_bytes), Lack.STORE).removed:
+            pass
 
     def _release_for_share(self, queue: NamespaceId) -> int:
         return self._release(self._releaser.for_share(queue)).removed

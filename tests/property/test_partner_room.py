@@ -1,0 +1,167 @@
+"""Whatever the limits are, partners' floods cost a firm none of its messages, and leave it room."""
+
+from collections import Counter
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from partner_lies import signed
+
+from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
+from luxrelay.node._parts.store import store_config_of
+from luxrelay.node.config import load_config
+from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig, WhenFull
+from luxrelay.store._routes import Provenance
+
+NOW, STORE = 1_700_000_000_000, 1_200_000
+PRIVATE, *SHARED = TOPICS = "/payroll", "/freight/a", "/freight/b", "/freight/c"
+OWN_BYTES, OWN_CHARGE = 9_000, 10_000
+"""The payload of an own message, and more than the store charges for it."""
+ROUTES = ("north",), ("south",), ("north", "south")
+
+
+@cache
+def message(topic, sender, seq, size):
+    key = SigningKey.from_seed(SignatureScheme.ED25519, sender.to_bytes(32))
+    _, header, blob = signed(topic, bytes(size), key, seq=seq, timestamp=NOW - 10_000 + seq)
+    parent = topic_namespace(topic)
+    return IncomingMessage(
+        header=header, blob=blob, parent=parent, received_at=NOW, replicated=bool(sender)
+    )
+
+
+class Firm:
+    def __init__(self, store):
+        self.store, self.own, self._seqs = store, {each: [] for each in TOPICS}, Counter()
+
+    def _next(self, topic, sender, size):
+        self._seqs[topic, sender] += 1
+        return message(topic, sender, self._seqs[topic, sender], size)
+
+    def publish(self, topic, count):
+        messages = [self._next(topic, 0, OWN_BYTES) for _ in range(count)]
+        assert set(self.store.put_many(messages, NOW)) <= {PutOutcome.STORED}
+        self.own[topic] += messages
+
+    def room(self, topic):
+        """Return how many more own messages fit below the low-water marks, were it alone."""
+        quota = self.store.config.namespace_quotas[topic_namespace(topic)]
+        limits = (quota, len(self.own[topic])), (STORE, sum(map(len, self.own.values())))
+        return min(limit * 9 // 10 // OWN_CHARGE - held for limit, held in limits)
+
+    def flood(self, topic, route, keys, size, at_once):
+        senders = (100 * (1 + ROUTES.index(route)) + n % keys for n in range(40))
+        messages, outcomes = [self._next(topic, each, size) for each in senders], []
+        for at in range(0, len(messages), at_once):
+            part = messages[at : at + at_once]
+            routes = {each.header.namespace_id: route for each in part}
+            outcomes += self.store._put_routed(part, NOW, Provenance(routes, 3))
+        return outcomes
+
+    def lost(self):
+        self.store.expire(NOW)
+        own = (x for each in self.own.values() for x in each)
+        return sum(not self.store.has(each.header.content_id) for each in own)
+
+
+def opened(folder, quotas=(STORE,) * 4, queues=(), when_full=WhenFull.EVICT):
+    config = replace(
+        RelayStoreConfig.small(),
+        max_storage_bytes=STORE,
+        namespace_quota_bytes=STORE,
+        namespace_quotas=dict(zip(map(topic_namespace, TOPICS), quotas, strict=True)),
+        queues=frozenset(map(topic_namespace, queues)),
+        when_full=when_full,
+    )
+    return RelayStore.open(folder, config, now_ms=NOW)
+
+
+FLOODS = st.tuples(
+    *map(st.sampled_from, (SHARED, ROUTES, (1, 40), (30_000, 3_000, 150_000), (40, 3)))
+)
+
+
+@pytest.mark.slow
+@settings(max_examples=settings.default.max_examples // 3, deadline=None)
+@given(
+    quotas=st.tuples(*[st.sampled_from((STORE, STORE // 2, STORE // 5))] * 4),
+    queues=st.one_of(st.just(()), st.sets(st.sampled_from(TOPICS))),
+    when_full=st.sampled_from(WhenFull),
+    own=st.lists(st.tuples(st.sampled_from(TOPICS), st.sampled_from((30, 70, 100))), max_size=3),
+    floods=st.lists(FLOODS, min_size=1, max_size=4),
+    later=st.sampled_from(TOPICS),
+)
+@example(
+    quotas=(STORE,) * 4,
+    queues=(),
+    when_full=WhenFull.EVICT,
+    own=[(PRIVATE, 70)],
+    floods=[(SHARED[0], ROUTES[0], 1, 30_000, 3)],
+    later=PRIVATE,
+)
+def test_floods_delete_no_own_message_and_leave_room(
+    *, quotas, queues, when_full, own, floods, later
+):
+    with TemporaryDirectory() as folder, opened(Path(folder), quotas, queues, when_full) as store:
+        firm = Firm(store)
+        for topic, percent in own:
+            firm.publish(topic, firm.room(topic) * percent // 100)
+        own_bytes = store.stats().size_bytes
+        for each in floods:
+            firm.flood(*each)
+        assert firm.lost() == 0
+
+        gives_back = when_full is WhenFull.EVICT and set(SHARED).isdisjoint(queues)
+        assert store.stats().size_bytes - own_bytes <= STORE * (0.5 if gives_back else 0.8)
+        firm.publish(later, firm.room(later) // (1 if gives_back else 4))
+        assert firm.lost() == 0
+
+
+@pytest.mark.parametrize("topic", [PRIVATE, SHARED[0]])
+def test_a_partner_gets_through_a_store_that_the_firm_keeps_full(tmp_path, topic):
+    with opened(tmp_path) as store:
+        firm = Firm(store)
+        firm.flood(SHARED[0], ROUTES[0], 1, 3_000, 40)
+        for _ in range(3):
+            firm.publish(topic, 70)
+            assert set(firm.flood(SHARED[0], ROUTES[0], 1, 3_000, 3)) == {PutOutcome.STORED}
+
+
+@pytest.mark.parametrize("topic", [PRIVATE, SHARED[0]])
+def test_a_flood_takes_nothing_from_a_nearly_full_store(tmp_path, topic):
+    with opened(tmp_path) as store:
+        firm = Firm(store)
+        firm.publish(topic, STORE // OWN_CHARGE)
+        assert set(firm.flood(SHARED[0], ROUTES[0], 1, 150_000, 3)) == {PutOutcome.FULL}
+        assert firm.lost() == 0
+
+
+TABLES = (
+    '[[namespace]]\npattern = "/freight/*/photos"\nquota_bytes = "700MiB"\n',
+    '[[retention]]\nprefix = "/fr"\nquota_bytes = "800MiB"\n',
+    "",
+)
+
+
+@pytest.mark.parametrize("default", ["10MiB", "900MiB"])
+@pytest.mark.parametrize("table", TABLES)
+def test_a_wider_share_lowers_no_quota(tmp_path, table, default):
+    def quota(share, name):
+        (path := tmp_path / "relay.toml").write_text(
+            f'[node]\ndata_dir = "d"\n[consortium]\nroster = "r"\nshare = {share}\n'
+            f'[store]\nmax_storage_bytes = "1GiB"\nnamespace_quota_bytes = "{default}"\n'
+            f'[[namespace]]\npattern = "/freight/**"\n{table}'
+        )
+        config = store_config_of(load_config(path))
+        _, account, size = config.topic_rules.resolve(topic_namespace(name), name)
+        return account == topic_namespace(name), size or config.default_quota_bytes()
+
+    for name in ("/freight/1/photos", "/freight/1/orders"):
+        shares = [], ["/freight/1/**"], ["/freight/1/**", "/freight/2/**", "/customs/**"]
+        is_alone, sizes = zip(*(quota(each, name) for each in shares), strict=True)
+        assert (list(is_alone), list(sizes)) == (sorted(is_alone), sorted(sizes))
+        assert sizes[1] >= 2**29  # what 0.5.0 allowed
