@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
-from urllib.parse import quote
 
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._retry import ONLY, originals_after
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._retried import PublishedLetter, signer_of
 from luxrelay.cli.output import printable
+from luxrelay.client._wire.directory import is_shared
 from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.connection import Connection
 from luxrelay.errors import BusArgumentError, ClientRefusedError
@@ -36,9 +36,7 @@ class RetryCopies:
         self._topic, self._groups, self._warned = topic, dict[str, _Group](), set[str]()
         with relays.client() as client:
             limits = client.described("/v1/limits")
-            self.is_shared = "shared" in client.described(
-                f"/v1/topics?content_topic={quote(topic)}"
-            )
+            self.is_shared = client.call(is_shared(topic))
             """Whether the topic crosses to the partners of a consortium."""
             with suppress(ClientRefusedError):  # a limited token may not list groups
                 self._groups = client.call(Call(target="/v1/groups", read=self._read))

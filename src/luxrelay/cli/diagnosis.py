@@ -159,9 +159,11 @@ def _peers(status: JsonObject) -> Iterator[Finding]:
         yield _unless(
             "peers", found, remedy, wrong=count < named, state="note" if count else "fail"
         )
-    else:
+    elif not status.get("consortium"):
         remedy = "messages stay on this relay; add other relays to gossip.peers"
         yield _unless("peers", found, remedy, wrong=not count, state="note")
+    if status.get("consortium"):
+        yield _partners(status["consortium"]["relays"])
     # Later releases have it among their problems.
     if "impaired" not in status and (silence := status.get("network_health", {}).get("silence")):
         yield Finding("peers", "fail", silence, "check the network between the relays")
@@ -171,6 +173,16 @@ def _peers(status: JsonObject) -> Iterator[Finding]:
         found += f" after {catch_up['runs']:,} runs, {catch_up['failures']:,} failed calls"
         remedy = "if this persists, check the addresses and certificates of sync.peers"
         yield _unless("catch-up", found, remedy, wrong=not catch_up["complete"], state="note")
+
+
+def _partners(relays: Sequence[JsonObject]) -> Finding:
+    own = {each["member"] for each in relays if each["link"] == "self"}
+    others = {each["member"] for each in relays} - own
+    away = others - {each["member"] for each in relays if each["link"] in {"live", "comparing"}}
+    found = f"{len(others) - len(away)} of {len(others)} other members linked"
+    found += f", not {', '.join(sorted(away))}" * bool(away)
+    remedy = "see `luxrelay consortium status`; only the steward's roster adds a partner"
+    return _unless("partners", found, remedy, wrong=away or not others, state="note")
 
 
 def of_rates(limits: JsonObject) -> Finding:

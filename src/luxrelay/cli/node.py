@@ -129,7 +129,10 @@ def _dialled_at(config: NodeConfig) -> Sequence[str]:
         if each.split("/")[2] not in ANY_HOST and int(each.split("/")[4])
     ]
     if not (addresses := config.peering.announce or fixed):
-        hint = 'name it, as in [gossip] announce = ["/dns4/relay.example/tcp/9640"]'
+        hint = (
+            'name it, as in [gossip] announce = ["/ip4/192.0.2.1/tcp/9640"]; a /dns4 name serves '
+            "only the peers that have it in their configuration or their roster"
+        )
         raise ConfigError("gossip.listen does not say where others reach the relay", hint=hint)
     return addresses
 

@@ -36,3 +36,15 @@ def test_a_position_before_what_is_held() -> None:
     )
 
     assert (found.state, found.found) == ("note", "7 sequences behind the relay, 3 of them expired")
+
+
+@pytest.mark.parametrize(("link", "state"), [("live", "ok"), ("away", "note")])
+def test_a_member_of_a_consortium_is_not_told_to_list_peers(link: str, state: str) -> None:
+    relays = [{"member": "shipper", "link": "self"}, {"member": "north", "link": link}]
+    health = {"clock": {"state": "unknown", "offset_ms": 0}, "clock_text": "", "reasons": []}
+    status = {"network": "n", "time_ms": 0, "peers": {}, "catch_up": {"complete": None}}
+    status |= {"network_health": health, "consortium": {"relays": relays}}
+    found = {each.check: each for each in of_status(status, 0, 0, None)}
+
+    assert found["partners"].state == state
+    assert "gossip.peers" not in str(found)

@@ -92,7 +92,10 @@ export class Client extends PageClient {
     const id = randomHex(16);
     const [request, hasEnvelope] = encodeRequest(id, Date.now() + timeoutMs, payload, options.attributes);
     const late = (): Error =>
-      new RequestTimeoutError(`${topic}: no reply within ${timeoutMs} ms; it may have been handled`);
+      new RequestTimeoutError(
+        `${topic}: no reply within ${timeoutMs} ms; it may have been handled. ` +
+          `In a consortium, both firms must share ${replyTopic} too`,
+      );
     return within(timeoutMs, new AbortController().signal, late, (signal) => {
       const reply = this.withPublisher(topic, (publisher) => {
         const replies = this.#repliesOf(replyTopic, publisher.sender);

@@ -286,6 +286,9 @@ class Probe(Protocol):
 class ReadRelay(LaneRelay, Probe, Protocol):
     """A relay as a reader needs it too."""
 
+    async def is_shared(self, topic: str) -> bool:
+        """Return whether a topic crosses to the partners of a consortium."""
+
     async def topic_name(self, topic: NamespaceId) -> str:
         """Return the name of a topic; empty if the relay does not know it."""
 

@@ -157,6 +157,10 @@ class HttpRelay(HttpProbe):
             await self._shared.aclose()
         return await self._call(lanes.relay_head(lane))
 
+    async def is_shared(self, topic: str) -> bool:
+        """Get ``/v1/topics``."""
+        return await self._call(directory.is_shared(topic))
+
     async def topic_name(self, topic: NamespaceId) -> str:
         """Get a name from the directory."""
         return await self._call(directory.name_of(topic))

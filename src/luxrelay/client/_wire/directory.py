@@ -120,3 +120,9 @@ class TopicPager:
         self.unnamed = max(self.unnamed, page.unnamed)
         if page.cursor and not (page.topics and len(self.topics) < TOPICS_MAX):
             raise ClientRemoteError("the list of topics does not end", where="/v1/directory")
+
+
+def is_shared(topic: str) -> Call[bool]:
+    """Return the call that tells a publisher whether a topic crosses to partners."""
+    target = f"/v1/topics?{urlencode({'content_topic': topic})}"
+    return Call(target=target, read=lambda answer: "shared" in json.loads(answer.body))

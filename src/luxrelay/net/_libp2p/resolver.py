@@ -9,10 +9,26 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import trio
+
+from luxrelay.net.addresses import TcpAddress
+
+_FAMILIES: Final = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}
+_FAMILY: Final = ContextVar("family", default=socket.AF_UNSPEC)
+
+
+async def connect(address: TcpAddress, local_host: str | None) -> trio.SocketStream:
+    """Dial an address; ``/dns4`` stands for a name's IPv4 addresses alone. Raises `OSError`."""
+    # trio races the addresses of a name, but has no argument for their family.
+    token = _FAMILY.set(_FAMILIES.get(address.text.split("/")[1], socket.AF_UNSPEC))
+    try:
+        return await trio.open_tcp_stream(address.host, address.port, local_address=local_host)
+    finally:
+        _FAMILY.reset(token)
 
 
 class NameResolver(trio.abc.HostnameResolver):
@@ -50,7 +66,7 @@ class NameResolver(trio.abc.HostnameResolver):
             OSError: There is none, or the resolver cannot be reached.
 
         """
-        look_up = partial(self._look_up, host, port, family, type, proto, flags)
+        look_up = partial(self._look_up, host, port, family or _FAMILY.get(), type, proto, flags)
         found: list[Any] = await self._in_thread(look_up)
         return found[: self._addresses_max]
 

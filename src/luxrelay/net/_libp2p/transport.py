@@ -31,6 +31,7 @@ from multiaddr import Multiaddr
 
 from luxrelay.errors import AddressError
 from luxrelay.gate import is_loopback
+from luxrelay.net._libp2p.resolver import connect
 from luxrelay.net.addresses import parse_address, parse_listen_address
 from luxrelay.net.guarded import Faults
 from luxrelay.net.send_window import FLOOR, NEAR_S, SocketSample, TcpSendWindow
@@ -445,10 +446,7 @@ class RelayTcp(ITransport):
 
         """
         try:
-            address = parse_address(str(maddr))
-            stream = await trio.open_tcp_stream(
-                address.host, address.port, local_address=self.local_host
-            )
+            stream = await connect(parse_address(str(maddr)), self.local_host)
         except (OSError, AddressError) as error:
             raise OpenConnectionError(f"cannot connect to {maddr}: {error}") from error
         return RawConnection(RelayTcpStream(stream, self.registry), initiator=True)

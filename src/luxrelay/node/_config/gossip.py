@@ -66,7 +66,8 @@ class Peering:
         (), key="gossip.announce", unit="multiaddress", check=list_of(ANNOUNCED_ADDRESS, 8)
     )
     """Addresses at which others can dial this node, published in its signed peer record. If empty,
-    the listen addresses other than 0.0.0.0."""
+    the listen addresses other than 0.0.0.0. Peers drop host names from a record: a name serves
+    only those that have it in their configuration or their roster."""
     exchange: bool = setting_of(NetConfig, "exchange")
     dht: bool = setting_of(NetConfig, "dht")
     dht_interval_ms: int = setting_of(NetConfig, "dht_interval_s")

@@ -142,6 +142,7 @@ def _contradicted(config: NodeConfig, values: Mapping[str, Any]) -> Iterator[tup
         yield "sync.peers", "does not bring the topics of patterns; list them in gossip.peers too"
         reason = "does not bring the topics of patterns; name each shared topic in a [[namespace]]"
         yield "gossip.bootstrap", f"{reason}, or list your own relays in gossip.peers"
+    yield from _of_announced(config)
     if config.ttl_ms >= ARCHIVE_WAIT_MS:
         reason = "keeps nothing beyond store.ttl_ms: messages wait for an archive until 30 days old"
         yield "sync.allow_handoff", reason
@@ -155,11 +156,20 @@ def _contradicted(config: NodeConfig, values: Mapping[str, Any]) -> Iterator[tup
             yield key, f"{twice[0]!r} is given twice; the last value counts"
 
 
+def _of_announced(config: NodeConfig) -> Iterator[tuple[str, str]]:
+    announced = config.peering.announce
+    if config.peering.bootstrap and announced and all(x.startswith("/dns") for x in announced):
+        reason = "has only names, which only peers that list this relay dial; add an IP address"
+        yield "gossip.announce", reason
+
+
 def _beside_a_roster(config: NodeConfig) -> Iterator[tuple[str, str]]:
     """Yield what the roster does not close, and an operator may need open."""
     gateway = config.gateway
     if not config.consortium.share:
         yield "consortium.roster", "no topic crosses without consortium.share"
+    elif config.store_limits.blob_cache_bytes:
+        yield "store.blob_cache_bytes", "lets partners' payloads push out this firm's older ones"
     listeners = (gateway.listen, gateway.grpc_listen)
     if any(
         x and (is_public(x) or gateway.behind_proxy) and gateway.reads_without_token(x)

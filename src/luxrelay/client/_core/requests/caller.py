@@ -34,6 +34,8 @@ from luxrelay.errors import ClientArgumentError, RequestFailedError, RequestTime
 TIMEOUT_S: Final = 10.0
 """Seconds that a caller waits by default."""
 _TIMEOUT_S_MAX: Final = 86_400
+_ADVICE_S: Final = 10.0
+"""Between two questions to the relay about why replies are late."""
 _REASON_CHARS_SHOWN: Final = 400
 _CALLERS_MAX: Final = 128
 """Half of the streams that a relay allows an end user by default."""
@@ -74,6 +76,7 @@ class ServiceCaller(Activity):
         self._replies = ReplyTopic(core, topic, reply_topic)
         self._pending: dict[str, _Pending] = {}
         self._listening = False
+        self._advice, self._advised_at = "", -math.inf
         self.calls = 0
         """The number of requests in progress."""
 
@@ -111,14 +114,17 @@ class ServiceCaller(Activity):
                 message = encode_request(request_id, deadline_ms, payload)
                 await self._lane(self._topic).publish(message, ciphertext, wait_s=math.inf)
                 stored = True
-                await pending.ended.wait()
+                # Before the deadline, so that the question does not prolong the call.
+                if not await pending.ended.wait(max(0.0, until - self._runtime.now()) / 2):
+                    self._ask_advice()
+                    await pending.ended.wait()
         finally:
             self.calls -= 1
             del self._pending[request_id]
         if (reply := pending.reply) is None:
             if self.failure is not None or self.closed:
                 raise self.failure or not_open(self._topic)
-            raise timed_out(self._topic, timeout_s, stored=stored)
+            raise timed_out(self._topic, timeout_s, stored=stored, hint=self._advice)
         if payload.startswith(MARKER):
             reply = unwrapped(reply)
         if not pending.ok:
@@ -127,6 +133,14 @@ class ServiceCaller(Activity):
             error.reason, error.responder = reply.text, reply.header.sender_address
             raise error
         return reply
+
+    def _ask_advice(self) -> None:
+        async def ask() -> None:
+            self._advice = await self._replies.advice()
+
+        if (now := self._runtime.now()) - self._advised_at >= _ADVICE_S:
+            self._advised_at = now
+            self._spawn(ask)
 
     async def _listen(self) -> None:
         try:
@@ -203,11 +217,11 @@ def checked_timeout(timeout_s: object) -> float:
     return timeout_s
 
 
-def timed_out(topic: str, timeout_s: float, *, stored: bool) -> RequestTimeoutError:
+def timed_out(topic: str, timeout_s: float, *, stored: bool, hint: str = "") -> RequestTimeoutError:
     """Return the error of a call without a reply."""
     what = f"no reply within {timeout_s:g} s"
     if stored:
-        return RequestTimeoutError(what, where=topic)
+        return RequestTimeoutError(what, where=topic, hint=hint or None)
     return RequestTimeoutError(
         f"{what}: no relay has confirmed the request",
         where=topic,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 
 from luxrelay._model.events import Live
@@ -19,7 +19,12 @@ from luxrelay.client._core.topics import Topics
 from luxrelay.client._core.witnesses.lag_check import LagCheck
 from luxrelay.client.session import LATEST, Place, Subscribe
 from luxrelay.client.values import Message
-from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
+from luxrelay.errors import (
+    ClientArgumentError,
+    ClientRefusedError,
+    ClientUnreachableError,
+    LuxRelayError,
+)
 
 
 class ReplyTopic:
@@ -95,6 +100,23 @@ class ReplyTopic:
         except ClientRefusedError as error:
             error.where = f"{self.name}, the topic of the replies; {error.where}"
             raise
+
+    async def advice(self) -> str:
+        """Return why a partner's reply may not arrive; empty outside a consortium."""
+        relay = self._core.relays.current
+        with self._core.runtime.timeout(WAIT_S), suppress(LuxRelayError):
+            if not await relay.is_shared(self._topic):
+                return ""
+            if await relay.is_shared(self.name):
+                return (
+                    "check that a responder runs, that its firm's consortium.share has both this "
+                    f"topic and {self.name}, and that no limit of the roster leaves that firm out"
+                )
+            return (
+                f"the request crosses to partners, but their replies on {self.name} do not: share "
+                "that topic too, in the roster and in both firms' consortium.share"
+            )
+        return ""
 
     async def _counts(self, reply: Message) -> bool:
         await self._owners.settle([reply], self._core.runtime.now())
