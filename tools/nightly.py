@@ -262,6 +262,11 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-3 'ARGS=--workloads consortium'",
         "SEEDS=1",
     ),
+    "history-competitors": Part(
+        "a carrier obtains nothing of another's limited topic, also beside a relay of 0.5.0",
+        "history SEEDS=1-3 'ARGS=--workloads competitors'",
+        "SEEDS=1",
+    ),
     "history-archive": Part(
         "the archive has every acknowledged message once after faults and kills; needs Java",
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'",

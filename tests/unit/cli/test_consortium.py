@@ -61,6 +61,12 @@ def test_each_change_is_one_version(run):
         ("init ../up --share /x", "not a valid name"),
         ("init other --share /a/**/b", "must be the last part"),
         ("remove nobody", "its members are: carrier"),
+        ("limit /freight/a --to carrier nobody", "its members are: carrier"),
+        ("limit /freight/a* --to carrier", "a whole part"),
+        ("limit /freight/a --lift", "no such limit"),
+        ("share luxrelay.roster?limit=", "reserved"),
+        (f"add carrier {B} --replaces 12D3", "no such relay"),
+        ("merge other.pem", "no roster"),
         ("remove carrier 12D3", "no such relay"),
         (f"add shipper {A}", "both carrier and shipper"),
         ("add shipper 192.0.2.9:9640", "node id --config FILE --address"),
@@ -77,6 +83,28 @@ def test_a_refused_command_changes_nothing(run, line, words):
     assert words in said
     assert "\x1b" not in said
     assert {each: each.read_bytes() for each in Path().iterdir()} == before
+
+
+def test_only_lifting_ends_a_limit(run):
+    for name, address in {"shipper": A, "north": B, "south": C}.items():
+        run(f"consortium add {name} {address}")
+    assert "cut off from '/freight/**'" in run("consortium limit /freight/n/** --to shipper north")
+    run("consortium share /customs/**")
+    run("consortium share **")
+    run("consortium remove north")
+    shown = json.loads(run(f"consortium add north {B} --json"))
+    assert (shown["share"], shown["limits"]) == (["**"], {"/freight/n/**": ["shipper"]})
+    assert "will cross to north, south" in run("consortium limit /freight/n/** --lift")
+    assert "/freight/quote/replies" in run("consortium limit /freight/quote --to north")
+
+
+def test_a_new_identity_replaces_the_old_one_in_one_version(run):
+    run(f"consortium add carrier {A}")
+    (place, _, old), new = A.rpartition("/"), B.rpartition("/")[2]
+    assert f"No longer admitted: {old}" in run(f"consortium add carrier {place}/{new}")
+    assert list(current().relays) == [new]
+    run(f"consortium add carrier {C} --replaces {new}")
+    assert (current().version, current().members) == (4, {"carrier": (C,)})
 
 
 def test_the_steward_may_bring_a_key_and_must_choose_among_rosters(run):

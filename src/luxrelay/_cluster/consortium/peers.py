@@ -19,7 +19,9 @@ from luxrelay.net import RelayHost
 from luxrelay.net.peer_streams import InboundStreams
 
 STATEMENT_S: Final = 10.0
-"""How long a link waits for a peer's statement."""
+"""How long a link waits for a partner's statement, before it goes on without limited topics."""
+LIMIT_S: Final = 120.0
+"""How long a link waits for a relay of the cluster to have the limits, before it opens again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,13 +105,14 @@ class PeerRosters:
         """
         if self._is_cleared(peer):
             return
-        if not self._has_stated(peer) and self._connections.pop(peer, None) is not None:
-            self._inbound.end(peer)  # relays of all releases then send their roster again
-        with trio.move_on_after(STATEMENT_S) as waiting:
+        is_own = peer in self._membership.cluster
+        with trio.move_on_after(LIMIT_S if is_own else STATEMENT_S) as waiting:
             while not self._is_cleared(peer):
+                if not self._has_stated(peer) and self._connections.pop(peer, None) is not None:
+                    self._inbound.end(peer)  # relays of all releases then send their roster again
                 await self.changed.wait()
         if waiting.cancelled_caught:
-            if peer in self._membership.cluster:
+            if is_own:
                 raise trio.TooSlowError
             self._confirm(peer, {})
         await trio.lowlevel.checkpoint()  # a changed confirmation has cancelled the link

@@ -1,0 +1,150 @@
+"""A topic that is limited to some members, and what a change of the roster or the share opens."""
+
+import json
+import signal
+from contextlib import closing
+from random import Random
+
+import pytest
+from mock_partner import MockPartner
+from partner_lies import send_every_way, signed
+from partner_questions import Target, ask_everything
+from tests.history.firms import SHARED
+from tests.history.relays import wait_for
+from traces import Traces
+
+from luxrelay._cluster.consortium.versions import BRANCHES, ROSTER
+from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.client import Outgoing
+from luxrelay.errors import RequestTimeoutError
+
+pytestmark = pytest.mark.slow
+NORTH, ORDERS, NEWS = "/freight/north/**", "/freight/north/rush-orders", "/freight/all/news"
+
+
+def publish(relay, topic, payload):
+    with relay.application() as client:
+        client.publish(topic, payload)
+
+
+def warning(relay, check):
+    return " ".join(x["text"] for x in relay.health()[1] if x["check"] == check)
+
+
+def start(firms, *relays):
+    for each in relays:
+        each.set("sync", refill_wait_ms=1, start_wait_ms=0)  # a mock completes no refill
+    firms.start(*relays)
+
+
+def test_a_member_outside_a_limit_obtains_only_its_entry_and_cannot_write(firms, new_partner):
+    (shipper,), (north,) = firms.found("shipper", share=(ORDERS, NEWS)), firms.found("north")
+    south, secret, traces = new_partner("south"), b"p" + Random(1).randbytes(60), Traces()
+    firms.steward("limit", NORTH, "--to", "shipper", "north")
+    start(firms, shipper, north)
+    claim = json.dumps({NORTH: ["north", "shipper"]}).encode() + b"\0" + firms.roster.read_bytes()
+    south.guesses = [ORDERS]
+    for relay in firms.relays:
+        assert south.ask(relay.address, BRANCHES, [claim])
+        south.visit(relay.address)
+    publish(shipper, ORDERS, secret)
+    wait_for(lambda: north.payloads(ORDERS), "the order")
+    traces.add_topic(ORDERS)
+    traces.add_message(header := north.messages(ORDERS)[0].header, secret)
+
+    ask_everything(south, shipper.address, [Target(ORDERS, header)])
+    send_every_way(south, shipper.address, [signed(ORDERS, b"forged")])
+    publish(shipper, NEWS, b"for all")
+    wait_for(south.payloads, "the news")
+    assert traces.found_in(south.recording()) == {}
+    assert shipper.payloads(ORDERS) == {secret}
+
+    firms.steward("limit", NORTH, "--lift")
+    firms.hand_to(north)
+    wait_for(lambda: secret in south.payloads(), "the stored past")
+
+
+@pytest.mark.long
+def test_a_relay_of_the_cluster_gets_nothing_until_it_has_the_limit(firms):
+    (shipper,), (north,) = firms.found("shipper"), firms.found("north")
+    before = firms.roster.read_bytes()
+    firms.steward("limit", NORTH, "--to", "shipper", "north")
+    with closing(MockPartner()) as twin:
+        north.set("gossip", peers=[twin.address])
+        start(firms, shipper, north)
+        assert twin.ask(north.address, ROSTER, [before])
+        twin.visit(north.address)
+        wait_for(lambda: north.peer_id in warning(shipper, "roster-limit"), "the warning")
+        publish(north, ORDERS, b"own")
+        publish(shipper, ORDERS, b"held back")
+        publish(shipper, NEWS, b"for all")
+        wait_for(lambda: north.payloads(NEWS), "the news")
+        assert (north.payloads(ORDERS), twin.payloads()) == ({b"own"}, set())
+
+        assert twin.ask(north.address, ROSTER, [firms.roster.read_bytes()])
+        wait_for(lambda: twin.payloads() >= {b"own", b"held back"}, "the orders")
+
+
+@pytest.mark.long
+def test_removals_on_two_copies_both_hold_and_the_steward_merges_them(firms, new_partner):
+    def members(relay):
+        return {each["member"] for each in relay.get("/v1/status")["consortium"]["relays"]}
+
+    (a,), (b,), _, _ = firms.found("a"), firms.found("b"), new_partner("c"), new_partner("d")
+    start(firms, a, b)
+    old = firms.roster.read_bytes()
+    for relay, name in (a, "c"), (b, "d"):
+        firms.roster.write_bytes(old)
+        firms.steward("remove", name)
+        firms.hand_to(relay)
+    wait_for(lambda: members(a) == members(b) == {"a", "b"}, "both removals")
+    wait_for(lambda: "not taken" in warning(b, "roster-conflict"), "the report")
+
+    firms.roster.unlink()
+    firms.steward("fetch", "--config", a.config)
+    firms.steward("merge")
+    firms.hand_to(a)
+    wait_for(lambda: not warning(b, "roster-conflict"), "the end of the conflict")
+    assert members(b) == {"a", "b"}
+    b.roster.write_bytes(old)
+    wait_for(lambda: "not taken" in warning(b, "roster-file"), "the report of an old file")
+
+    firms.steward("remove", "a")
+    firms.hand_to(a)
+    firms.wait_for_version(a, b)
+
+
+@pytest.mark.long
+def test_a_cluster_names_its_relay_without_a_roster(firms):
+    first, second = firms.found("shipper", 2, private=[SHARED])
+    second.set("consortium", roster=None, share=None)
+    firms.start(first, second)
+    wait_for(lambda: second.peer_id in warning(first, "roster-missing"), "the warning")
+
+
+@pytest.mark.long
+def test_a_firm_learns_that_replies_stay_and_what_a_wider_share_opens(firms, new_partner):
+    (shipper,), south = firms.found("shipper", private=[SHARED], share=[NEWS]), new_partner("south")
+    start(firms, shipper)
+    with shipper.client() as client:
+        retry = signed(ORDERS, wrap(b"again", MessageEnvelope(retry=True, groups=("audit",))))
+        publish(shipper, ORDERS, b"private")
+        client.publish(
+            [Outgoing(header=retry.header.encode(), blob=retry.payload, parent=retry.entry.parent)]
+        )
+    with (
+        shipper.application() as client,
+        pytest.raises(RequestTimeoutError, match="replies do not"),
+    ):
+        client.request(NEWS, b"?", timeout_s=8)
+    assert "will cross" not in shipper.command("node", "check").stderr
+
+    shipper.set("consortium", share=[SHARED])
+    said = shipper.command("node", "check").stderr
+    assert f"2 stored messages of {ORDERS} will cross to south;" in said
+    shipper.end(signal.SIGTERM)
+    firms.start(shipper)
+    south.visit(shipper.address)
+    wait_for(lambda: south.compared, "the comparison")
+    assert south.payloads() & {b"private", retry.payload} == {b"private"}
+    assert "will cross" not in shipper.command("node", "check").stderr
