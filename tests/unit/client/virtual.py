@@ -101,6 +101,9 @@ class MemoryRelay:
             head = replace(head, latest_seq=seq, messages=head.messages + 1, **known)
         return head
 
+    async def is_shared(self, _topic):
+        return False
+
     async def limits(self):
         await self._call("limits")
         return Limits(self.document, true_ms() + self.ahead_ms, impaired=self.impaired)

@@ -150,6 +150,7 @@ def test_all_branches_outlast_a_restart_until_they_are_merged(tmp_path):
     (path := tmp_path / "file").write_bytes(FIRST.encoded)
     state = seen(after(FIRST, "remove", "a"), after(FIRST, "remove", "b"))
     RosterFiles(path, tmp_path).save(state)
-    assert list((files := RosterFiles(path, tmp_path)).at_start.members) == ["c"]
+    files = RosterFiles(path, tmp_path)
+    assert list(files.at_start.members) == ["c"]
     files.save(seen(after(state, "merge")))
     assert len({each.name for each in tmp_path.iterdir()} & set(SAVED_FILES)) == 2
