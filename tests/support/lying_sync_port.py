@@ -313,6 +313,7 @@ LIES = {
     "forged rivals": partial(_displaced, forged=True),
     "refuses pages": _trouble({"SyncNamespace", "GetBlob"}, error=_REFUSED),
     "refuses lists": _trouble({"ListDisplaced", "GetNamespaceHead"}, error=_REFUSED),
+    "refuses the token": _trouble(None, error=grpc.StatusCode.UNAUTHENTICATED),
     "unavailable": _trouble(None, error=grpc.StatusCode.UNAVAILABLE),
 }
 STALLS = {

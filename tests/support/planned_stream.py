@@ -2,6 +2,7 @@
 
 import json
 
+from luxrelay.archive import stream_status
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._position import Position
 
@@ -29,6 +30,30 @@ class PlannedStream:
     @property
     def position(self):
         return Position.parse(self.offset)
+
+    @property
+    def status(self):
+        return stream_status({"sources": [{"endOffset": self.offset}]})
+
+    def replay(self, end, reader=None):
+        """Restart with a batch that was logged and not committed, and run on."""
+        reader = reader or self.reader()
+        reader.partitions(end, end)
+        found = rows(reader, reader.partitions(self.offset or reader.initialOffset(), end))
+        self.offset = end
+        return found + self.run(reader=reader)
+
+    def plan(self):
+        """Return the end of a batch that never runs."""
+        reader = self.reader()
+        return reader.latestOffset(self.offset or reader.initialOffset(), None)
+
+
+def batch(options):
+    """Return the rows of a batch read."""
+    source = LuxRelaySource(options)
+    reader = source.reader(source.schema())
+    return rows(reader, reader.partitions())
 
 
 def rows(reader, parts):

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from luxrelay.archive.query.reader import ArchiveReader
     from luxrelay.archive.query.reporting import report
     from luxrelay.archive.session import ArchiveSession, register_source
+    from luxrelay.archive.source._progress import StreamStatus, stream_status
     from luxrelay.archive.upkeep.completeness import audit
     from luxrelay.archive.upkeep.maintenance import compact, erase, retain
     from luxrelay.archive.upkeep.recovery import restore
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ArchiveReader",
     "ArchiveSession",
+    "StreamStatus",
     "audit",
     "compact",
     "create_views",
@@ -31,12 +33,14 @@ __all__ = [
     "report",
     "restore",
     "retain",
+    "stream_status",
     "task_key",
 ]
 
 _HOMES = {
     "ArchiveReader": "query.reader",
     "ArchiveSession": "session",
+    "StreamStatus": "source._progress",
     "audit": "upkeep.completeness",
     "compact": "upkeep.maintenance",
     "create_views": "query.names",
@@ -47,6 +51,7 @@ _HOMES = {
     "report": "query.reporting",
     "restore": "upkeep.recovery",
     "retain": "upkeep.maintenance",
+    "stream_status": "source._progress",
     "task_key": "_sink.keys",
 }
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from bare_relay import bare_relay, lane_of
 from lying_sync_port import LIES, STALLS, LyingSyncPort
-from planned_stream import PlannedStream, rows
+from planned_stream import PlannedStream, batch, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive.source import (
@@ -86,12 +86,6 @@ def world(tmp_path, monkeypatch):
 
 def said(topic, *seqs):
     return [(seq, f"{topic}{seq}") for seq in seqs]
-
-
-def batch(options):
-    source = LuxRelaySource(options)
-    reader = source.reader(source.schema())
-    return rows(reader, reader.partitions())
 
 
 def is_clean(stream):
@@ -322,29 +316,3 @@ def test_honest_relays_that_agree_cost_the_planner_no_signature(world, monkeypat
 
     assert reader.latestOffset(reader.initialOffset(), None)[lane_of(A).hex()] == 8
     assert "SyncNamespace" not in world.liar.calls
-
-
-@pytest.mark.parametrize("seed", range(6))
-def test_any_lies_beside_late_messages_and_restarts_give_each_message_once(world, seed, caplog):
-    rng = Random(seed)
-    more = rng.choice(SELECTIONS) | {"readMode": rng.choice(["all", "any"])}
-    stream = world.begun(liar_first=rng.random() < 0.5, **more)
-    reader, found, sent, under_way = stream.reader(), [], [], []
-    for seq in range(3, 11):
-        for topic in (A, B):
-            # The copies of a message have one timestamp, however late they come.
-            under_way += [(x, topic, seq, world.honest.signed_ms) for x in world.relays]
-            sent += said(topic, seq)
-        rng.shuffle(under_way)
-        while under_way and (seq == 10 or rng.random() < 0.8):
-            relay, topic, number, relay.signed_ms = under_way.pop()
-            world.publish(topic, number, at=[relay])
-        world.wait(rng.choice([1, PATIENCE_MS]))
-        world.lie(*rng.sample(sorted(LIES), rng.randrange(4)))
-        reader = stream.reader() if rng.random() < 0.3 else reader
-        found += stream.run(rng.choice([None, ReadMaxRows(4)]), reader)
-    found += stream.run()
-
-    assert sorted(found) == sorted(sent), json.dumps(stream.offset)
-    assert (stream.position.lost, stream.position.missed) == (0, None)
-    assert not world.named(caplog)[1]

@@ -43,7 +43,7 @@ def test_a_restart_blames_no_relay_for_the_lanes_of_the_other(relays, caplog):
     assert caplog.messages == []
 
 
-def test_a_relay_that_dies_is_named_once_and_the_other_is_not(relays, caplog):
+def test_a_relay_that_dies_is_named_and_the_other_is_not(relays, caplog):
     own, partner = relays
     stream = begun(own, partner)
     partner.stop()
@@ -52,7 +52,9 @@ def test_a_relay_that_dies_is_named_once_and_the_other_is_not(relays, caplog):
     assert stream.run() == [(2, "hello")]
     partner.start()
 
-    (said,) = caplog.messages
+    said, waiting = caplog.messages
+    assert waiting.endswith("retrying for up to 300 s")
+    assert own.address not in caplog.text
     assert f"relay {partner.address} cannot be read" in said
     assert "cannot be reached" in said
 

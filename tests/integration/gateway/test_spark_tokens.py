@@ -289,3 +289,19 @@ def test_a_refused_token_at_the_only_relay_does_not_blame_the_address(relay):
 
     assert raised.value.what.startswith("the relay refused the call with UNAUTHENTICATED")
     assert "Check the address" not in str(raised.value)
+
+
+def test_a_new_token_that_lacks_a_topic_shows_in_the_offsets_and_fails_the_stream(relay):
+    own, partner = relay(), relay()
+    store([own, partner], SHARED, [[1]])
+    store([partner], PRIVATE, [[1]])
+    files = {each.grpc: token_file(each) for each in (own, partner)}
+    options = {"relays": ",".join(files), "tokenFile": json.dumps(files)}
+    stream = PlannedStream(options | {"subscribe": f"{SHARED},{PRIVATE}"})
+    stream.run()
+    Path(files[partner.grpc]).write_text(partner.token("read", topics=[SHARED]))
+
+    assert (stream.run(), stream.status.refused) == ([], {partner.grpc})
+    stream.options["outageTimeoutMs"] = "0"
+    with pytest.raises(LuxRelayError, match="wages': the token does not allow"):
+        stream.run()

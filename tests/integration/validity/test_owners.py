@@ -172,6 +172,10 @@ def test_spark_leaves_out_what_a_relay_adds_and_never_goes_back(new_node, tmp_pa
         f"refused 1 messages that the topic's owner does not admit: of {address(OUTSIDER).hex()}"
         in caplog.text
     )
+    source = LuxRelaySource(options | owners | {"includeRefused": "true", "rows": "records"})
+    reader = source.reader(source.schema())
+    marked = (x for task in reader.partitions() for y in reader.read(task) for x in y.to_pylist())
+    assert {(x["payload"], bool(x["refused"])) for x in marked} == {(b"pay 10", 0), (b"pay 99", 1)}
     for wrong in ({"rows": "raw"}, {"topics": "/other"}, {"owners": "12"}):
         with pytest.raises(LuxRelayError, match="owners"):
             batch(**owners | wrong)
@@ -207,9 +211,10 @@ def test_spark_refuses_nothing_while_the_relay_with_the_version_is_away(new_node
     publish(connect(at.gateway, token), JOINS, TOPIC, "pay 20")
     publish(connect(at.gateway, token), OUTSIDER, TOPIC, "pay 99")
     assert not PlannedStream(options | {"failOnDataLoss": "false"}, stream.offset).run()
-    with pytest.raises(LuxRelayError, match="has not answered for the owner's policy"):
-        stream.run()
-    stream.options |= {"outageTimeoutMs": "120000"}
+    hasty = PlannedStream(options | {"holePatienceMs": "200", "includeRefused": "true"}).reader()
+    tasks = hasty.partitions(stream.offset, hasty.latestOffset(stream.offset, None))
+    reasons = [x for task in tasks for part in hasty.read(task) for x in part["refused"].to_pylist()]
+    assert [f"{home.at.sync} did not answer" in each for each in reasons] == [True, True]
     reader = stream.reader()
     tasks = reader.partitions(stream.offset, reader.latestOffset(stream.offset, None))
     home.start()

@@ -13,6 +13,7 @@ from luxrelay.archive.source.relays import connect
 from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncClientConfig
+from luxrelay.sync.rpc.faults import is_denied, is_unauthenticated
 
 _HEADERS_PER_S: Final = 200
 _TIMEOUTS_MAX: Final = 10
@@ -69,3 +70,8 @@ def no_relay_answers(faults: Faults) -> SyncUnreachableError:
         if not isinstance(fault, SyncUnreachableError) or fault.retry_after_ms:
             return SyncUnreachableError(causes, where=where, hint=fault.hint)
     return SyncUnreachableError(f"no relay answers: {causes}", where=where)
+
+
+def is_refusal(fault: LuxRelayError) -> bool:
+    """Return whether a relay has refused the token."""
+    return is_unauthenticated(fault) or (isinstance(fault, SyncRemoteError) and is_denied(fault))

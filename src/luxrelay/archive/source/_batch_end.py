@@ -20,7 +20,8 @@ from itertools import groupby
 
 from luxrelay.archive.source._arrivals import ArrivalFinder, Arrivals, Measures
 from luxrelay.archive.source._batch_size import candidates, cut_to_bytes
-from luxrelay.archive.source._losses import data_loss
+from luxrelay.archive.source._losses import refuse_loss
+from luxrelay.archive.source._planning import unseen_starts
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source._time_order import RelayTimes, advance_in_time
@@ -32,6 +33,7 @@ from luxrelay.archive.source.offsets import (
     described,
     expired_spans,
     joined,
+    overlap,
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
@@ -85,9 +87,9 @@ class BatchEnd:
                 begin[name] = max(begin.get(name, 0), self._before_first(name, target[name]))
         owed, given_up = self._still_owed(start) if retry else (list(start.owed), [])
         # The last relay has confirmed these now.
-        self._refuse_loss(beside(start.unconfirmed, beside(start.unconfirmed, given_up)))
+        refuse_loss(self.options, self.survey, overlap(start.unconfirmed, given_up))
         # With failOnDataLoss=false they become owed, so that a later strict run does not fail.
-        self._refuse_loss(deleted)
+        refuse_loss(self.options, self.survey, deleted)
         lasts, passed = self._advance(begin | {x.namespace.hex(): x.last for x in deleted}, target)
         if ends := self._earlier_ends():
             passed, lasts = beside(passed, spans_between(ends, lasts)), lasts | ends
@@ -103,6 +105,9 @@ class BatchEnd:
                 "source luxrelay: going on without %s; what comes before it expires is read late",
                 described(passed, self.survey.names_of(passed)),
             )
+        owed += unseen_starts(
+            self.options, self.survey, {x: begin[x] for x in begin.keys() - start.lasts.keys()}
+        )
         kept = _newest(joined([*owed, *passed]))
         given_up += beside([*owed, *passed], kept)
         if given_up:
@@ -115,15 +120,8 @@ class BatchEnd:
         if self.survey.down and self.options.heads == "contiguous":
             expired = []  # it is owed, or a relay has served it against its own head
         lost = sum(span.size for span in beside([*expired, *given_up], kept))
-        unconfirmed = tuple(beside(kept, beside(kept, [*start.unconfirmed, *known])))
+        unconfirmed = tuple(overlap(kept, [*start.unconfirmed, *known]))
         return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)
-
-    def _refuse_loss(self, lost: Sequence[Span]) -> None:
-        """Fail for messages that are deleted, unless the options allow that."""
-        if lost and self.options.pass_erasures:
-            lost = beside(lost, self.survey.as_stated().called_erased(lost))
-        if lost and self.options.fail_on_data_loss:
-            raise data_loss(lost, (), self.survey.as_stated().names_of(lost))
 
     def _before_first(self, name: str, last: int) -> int:
         return min(self.survey.reach[name].earliest - 1, last)

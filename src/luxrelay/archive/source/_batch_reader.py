@@ -17,14 +17,15 @@ from pyspark.sql.datasource import (
 )
 
 from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.source._absence import Coverage, not_served
 from luxrelay.archive.source._arrivals import await_payloads
 from luxrelay.archive.source._bounds import last_offsets, require_known
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._contests import Contests
-from luxrelay.archive.source._filters import narrowed_by
 from luxrelay.archive.source._late_contents import (
     within,
 )
+from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._owners import OwnerPolicies
 from luxrelay.archive.source._partitions import (
     partitions_of,
@@ -36,9 +37,8 @@ from luxrelay.archive.source._partitions import (
 from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
 from luxrelay.archive.source._ranges import refuse_unconfirmed
 from luxrelay.archive.source._restarts import view_of
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
-    Wanted,
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
@@ -58,22 +58,18 @@ class RelayBatchReader(DataSourceReader):
         self._options = options
         self._clock = clock or Clock()
         self._columns = columns
-        self._wanted = Wanted()
 
     def partitions(self) -> list[InputPartition]:
         """Return the tasks; none when there is nothing to read."""
         options = self._options
         with carried():
-            surveyor = Surveyor(options)
-            survey = surveyor.survey()
-            if not survey.reach:
-                surveyor.refuse_stalled(survey.down, {})
-            require_known(options, survey.stated)
+            surveyor, outage = Surveyor(options), Outage(0)
+            survey = outage.outlast(lambda: self._survey(surveyor, outage))
             begin, survey = view_of(options, first_position(options, survey), survey)
             start = dict(begin.lasts)
             end = last_offsets(options, survey.reach, start, survey.doubted)
             refuse_unconfirmed(options, survey, begin)
-            spans = self._wanted.cut(spans_between(start, end))
+            spans = spans_between(start, end)
             if not spans and options.ending is None:
                 surveyor.refuse_stalled(survey.down, start)
             if warning := warning_of_doubts(survey, start):
@@ -92,19 +88,30 @@ class RelayBatchReader(DataSourceReader):
         whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
         return with_policies(whole, owners)
 
+    def _survey(self, surveyor: Surveyor, outage: Outage) -> Survey:
+        """Return the heads, unless a relay is absent that the read cannot do without."""
+        options, survey = self._options, surveyor.survey()
+        outage.allow(options.outage_ms)  # before any answer, the addresses may be wrong
+        if not survey.reach:
+            surveyor.refuse_stalled(survey.down, {})
+        if options.fail_on_data_loss:
+            if error := Coverage(options, survey, surveyor.denied).unserved({}, surveyor.faults):
+                raise error
+            # Without names of topics, an empty result says nothing of those at an absent relay.
+            is_open = options.starting == "earliest" and not options.parents
+            if survey.down and is_open and not any(each.held for each in survey.reach.values()):
+                raise not_served("any of the messages", survey.down, surveyor.faults)
+        require_known(options, survey.stated)
+        return survey
+
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the raw rows of one task as Arrow batches."""
         return read_partition(self._options, partition, self._columns)
 
 
 class FilteringBatchReader(RelayBatchReader):
-    """A reader with filter pushdown; Spark refuses it unless pushdown is enabled."""
+    """Kept for programs that name it; it reads as its base class does."""
 
     def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:  # noqa: N802  # PySpark's name
-        """Push down the filters on namespaces and sequences; yield the others."""
-        for each in filters:
-            narrowed = narrowed_by(self._wanted, each)
-            if narrowed is None:
-                yield each
-            else:
-                self._wanted = narrowed
+        """Leave all filters to Spark."""
+        return filters

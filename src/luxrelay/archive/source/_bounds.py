@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from typing import Final
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import SKEW_MS, Heads
-from luxrelay.archive.source._asking import ask_each, no_relay_answers
-from luxrelay.archive.source._headers import firsts_since
+from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
+from luxrelay.archive.source._headers import First, firsts_since
 from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import (
     Offsets,
@@ -19,6 +20,7 @@ from luxrelay.archive.source.offsets import (
     end_offsets,
     head_seq,
     starting_offsets,
+    union_reach,
 )
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
@@ -56,7 +58,7 @@ def require_known(options: SourceOptions, heads: Heads) -> None:
     what = f"no relay has a message of {first}{absent}"
     if any(map(looks_like_pattern, options.topics)):
         what += "; a pattern belongs in the option topicPattern or subscribePattern"
-    if options.fail_on_unknown is not False:
+    if options.fail_on_unknown is not False and (options.fail_on_data_loss or not silent):
         hint = "check the name in subscribe, topics or namespaces, or give failOnUnknown=false"
         if options.namespaces:
             hint += "; the messages of a topic are in its lanes, which parent:<hex> reads"
@@ -78,14 +80,29 @@ def first_offsets(options: SourceOptions, reach: Mapping[str, Reach], heads: Hea
         what = "startingTimestamp is in the future"
         raise ArchiveArgumentError(what, where=_WHERE, hint="give a time in the past")
     offsets = end_offsets(reach)
-    found: dict[str, int] = {}
-    verifier, since_ms = Verifier(options), options.starting_ms
+    firsts, faults = firsts_at_relays(options, heads, offsets.keys(), options.starting_ms)
+    if faults:  # the times of what only those relays have are unknown, so it is read
+        shown = end_offsets(union_reach(heads[x] for x in heads.keys() - faults.keys()))
+        offsets = {x: max(shown.get(x, 0), each.earliest - 1) for x, each in reach.items()}
+    return offsets | {name: min(x.seq for x in found) - 1 for name, found in firsts.items()}
 
-    def ask(relay: str, client: RelaySyncClient) -> dict[str, int]:
+
+def firsts_at_relays(
+    options: SourceOptions, heads: Heads, lanes: AbstractSet[str], since_ms: int
+) -> tuple[dict[str, list[First]], Faults]:
+    """Return, by lane, each relay's first message that was signed at a time or later.
+
+    Raises:
+        SyncUnreachableError: every relay fails.
+
+    """
+    verifier = Verifier(options)
+
+    def ask(relay: str, client: RelaySyncClient) -> dict[str, First]:
         stored = {x.namespace_id.hex(): x for x in heads[relay] if x.earliest_seq}
-        firsts = firsts_since(client, [stored[x] for x in stored if x in offsets], since_ms)
+        firsts = firsts_since(client, [stored[x] for x in stored if x in lanes], since_ms)
         return {
-            name: first.seq
+            name: first
             for name, first in firsts
             if len(options.relays) == 1
             or first.message is None
@@ -95,12 +112,13 @@ def first_offsets(options: SourceOptions, reach: Mapping[str, Reach], heads: Hea
             )
         }
 
-    answers, faults = ask_each(options, heads, ask, len(offsets))
+    answers, faults = ask_each(options, heads, ask, len(lanes))
     if not answers:
         raise no_relay_answers(faults)
-    for name, seq in (each for firsts in answers.values() for each in firsts.items()):
-        found[name] = min(seq - 1, found.get(name, MAX_I64))
-    return offsets | found
+    found: dict[str, list[First]] = {}
+    for name, first in (each for firsts in answers.values() for each in firsts.items()):
+        found.setdefault(name, []).append(first)
+    return found, faults
 
 
 def last_offsets(

@@ -58,6 +58,11 @@ class SourceClient(RelaySyncClient):
         self.busy: LuxRelayError | None = None
         """The last refusal that it has waited out; it names the relay's limit."""
 
+    @property
+    def denied(self) -> frozenset[bytes]:
+        """The topics and lanes for which the relay has refused the token."""
+        return frozenset(self._denied)
+
     def list_heads(self, parent: bytes | None = None, **more: Any) -> Generator[PeerHead]:
         """Yield the heads; none of a topic that the token denies, if it allows another."""
         try:

@@ -11,6 +11,7 @@ from pyspark.sql.types import StructField, StructType
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.source._messages import ENVELOPE_COLUMNS, MESSAGE_ROWS
+from luxrelay.archive.source._owners import REFUSED
 from luxrelay.archive.source._records import INDEX
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveArgumentError
@@ -33,6 +34,7 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
     topic = [MESSAGE_ROWS.field("topic")] if options.topic_column else []
     messages = [*MESSAGE_ROWS, *(ENVELOPE_COLUMNS if options.include_attributes else ())]
     messages += [INDEX] if options.rows == "records" else []
+    messages += [REFUSED] if options.include_refused else []
     return pa.schema([*(messages if options.rows != "raw" else [*raw, *topic]), *late])
 
 

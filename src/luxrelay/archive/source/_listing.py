@@ -49,6 +49,8 @@ class Listing:
         """Listed since the caller last emptied it."""
         self.knows_names = True
         """False for a relay of an earlier release."""
+        self.denied: frozenset[bytes] = frozenset()
+        """The named topics that its token does not allow."""
 
     def refresh(self) -> LuxRelayError | None:
         """Ask the relay; return why it cannot be used now, if so."""
@@ -63,6 +65,8 @@ class Listing:
                 fault = client.cause_of(error, name) if isinstance(client, SourceClient) else error
                 warn_of_fault(self._options, self._relay, fault)
                 return fault
+            if isinstance(client, SourceClient):
+                self.denied = client.denied
         return None
 
     def list_names_again(self) -> None:

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source._owners import RowScreen
+from luxrelay.archive.source._owners import REFUSED, RowScreen
 from luxrelay.archive.source._verifier import warn_of_bad_copy
 from luxrelay.archive.source.offsets import Span, joined
 from luxrelay.archive.source.options import SourceOptions
@@ -169,13 +169,14 @@ def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
     if pc.any(pc.greater(pc.binary_length(good["blob"]), good["blob_len"])).as_py():  # KZG proofs
         pairs = zip(good["blob"].to_pylist(), good["blob_len"].to_pylist(), strict=True)
         made["payload"] = [blob and blob[:size] for blob, size in pairs]
+    names = [*_DECODED, *{REFUSED.name}.intersection(good.schema.names)]
     arrays = [
         pa.array(made[name], MESSAGE_ROWS.field(name).type)
         if name in made
         else good[_RENAMED.get(name, name)]
-        for name in _DECODED
+        for name in names
     ]
-    return pa.record_batch(arrays, names=_DECODED)
+    return pa.record_batch(arrays, names=names)
 
 
 def _opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:

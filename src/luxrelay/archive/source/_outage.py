@@ -11,6 +11,8 @@ from luxrelay.errors import SyncUnreachableError
 
 _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 2.0
+FINAL_REFUSAL: Final = "give a token that the relay accepts, with the scope read for these topics"
+"""The hint of an error that no wait can end."""
 
 ResultT = TypeVar("ResultT")
 
@@ -35,10 +37,20 @@ class Outage:
         """Back off before the next attempt; the pause grows with the length of the outage.
 
         Raises:
-            SyncUnreachableError: the outage has lasted too long.
+            SyncUnreachableError: the outage has lasted too long, or it is a final refusal.
 
         """
-        if not self._timeout_s:
+        lasted_s = self.note(error)
+        time.sleep(min(max(lasted_s / 2, _PAUSE_MIN_S), _PAUSE_MAX_S, self._timeout_s - lasted_s))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the next failure ends the wait."""
+        return self._began is not None and time.monotonic() - self._began >= self._timeout_s
+
+    def note(self, error: SyncUnreachableError) -> float:
+        """Return for how many seconds the outage has lasted; raises as `pause`."""
+        if not self._timeout_s or error.hint == FINAL_REFUSAL:
             raise error
         now = time.monotonic()
         if self._began is None:
@@ -56,7 +68,7 @@ class Outage:
                 where=error.where,
                 hint=f"{error.hint}; outageTimeoutMs sets how long a read waits".lstrip("; "),
             ) from None
-        time.sleep(min(max(lasted_s / 2, _PAUSE_MIN_S), _PAUSE_MAX_S, self._timeout_s - lasted_s))
+        return lasted_s
 
     def end(self) -> None:
         """Note an answer: the next failure begins a new outage."""

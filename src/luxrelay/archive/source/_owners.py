@@ -5,7 +5,7 @@ for a version that a relay already had, and a removal counts from the next batch
 highest version in its offsets, and waits while no relay has that one or a later one.
 
 A relay that has not answered may have the version that admits a sender, and a refused row never
-comes again. So a task waits for that relay before its first refusal, as for one that has its rows.
+comes again. So a task waits for that relay before its first refusal, and no longer than a client.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 import pyarrow as pa
@@ -21,8 +23,8 @@ from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay.archive.rows.rules import lane_of
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._client import SourceClient
-from luxrelay.archive.source._outage import Outage
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.source.options import TIMEOUT_MIN_MS, SourceOptions
 from luxrelay.bus import sender_address, topic_namespace
 from luxrelay.bus._owner_policy import OwnerPolicy
 from luxrelay.bus._policy_pages import PAGE_BYTES_MAX, PAGES_MAX
@@ -33,6 +35,15 @@ Policies = Mapping[bytes, OwnerPolicy]
 """By topic."""
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _SENDERS_SHOWN: Final = 3
+WAIT_MS: Final = 60_000
+"""How long refusals wait for a relay from its first failure; ``holePatienceMs`` may shorten it."""
+_REST_TIMES: Final = 4
+"""The next wait for that relay begins this many waits later at the earliest, so a relay that comes
+and goes blocks a stream for at most a fifth of the time."""
+_PAUSE_S: Final = 0.5
+REFUSED: Final = pa.field("refused", pa.string())
+"""With ``includeRefused``: why a row does not count, or null."""
+_REASON: Final = "the topic's owner does not admit the sender"
 
 
 class _Answer(NamedTuple):
@@ -51,8 +62,9 @@ def _saved_as(policy: OwnerPolicy) -> str:
 class OwnerPolicies:
     """The planner's part."""
 
-    def __init__(self, options: SourceOptions) -> None:
-        self._options = options
+    def __init__(self, options: SourceOptions, clock: Clock | None = None) -> None:
+        self._options, self._clock = options, clock or Clock()
+        self._deadlines_ms: dict[str, int] = {}
         self._names = {topic_namespace(name): name for name, _ in options.owners}
         self._cursors: dict[tuple[str, bytes], bytes] = {}
         self.policies: dict[bytes, OwnerPolicy] = {
@@ -63,8 +75,17 @@ class OwnerPolicies:
         self.absent: frozenset[str] = frozenset()
         """Both are of the last `refresh`; an absent relay was not asked, or not reached."""
 
-    def refresh(self, down: Collection[str], saved: Mapping[str, int]) -> dict[str, int]:
+    @property
+    def awaited_ms(self) -> int:
+        """Until when a refusal waits for the absent relays."""
+        return max((self._deadlines_ms[relay] for relay in self.absent), default=0)
+
+    def refresh(
+        self, down: Collection[str], saved: Mapping[str, int], away: Mapping[str, int] | None = None
+    ) -> dict[str, int]:
         """Ask the relays that are not ``down``, and return the versions to save.
+
+        ``away`` says since when relays have failed, also before a restart.
 
         Raises:
             SyncUnreachableError: no relay answers, or none has a saved version.
@@ -74,9 +95,10 @@ class OwnerPolicies:
             return dict(saved)
         options = self._options
         relays = [each for each in options.relays if each not in down] or options.relays
+        began_ms = self._clock.now_ms()
         answers, self.faults = ask_each(options, relays, self._ask)
         refusing = (x for x, y in self.faults.items() if isinstance(y, SyncRemoteError))
-        self.absent = frozenset(options.relays).difference(answers, refusing)
+        self._note(frozenset(options.relays).difference(answers, refusing), away or {}, began_ms)
         versions = dict(saved)
         for topic, name in self._names.items():
             said = {relay: found[topic] for relay, found in answers.items() if topic in found}
@@ -104,6 +126,15 @@ class OwnerPolicies:
             versions |= {key: number} if number else {}
         return versions
 
+    def _note(self, absent: frozenset[str], away: Mapping[str, int], now_ms: int) -> None:
+        wait_ms = min(WAIT_MS, self._options.hole_patience_ms)
+        for relay in absent:
+            since_ms = away.get(relay, 0 if relay in self.absent else now_ms)
+            last_ms = self._deadlines_ms.get(relay)
+            if last_ms is None or since_ms >= last_ms + _REST_TIMES * wait_ms:
+                self._deadlines_ms[relay] = since_ms + wait_ms
+        self.absent = absent
+
     def _merge(self, topic: bytes, said: Mapping[str, _Answer]) -> OwnerPolicy:
         """Take all relays' documents together, so that a hand-over outranks a former owner."""
         votes = Counter(each.network for each in said.values()).most_common(1)
@@ -128,23 +159,22 @@ class OwnerPolicies:
         return found
 
 
-def await_policies(options: SourceOptions, planned: Policies, absent: frozenset[str]) -> Policies:
-    """Return the policies once the relays have answered that were absent at the planning."""
-    owners, awaited = OwnerPolicies(options), set(absent)
-    owners.policies = dict(planned)
-
-    def ask() -> Policies:
-        owners.refresh((), {})
-        awaited.intersection_update(owners.absent)
-        if awaited:
-            raise SyncUnreachableError(
-                "rows would be refused, but a relay has not answered for the owner's policy",
-                where=", ".join(sorted(awaited)),
-                hint="start it or take it out of relays; failOnDataLoss=false refuses the rows",
-            )
-        return owners.policies
-
-    return Outage(options.outage_ms).outlast(ask)
+def await_policies(
+    options: SourceOptions, policies: Policies, absent: frozenset[str], until_ms: int, clock: Clock
+) -> tuple[Policies, frozenset[str]]:
+    """Ask the absent relays until a time; return the policies, and who has not answered."""
+    # The time is the driver's, and this machine's clock may be behind.
+    until_ms = min(until_ms, clock.now_ms() + WAIT_MS)
+    while absent and (left_ms := until_ms - clock.now_ms()) > 0:
+        timeout_ms = max(TIMEOUT_MIN_MS, min(left_ms, options.timeout_ms or left_ms))
+        owners = OwnerPolicies(replace(options, timeout_ms=timeout_ms), clock)
+        owners.policies = dict(policies)
+        with suppress(SyncUnreachableError):  # the planner's policies still stand
+            owners.refresh((), {})
+        policies, absent = owners.policies, absent & owners.absent
+        if absent:
+            clock.sleep(_PAUSE_S)
+    return policies, absent
 
 
 def _read(client: SourceClient, topic: bytes, cursor: bytes) -> _Answer | None:
@@ -163,39 +193,54 @@ def _read(client: SourceClient, topic: bytes, cursor: bytes) -> _Answer | None:
 
 
 class RowScreen:
-    """A task's part: leaves out the verified rows that do not count.
+    """A task's part: leaves out or marks the verified rows that do not count.
 
     Args:
         policies: Of the owned topics.
         topics: All that the task reads. A relay only claims a row's topic, and its lane proves it.
-        confirm: Returns the policies by which rows may be refused, if ``policies`` are in doubt.
+        confirm: Called before the first refusal; returns as `await_policies`.
+        marks: Keep the rows, with the column `REFUSED`.
     """
 
     def __init__(
-        self, policies: Policies, topics: Iterable[bytes], confirm: Callable[[], Policies] | None
+        self,
+        policies: Policies,
+        topics: Iterable[bytes],
+        confirm: Callable[[], tuple[Policies, frozenset[str]]] | None,
+        *,
+        marks: bool = False,
     ) -> None:
-        self._confirm = confirm
+        self._confirm, self._marks, self._doubt = confirm, marks, ""
         self._policies, self._others = policies, frozenset(topics).difference(policies)
         self._refused: dict[bytes, bytes] = {}
         """Key fields by content id."""
 
     def __call__(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        """Return the rows of ``schema.CHECKED`` that count."""
+        """Return the rows of ``schema.CHECKED`` that count, or all of them with their marks."""
+        counts = self._counts(rows)
+        if self._marks:
+            reasons = [None if each else _REASON + self._doubt for each in counts]
+            return rows.append_column(REFUSED, pa.array(reasons, REFUSED.type))
+        return rows if all(counts) else rows.filter(pa.array(counts, pa.bool_()))
+
+    def _counts(self, rows: pa.RecordBatch) -> list[bool]:
         names = "namespace_id", "sender_pub_key", "parent_id"
         lanes = list(zip(*(rows[each].to_pylist() for each in names), strict=True))
         rules = {each: self._rule(*each) for each in set(lanes)}
         if all(each is True for each in rules.values()):
-            return rows
+            return [True] * len(lanes)
         kept = []
         for lane, content_id in zip(lanes, rows["content_id"].to_pylist(), strict=True):
             rule = rules[lane]
             kept.append(rule if isinstance(rule, bool) else rule.lists(content_id))
             if not kept[-1]:
                 if self._confirm is not None:
-                    self._policies, self._confirm = self._confirm(), None
-                    return self(rows)
+                    (self._policies, absent), self._confirm = self._confirm(), None
+                    if absent:
+                        self._doubt = f"; {', '.join(sorted(absent))} did not answer for the policy"
+                    return self._counts(rows)
                 self._refused[content_id] = lane[1]
-        return rows.filter(pa.array(kept, pa.bool_()))
+        return kept
 
     def _rule(self, namespace: bytes, key: bytes, parent: bytes | None) -> bool | OwnerPolicy:
         """Return whether a key's rows count, or the policy whose closures decide."""
@@ -216,5 +261,5 @@ class RowScreen:
             words = (
                 "source luxrelay: refused %d messages that the topic's owner does not admit: of %s"
             )
-            _LOG.warning(words, len(self._refused), ", ".join(shown))
+            _LOG.warning(words, len(self._refused), ", ".join(shown) + self._doubt)
         self._refused.clear()

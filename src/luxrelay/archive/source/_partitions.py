@@ -16,6 +16,7 @@ from pyspark.sql.datasource import (
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_TIMESTAMP_MS
 from luxrelay.archive.source._batch_size import average_bytes
+from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._contests import Offer, fetched
 from luxrelay.archive.source._late_contents import (
     NewContests,
@@ -75,6 +76,8 @@ class RelayPartition(InputPartition):
     """Of the topics in ``owners``."""
     absent: frozenset[str] = frozenset()
     """The relays that have not answered for those policies."""
+    awaited_ms: int = 0
+    """Until when a refusal waits for the absent relays."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -165,6 +168,7 @@ def with_policies(tasks: list[InputPartition], owners: OwnerPolicies) -> list[In
     for task in tasks:
         assert isinstance(task, RelayPartition)
         task.policies, task.absent = dict(owners.policies), owners.absent
+        task.awaited_ms = owners.awaited_ms
     return tasks
 
 
@@ -234,9 +238,10 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
     if options.owners:
         policies, absent = task.partition.policies, task.partition.absent
         assert len(policies) == len(options.owners), "the planner has not set them"
-        waits = absent and options.fail_on_data_loss
-        confirm = partial(await_policies, options, policies, absent) if waits else None
-        screen = RowScreen(policies, options.parents or task.partition.topics, confirm)
+        until_ms = task.partition.awaited_ms if options.fail_on_data_loss else 0
+        confirm = partial(await_policies, options, policies, absent, until_ms, Clock())
+        topics = options.parents or task.partition.topics
+        screen = RowScreen(policies, topics, confirm, marks=options.include_refused)
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
         with carried():

@@ -10,6 +10,7 @@ from luxrelay.archive.source._position import Newness, Position
 from luxrelay.archive.source._restarts import current
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import (
+    Span,
     described,
     spans_between,
 )
@@ -37,6 +38,17 @@ def first_position(options: SourceOptions, survey: Survey) -> Position:
     lasts = first_offsets(options, survey.reach, survey.heads)
     named = lasts.keys() if not isinstance(options.starting, str) else set()
     return replace(given.without((given.dates.keys() | given.restarts.keys()) - named), lasts=lasts)
+
+
+def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, int]) -> list[Span]:
+    """Return what lies below the oldest known message of some lanes while a relay is away.
+
+    That relay may keep messages for longer than the others, so a stream that begins is owed them.
+    """
+    if not survey.down or (options.heads, options.deliver) != ("contiguous", "rows"):
+        return []
+    oldest = {x: y for x, y in begin.items() if x in survey.reach and y < survey.reach[x].earliest}
+    return spans_between({}, oldest)
 
 
 def newness_at_first(

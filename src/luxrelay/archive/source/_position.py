@@ -22,6 +22,8 @@ other keys are there only when needed:
     read:<namespace>:<seq>:<content>    expiry of one that was read with its sequence
     policy:<topic>:<owner>              the highest version of that owner's policy (`_owners`)
     lost                                sequences that expired unread, in total
+
+`_status` has the keys that only describe the stream.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._status import Status
 from luxrelay.archive.source.offsets import (
     Offsets,
     Span,
@@ -105,6 +108,7 @@ class Position:
     stays at its entry; what it has not passed when it is dropped counts as lost."""
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)
     """A new version alone makes no batch."""
+    status: Status = field(default_factory=Status, compare=False)
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -134,7 +138,7 @@ class Position:
                     named[kind].add(":".join(parts))
                 case ["owed" | "open" as kind, name, first]:
                     ranges[kind].append(Span(bytes.fromhex(name), int(first), value))
-                case [kind, name, seq, content]:
+                case ["late" | "read" as kind, name, seq, content]:
                     one = Content(bytes.fromhex(name), int(seq), bytes.fromhex(content))
                     contents[kind][one] = value
         return cls(
@@ -153,6 +157,7 @@ class Position:
             unconfirmed=tuple(sorted(ranges["open"])),
             gone=gone,
             policies={x[len("policy:") :]: y for x, y in offset.items() if x.startswith("policy:")},
+            status=Status.parse(offset),
         )
 
     def offset(self) -> Offsets:
@@ -178,7 +183,7 @@ class Position:
             keys[f"missed:{self.missed[0]}"] = self.missed[1]
         numbers = {"lost": self.lost, "horizon": self.horizon_ms, "complete": self.complete_ms}
         keys |= {key: number for key, number in numbers.items() if number}
-        return dict(sorted({**self.lasts, **keys}.items()))
+        return dict(sorted({**self.lasts, **keys, **self.status.entries()}.items()))
 
     def restarted(self, restarts: Mapping[str, Restart]) -> Position:
         """Return it with these lanes set to where they are read from, unless they were before."""

@@ -23,8 +23,6 @@ __all__ = [
 
 SOURCES: Final = (4, 0)
 """Data sources in Python."""
-FILTERS: Final = (4, 1)
-"""``pushFilters``."""
 ARROW_STREAMS: Final = (4, 1)
 """A stream's writer may take Arrow batches."""
 READ_LIMITS: Final = (4, 2)

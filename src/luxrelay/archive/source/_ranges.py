@@ -136,4 +136,6 @@ def readable(
     # An added namespace begins at the first message that a task finds.
     owed = (x._replace(first=x.last + 1) if x.namespace in added else x for x in spans)
     planned = Planned(tuple(owed), sum(span.size for span in expired_owed))
+    if exact and survey.down and newness is None:
+        lenient = frozenset()  # the absent relay may have what another now calls deleted
     return Readable(beside(wanted, [*expired, *holes]), lenient, planned)

@@ -538,6 +538,10 @@ class _Readers:
             return
         if not answer.answered:
             raise fault or SyncUnreachableError("no relay is left to try", where=", ".join(down))
+        # The plan has seen these messages, so one relay's word does not turn them into a hole.
+        is_owed = self._exact and strict and name not in self._lanes.lenient
+        if down and is_owed and (unseen := self._not_erased([Span(name, *x) for x in holes])):
+            raise fault or held_back(unseen, down)
         if down and not answer.passed and (fault or strict):
             raise fault or held_back([Span(name, *hole) for hole in holes], down)
         if strict and name not in self._lanes.lenient and (lost := self._lost(answer.forgotten())):
@@ -547,15 +551,19 @@ class _Readers:
 
     def _lost(self, unheld: list[Span]) -> list[Span]:
         """Return what all relays that answer have deleted, apart from erasures that may pass."""
-        if not unheld or not (self._several or self._options.pass_erasures):
-            return unheld
-        name = unheld[0].namespace
-        heads = self._heads(name)
-        if self._several:
+        if unheld and self._several:
+            name = unheld[0].namespace
+            heads = self._heads(name)
             gone = gone_upto([head.contiguous_seq for head in heads], len(heads))
             unheld = beside(unheld, [Span(name, gone + 1, MAX_I64)])
-        erased = (part for span in unheld for part in erased_by_any(span, heads))
-        return beside(unheld, erased) if self._options.pass_erasures else unheld
+        return self._not_erased(unheld)
+
+    def _not_erased(self, spans: list[Span]) -> list[Span]:
+        """Return some ranges of one lane without the erasures that may pass."""
+        if not (spans and self._options.pass_erasures):
+            return spans
+        heads = self._heads(spans[0].namespace)
+        return beside(spans, (part for span in spans for part in erased_by_any(span, heads)))
 
 
 def _without(served: Served, headers: set[bytes] | None) -> Served:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -45,7 +45,7 @@ from luxrelay.archive.source._late_contents import (
     offers_of,
     with_contests,
 )
-from luxrelay.archive.source._losses import held_back
+from luxrelay.archive.source._losses import held_back, refuse_loss
 from luxrelay.archive.source._outage import Outage, ResultT
 from luxrelay.archive.source._owners import OwnerPolicies
 from luxrelay.archive.source._partitions import (
@@ -55,22 +55,33 @@ from luxrelay.archive.source._partitions import (
     with_offers,
     with_policies,
 )
-from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
+from luxrelay.archive.source._planning import (
+    first_position,
+    newness_at_first,
+    unseen_starts,
+    warning_of_doubts,
+)
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position, Restart
 from luxrelay.archive.source._pyspark import (
+    READ_LIMITS,
     ReadLimit,
     ReadMaxRows,
     SupportsTriggerAvailableNow,
+    has_pyspark,
 )
 from luxrelay.archive.source._reading import Window
+from luxrelay.archive.source._replay import corrected, corrected_first, stored_count
+from luxrelay.archive.source._reporting import Reporter, backlog
 from luxrelay.archive.source._restarts import as_planned, current, view_of
 from luxrelay.archive.source._standings import standings_by_heads
 from luxrelay.archive.source._survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
     Span,
+    beside,
     described,
     end_offsets,
     lost_spans,
+    overlap,
     spans_between,
 )
 from luxrelay.archive.source.options import OUTAGE_MS, SourceOptions
@@ -147,7 +158,15 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
         self._left_out: list[str] = []  # the relays that the last planning has gone without
-        self._has_read = False
+        self._has_read = self._has_failed = False
+        self._first_size = 0
+        self._initial: dict[str, int] | None = None
+        self._reporter, self._unserved = Reporter(self._surveyor), Outage(options.outage_ms)
+        self._behind = self._notices = 0  # the lag; the batches that only had a new status
+        # The end of the last batch, and what it should have been.
+        self._correction: tuple[Position, Position] | None = None
+        # An older Spark does not say when its first batch is the only one.
+        self._may_be_only = not has_pyspark(READ_LIMITS)
 
     def initialOffset(self) -> dict[str, int]:  # noqa: N802  # PySpark's name
         """Return where the first run begins; Spark asks several times and keeps no answer.
@@ -155,10 +174,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         It does keep where a batch ends. So ``latest`` begins with an empty batch, from a mark to
         the heads of the first planning.
         """
-        self._first, self._planned = set(), False
-        if self._options.starting == "latest":
-            return dict(LATEST)
-        return self._outlast(self._first_offsets)
+        if self._initial is None or self._first is None:
+            self._first, self._planned = set(), False
+            is_latest = self._options.starting == "latest"
+            self._initial = LATEST if is_latest else self._outlast(self._first_offsets)
+        return dict(self._initial)
 
     def _first_offsets(self) -> dict[str, int]:
         survey = self._take_survey()
@@ -167,10 +187,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         require_known(self._options, survey.stated)
         self._first = set(survey.down)
         first, horizon = first_position(self._options, survey), self._surveyor.horizon
-        if survey.doubted and isinstance(self._options.starting, str):
+        unseen = unseen_starts(self._options, survey, first.lasts)
+        if (survey.doubted or unseen) and isinstance(self._options.starting, str):
             # Should the other relays confirm these deletions, they were before the query began.
             now_ms = horizon.now_ms if horizon else time.time_ns() // 1_000_000
-            first = replace(first, horizon_ms=now_ms)
+            first = replace(first, horizon_ms=now_ms, owed=tuple(unseen))
         return first.offset()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
@@ -180,7 +201,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def latestOffset(self, start: dict[str, int], limit: ReadLimit | None) -> dict[str, int]:  # noqa: N802
         """Return the end of the next micro-batch: ``start`` itself when nothing is new."""
         if self._planned:
-            self._first = None
+            self._first, self._first_size = None, 0
         if start == LATEST:
             survey = self._await_survey()
             with carried():
@@ -191,22 +212,20 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             newest = dated(newest, newest, survey)
             if horizon is not None:  # what relays have deleted by now is not a loss
                 newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
-            return self._with_contests(newest, newest, survey).offset()
+            self._reporter.unserved(newest, survey)
+            newest = self._with_contests(newest, newest, survey)
+            return self._with_status(Position(), newest, survey.down).offset()
         if start != self._parsed[0]:
             self._parsed = dict(start), self._position(start)
         begin = self._parsed[1]
-        if self._end:  # "nothing is new" would end such a run as a success
+        if self._correction and self._correction[0] == begin:
+            end = self._correction[1]
+        elif self._end or self._may_be_only:  # "nothing is new" would end such a run as a success
             end = self._outlast(lambda: self._next_of_run(begin, limit))
         else:
-            try:
-                end = self._next(begin, limit)
-            except SyncUnreachableError as error:
-                # Spark asks again; meanwhile the query can be stopped, and other sources go on.
-                with carried():
-                    self._outage.pause(error)
-                return start
-            self._outage.end()
-        if end == begin:
+            end = self._next_of_stream(begin, limit)
+        self._may_be_only = False
+        if end is begin:
             return start
         self._proposed = end.offset(), end
         return dict(self._proposed[0])
@@ -216,24 +235,71 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         known = (position for each, position in (self._parsed, self._proposed) if each == offset)
         return next(known, None) or Position.parse(offset)
 
+    def _next_of_stream(self, start: Position, limit: ReadLimit | None) -> Position:
+        """Return the end of the next batch in a query that keeps running."""
+        if self._unserved.is_over:
+            self._resting.clear()  # the relay may be back
+        try:
+            end, survey = self._next(start, limit)
+        except SyncUnreachableError as error:
+            # Spark asks again; meanwhile the query can be stopped, and other sources go on.
+            with carried():
+                self._outage.pause(error)
+            return self._with_status(start, start, {*self._surveyor.faults, *self._resting})
+        self._outage.end()
+        if unserved := self._unserved_topics(start, survey):
+            with carried():
+                self._unserved.note(unserved)  # the other topics go on meanwhile
+        else:
+            self._unserved.end()
+        return self._with_status(start, end, survey.down)
+
     def _next_of_run(self, start: Position, limit: ReadLimit | None) -> Position:
-        """Return `_next` in a run that is to end, which a slow relay must not leave empty."""
-        if self._left_out and not self._has_read:  # an earlier attempt has failed
+        """Return the same in a run that is to end, which an absent relay must not cut short."""
+        if self._has_failed:
             self._resting.clear()
-            self._end = self._take_survey()
-        end = self._next(start, limit)
-        if not (self._has_read or _has_rows(start, end)):
+            if self._end:
+                self._fix_end()
+        self._has_failed = False
+        end, survey = self._next(start, limit)
+        self._has_failed, has_rows = True, _has_rows(start, end)
+        if not (self._has_read or has_rows):
             self._surveyor.refuse_stalled(self._left_out, end.lasts)
-        self._left_out = []
+        # A relay that has returned since the end was fixed has not been read either.
+        unserved = self._unserved_topics(start, self._end or survey)
+        unserved = unserved or self._unserved_topics(start, survey)
+        end = self._with_status(start, end, survey.down)
+        if unserved and (end is start or not self._end):  # all else has been read by then
+            raise unserved
+        self._has_failed = False
         return end
 
-    def _next(self, start: Position, limit: ReadLimit | None) -> Position:
+    def _unserved_topics(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        if self._options.deliver == "tasks":  # an archive that stops loses the other topics too
+            return None
+        error = self._reporter.unserved(start, survey)
+        return error if self._options.fail_on_data_loss else None
+
+    def _with_status(self, start: Position, end: Position, down: Collection[str]) -> Position:
+        """Return the end of a batch with the stream's status; ``start`` itself for no batch."""
+        has_batch = end is not start and end != start
+        # A relay that comes and goes must not keep a run from ending.
+        if self._options.deliver == "tasks" or (self._end and self._notices and not has_batch):
+            return end if has_batch else start
+        status = self._reporter.status(start.status, down, time.time_ns() // 1_000_000)
+        status = replace(status, behind=self._behind, planned=self._first_size if has_batch else 0)
+        if not self._reporter.is_due(start.status, status, time.monotonic(), has_batch=has_batch):
+            return start
+        self._notices += not has_batch
+        return replace(end, status=status)
+
+    def _next(self, start: Position, limit: ReadLimit | None) -> tuple[Position, Survey]:
         options, idle = (
             self._options,
             self._idle if self._idle and self._idle.start is start else None,
         )
         if not idle and self._surveyor.keep(start.matching(options.pattern_texts)) and self._end:
-            self._end = self._take_survey()  # it was fixed before Spark named the start
+            self._fix_end()  # it was fixed before Spark named the start
         listed = self._end or self._take_survey()
         self._watch(listed, start)
         if idle and idle.listed is listed:
@@ -241,7 +307,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         else:
             end, survey = self._advance(start, listed, limit)
         end = self._kept_up(start, self._with_contests(start, end, survey), survey)
-        return end if end == start else replace(end, policies=self._policies(start, end, survey))
+        if end != start:
+            end = replace(end, policies=self._policies(start, end, survey))
+        return end, survey
 
     def _policies(self, start: Position, end: Position, survey: Survey) -> Mapping[str, int]:
         """Learn the owners' policies for a batch with rows; return the versions for its end."""
@@ -253,7 +321,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             return saved
         began = time.monotonic()
         with carried():
-            versions = self._owners.refresh([*survey.down, *self._resting], saved)
+            versions = self._owners.refresh([*survey.down, *self._resting], saved, end.status.away)
         self._rest(self._owners.faults, began)
         return versions
 
@@ -287,7 +355,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
         end = dated(begin, end, survey)
         if options.deliver == "rows":  # `ingest` has its audit
-            end = with_gone(end, survey)
+            end, self._behind = with_gone(end, survey), backlog(survey.reach, end.lasts)
+            if self._first is not None and options.starting == "earliest":
+                self._first_size = stored_count(begin, end, survey)
         settled = end == start and not start.owed and not spans_between(start.lasts, target)
         self._idle = (
             _Idle(start, listed, survey) if settled and survey.down == listed.down else None
@@ -372,7 +442,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
         """Fix the end of this run at the current heads."""
-        self._end = self._await_survey()
+        self._outlast(self._fix_end)
+
+    def _fix_end(self) -> None:
+        self._end = self._take_survey()
 
     def partitions(self, start: dict[str, int], end: dict[str, int]) -> list[InputPartition]:
         """Return the tasks of a micro-batch; the same sequences each time it is planned."""
@@ -380,9 +453,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start == LATEST:
             return []
         before, after = self._position(start), self._position(end)
+        if self._first is not None and after.status.planned and after is not self._proposed[1]:
+            return self._outlast(lambda: self._first_tasks_again(after))
         if not _has_rows(before, after):
             return []
-        self._has_read = True
         return self._outlast(lambda: self._tasks(before, after))
 
     def with_restarts(self, start: dict[str, int], end: dict[str, int]) -> dict[str, int]:
@@ -404,9 +478,19 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
                 found[name] = Restart(after.lasts[name])
         return replace(after, restarts={**after.restarts, **found}).offset()
 
+    def _first_tasks_again(self, end: Position) -> list[InputPartition]:
+        self._resting.clear()
+        options, survey = self._options, self._take_survey()
+        start, self._first = first_position(options, survey), set(survey.down)
+        right = corrected_first(options, start, end, survey, self._surveyor.faults)
+        tasks = self._tasks(start, end)
+        self._correction = (end, right) if right != end else None
+        return tasks
+
     def _tasks(self, start: Position, end: Position) -> list[InputPartition]:
         # The batch's end is fixed; only which relays hold its messages can still change.
         options, begin = self._options, start.restarted(end.restarts)
+        self._has_read = True
         spans, windows = end.new_since(begin), windows_of(begin)
         self._surveyor.keep(end.matching(options.pattern_texts))
         survey = self._take_survey()
@@ -439,6 +523,15 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)
             tasks[0].planned = tasks[0].planned._replace(dates=tuple(dates))
         tasks += tasks_of(options, survey, late, None)
+        if options.deliver == "rows":
+            copied = [Span(name, seq, seq) for name, seq in copies]
+            deleted = beside(overlap(self._deleted(begin, survey), spans), copied) if exact else []
+            refuse_loss(options, survey, deleted)
+            asked = [span for task in tasks for span in task.spans]
+            right = corrected(
+                begin, end, survey, newness, asked=asked, kept=copied, deleted=deleted, exact=exact
+            )
+            self._correction = (end, right) if right != end else None
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]

@@ -21,16 +21,17 @@ from luxrelay.archive.source._agreement import (
     erased_by_all,
     erased_by_any,
 )
-from luxrelay.archive.source._asking import Faults, no_relay_answers
+from luxrelay.archive.source._asking import Faults, is_refusal, no_relay_answers
 from luxrelay.archive.source._client import is_busy, last_fault
 from luxrelay.archive.source._listing import Listing
+from luxrelay.archive.source._outage import FINAL_REFUSAL
 from luxrelay.archive.source._proofs import Prover
 from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import Reach, Span, head_seq, union_reach
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import SURVEY_THREADS
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import ArchiveArgumentError, SyncUnreachableError
+from luxrelay.errors import ArchiveArgumentError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 from luxrelay.sync.rpc.faults import is_timeout
@@ -168,6 +169,16 @@ class Surveyor:
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.options,)
 
+    @property
+    def denied(self) -> dict[str, frozenset[bytes]]:
+        """The named topics that each relay's token does not allow, for the relays with any."""
+        return {relay: each.denied for relay, each in self._listings.items() if each.denied}
+
+    def causes(self, relays: Iterable[str]) -> Faults:
+        """Return why some relays are left out, also those that the last survey has not asked."""
+        found = ((x, self.faults.get(x) or last_fault(self.options, x)) for x in relays)
+        return {relay: fault for relay, fault in found if fault}
+
     def keep(self, lanes: AbstractSet[str]) -> bool:
         """Keep selecting the topics of lanes that a pattern has matched before.
 
@@ -202,7 +213,12 @@ class Surveyor:
         self._stated = {x: held for x, held in self._stated.items() if x not in self.faults}
         answering = {relay: each for relay, each in asked.items() if relay not in self.faults}
         if not answering:
-            raise no_relay_answers(self.faults)
+            # A token that can be renewed is refused with another class, and `Outage` waits for it.
+            final = [x for x in faults if isinstance(x, SyncRemoteError) and is_refusal(x)]
+            error = no_relay_answers(self.faults)
+            if len(final) == len(self.options.relays):
+                error = SyncUnreachableError(error.what, where=error.where, hint=FINAL_REFUSAL)
+            raise error
         if self.options.patterns and not any(x.knows_names for x in self._listings.values()):
             raise ArchiveArgumentError(
                 "no relay knows the names of topics, so a pattern can match none",

@@ -35,10 +35,8 @@ from luxrelay.archive.source._batch_reader import FilteringBatchReader, RelayBat
 from luxrelay.archive.source._columns import UNWRAPPED, chosen_columns, offered_columns
 from luxrelay.archive.source._older_stream import OlderStreamReader
 from luxrelay.archive.source._pyspark import (
-    FILTERS,
     READ_LIMITS,
     has_pyspark,
-    require_pyspark,
 )
 from luxrelay.archive.source._stream_reader import (
     REST_MAX_S,
@@ -110,9 +108,13 @@ class LuxRelaySource(DataSource):
         """Return a batch reader of everything that the relays have now."""
         options = self._options_for(schema)
         if options.push_filters:
-            require_pyspark(FILTERS, "pushFilters", "leave the option out; Spark then filters")
-        kind = FilteringBatchReader if options.push_filters else RelayBatchReader
-        return kind(options, chosen_columns(options, schema))
+            # Spark 4.1 to 4.3 use one scan's plan for all scans of a DataFrame, so a union or a
+            # later query would get the rows of another filter.
+            _LOG.warning(
+                "source luxrelay: pushFilters has no effect, because it could return wrong rows;"
+                " narrow the read with namespaces, startingOffsets and endingOffsets"
+            )
+        return RelayBatchReader(options, chosen_columns(options, schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
         """Return a streaming reader."""

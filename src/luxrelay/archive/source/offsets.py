@@ -46,6 +46,7 @@ _OF_POSITION: Final = re.compile(
     r"lost|horizon|complete|missed:[0-9]{1,20}|(at|gone|scope|left):[0-9a-f]{40}|pattern:(?s:.+)"
     r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
     r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}|policy:[0-9a-f]{40}:[0-9a-f]{40}"
+    r"|behind|resolved|planned|(away|refused|served:[0-9a-f]{40}):\S+"
 )
 """The other keys of a stream's offset (`_position`), which users copy into options."""
 
@@ -116,37 +117,6 @@ class Reach:
     def earliest(self) -> int:
         """Lowest sequence that a relay still holds; ``last + 1`` when none holds anything."""
         return self.held[0][0] if self.held else self.last + 1
-
-
-@dataclass(frozen=True, slots=True)
-class Wanted:
-    """The namespaces and sequences that the pushed-down filters of a batch read select."""
-
-    namespaces: frozenset[bytes] | None = None
-    """Only these; None for all."""
-    first: int = 0
-    """From this sequence on."""
-    last: int = MAX_I64
-    """Up to this one."""
-
-    def among(self, namespaces: Iterable[bytes]) -> Wanted:
-        """Return what is wanted of these namespaces only."""
-        named = frozenset(namespaces)
-        both = named if self.namespaces is None else self.namespaces & named
-        return Wanted(both, self.first, self.last)
-
-    def between(self, first: int, last: int) -> Wanted:
-        """Return what is wanted within these bounds only, both included."""
-        return Wanted(self.namespaces, max(self.first, first), min(self.last, last))
-
-    def cut(self, spans: Iterable[Span]) -> list[Span]:
-        """Return what of ``spans`` is wanted."""
-        kept = []
-        for span in spans:
-            first, last = max(span.first, self.first), min(span.last, self.last)
-            if first <= last and (self.namespaces is None or span.namespace in self.namespaces):
-                kept.append(Span(span.namespace, first, last))
-        return kept
 
 
 def parse_offsets(value: object) -> Offsets:
@@ -329,6 +299,11 @@ def beside(spans: Iterable[Span], others: Iterable[Span]) -> list[Span]:
         for name, ranges in _by_namespace(spans).items()
         for each in minus(ranges, taken.get(name, ()))
     ]
+
+
+def overlap(spans: Sequence[Span], others: Iterable[Span]) -> list[Span]:
+    """Return what of ``spans`` lies in one of ``others``, as `joined` does."""
+    return beside(spans, beside(spans, others))
 
 
 def _by_namespace(spans: Iterable[Span]) -> dict[bytes, list[tuple[int, int]]]:

@@ -116,7 +116,7 @@ class SourceOptions:
     """``timeType``: ``received_at`` and ``expires_at`` as Unix milliseconds (``bigint``) or as
     ``timestamp``."""
     push_filters: bool = False
-    """``pushFilters``: a batch read takes over filters on namespace and sequence."""
+    """``pushFilters``: accepted, with a warning that it has no effect."""
     tls_ca: str = ""
     """``tlsCa``: a PEM file with the authority of the relays; TLS is spoken when any of the three
     is given. The files are read where tasks run. Each option that names a file may instead be a
@@ -160,6 +160,8 @@ class SourceOptions:
     """``owners``: topics, each with the address of the owner whose policy says who may write."""
     bytes_max: int = _BATCH_BYTES
     """``maxBytesPerTrigger``: bytes of a micro-batch, which always has at least one message."""
+    include_refused: bool = False
+    """``includeRefused``: keep the rows that ``owners`` refuses, with the column ``refused``."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -241,6 +243,8 @@ def _check_files(given: Mapping[str, str], relays: tuple[str, ...]) -> None:
 
 def _check_owners(options: SourceOptions) -> None:
     """Refuse an owner that would check nothing."""
+    if options.include_refused and not options.owners:
+        raise _wrong("includeRefused", "true", "it with the option owners")
     for name, _ in options.owners:
         is_matched = "*" not in name and any(each.matches(name) for each in options.patterns)
         if not (is_matched or name in options.topics):
@@ -510,6 +514,7 @@ _TABLE: Final = (
     ("rows", _ChoiceOption("rows", ("raw", *_VERIFIED))),
     ("boundNetwork", _network),
     ("owners", _owners),
+    ("includeRefused", _Flag("include_refused")),
     ("maxRowsPerTrigger", _Number("rows_max", ROWS_MAX)),
     ("maxBytesPerTrigger", _size),
     ("readMode", _ChoiceOption("read_mode", ("all", "any"))),

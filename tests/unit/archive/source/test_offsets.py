@@ -10,7 +10,6 @@ from luxrelay.archive.source.offsets import (
     LEAP_MAX,
     Reach,
     Span,
-    Wanted,
     advance,
     end_offsets,
     expired_spans,
@@ -201,14 +200,3 @@ def test_what_a_relay_still_expects_has_not_expired() -> None:
     assert expired_spans([Span(A, 2, 9), Span(B, 1, 1)], reach) == [Span(A, 2, 3)]
     for other in ([View(A, 7, 0, 9)], []):
         assert expired_spans([Span(A, 2, 9)], union_reach([[View(A, 7, 3, 9)], other])) == []
-
-
-def test_filters_narrow_a_read() -> None:
-    """Namespaces are intersected, bounds tightened, and nothing outside is read (push-down)."""
-    spans = [Span(A, 1, 10), Span(B, 5, 6)]
-    wanted = Wanted().among([A, B]).among([A]).between(0, 8).between(3, MAX_I64)
-
-    assert wanted.cut(spans) == [Span(A, 3, 8)]
-    assert Wanted().cut(spans) == spans
-    assert Wanted().between(11, MAX_I64).cut(spans) == []
-    assert Wanted().among([]).cut(spans) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pyspark
 import pytest
+from pyspark.sql.datasource import EqualTo
 from pyspark.sql.streaming.datasource import ReadMaxRows
 from pyspark.sql.types import StructType
 
@@ -98,6 +99,16 @@ def test_an_end_that_was_planned_before_the_checkpoint_was_named_is_refused(memo
         reader.partitions({NS.hex(): 3}, {NS.hex(): 3})
 
 
+@pytest.mark.parametrize("version", ["4.0.1", "4.1.0", "4.2.1", "4.3.0"])
+def test_no_filter_is_pushed_where_scans_share_their_plan(monkeypatch, caplog, version):
+    monkeypatch.setattr(pyspark, "__version__", version)
+    reader = LuxRelaySource({"relays": "a:1", "pushFilters": "true"}).reader(StructType())
+    filters = [EqualTo(("seq",), 2)]
+
+    assert list(reader.pushFilters(filters)) == filters
+    assert "pushFilters has no effect" in caplog.text
+
+
 def test_starting_offsets_hold(memory_relays, forge):
     for relay in ("a:1", "b:1"):
         memory_relays.put(relay, forge(NS, 1))
@@ -113,9 +124,7 @@ def test_starting_offsets_hold(memory_relays, forge):
 
 
 def test_what_is_lacking_names_both_versions(monkeypatch, tmp_path):
-    filtering = LuxRelaySource({"relays": "a:1", "pushFilters": "true"})
     for needed, use in (
-        ("4.1", lambda: filtering.reader(StructType())),
         ("4.2", lambda: SegmentSource({"path": str(tmp_path)}).streamReader(StructType())),
         ("4.2", ArchiveSession),
         ("4.2", lambda: ArchiveSession.attach(None)),

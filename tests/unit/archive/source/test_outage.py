@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from pyspark.sql.streaming.datasource import ReadAllAvailable
@@ -17,6 +18,7 @@ from luxrelay.sync import WireMessage
 
 NS = b"n" * 20
 START, END = {NS.hex(): 0}, {NS.hex(): 5}
+FIRST_END = END | {"planned": 5}
 
 
 class Clock:
@@ -63,8 +65,8 @@ def test_an_idle_stream_reports_nothing_new_and_goes_on(clock: Clock) -> None:
     for back_at in (200, 400):
         clock.relays.down, clock.back_at = {"a:1"}, back_at
         while clock.relays.down:
-            assert stream.latestOffset(START, ReadAllAvailable()) == START
-        assert stream.latestOffset(START, ReadAllAvailable()) == END
+            assert stream.latestOffset(START, ReadAllAvailable()) == START | {"away:a:1": ANY}
+        assert stream.latestOffset(START, ReadAllAvailable()) == FIRST_END
 
 
 def test_a_long_outage_ends_the_stream(clock: Clock) -> None:
@@ -93,7 +95,7 @@ def test_available_now_waits_and_does_not_end_early(clock: Clock) -> None:
     stream = started(relays="a:1,b:1")
     stream.prepareForTriggerAvailableNow()
     clock.relays.down = {"a:1", "b:1"}
-    assert stream.latestOffset(START, ReadAllAvailable()) == END
+    assert stream.latestOffset(START, ReadAllAvailable()) == FIRST_END
     clock.relays.down, clock.back_at = {"a:1", "b:1"}, 400
     assert stream.partitions(START, END)
 

@@ -1,0 +1,109 @@
+"""Decides whether a read can do without the relays that are away. Pure.
+
+It can while some relay that answers serves each topic that the read names or has read. Relays do
+not say which topics they get, so a relay serves a topic if it lists one of its lanes.
+
+Relays also stop listing a quiet topic. A stream therefore keeps in its offsets which relays have
+had each named topic or pattern. Of the other topics, which may be thousands, it keeps only those
+that some relay lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from collections.abc import Set as AbstractSet
+from typing import Final
+
+from luxrelay.archive.source._asking import Faults
+from luxrelay.archive.source._status import Servers
+from luxrelay.archive.source._survey import Survey
+from luxrelay.archive.source.offsets import head_seq
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import SyncUnreachableError
+
+_ANY: Final = frozenset({"*"})
+"""No relay had the topic when all of them answered, so any of them may get it."""
+
+
+class Coverage:
+    """Which relays serve which topics in one survey.
+
+    Args:
+        options: What the read names.
+        survey: The heads of the relays that answer.
+        denied: The named topics that each relay's token does not allow.
+
+    """
+
+    def __init__(
+        self, options: SourceOptions, survey: Survey, denied: Mapping[str, AbstractSet[bytes]]
+    ) -> None:
+        self._options, self._survey, self._denied = options, survey, denied
+        self._listing: dict[str, set[str]] = {}
+        self._stored: set[str] = set()
+        for relay, heads in survey.stated.items():
+            for head in filter(head_seq, heads):
+                topic = (head.namespace_id if options.namespaces else head.parent_id).hex()
+                self._listing.setdefault(topic, set()).add(relay)
+                if head.earliest_seq and (options.scope or head.parent_id != head.namespace_id):
+                    self._stored.add(topic)
+        self._patterns = {topic_namespace(x.text).hex(): x for x in options.patterns}
+        names = {x: survey.topics.get(bytes.fromhex(x)) for x in self._listing}
+        for key, pattern in self._patterns.items():
+            matched = [x for x, name in names.items() if name and pattern.matches(name)]
+            self._listing[key] = {relay for topic in matched for relay in self._listing[topic]}
+        self._named = {parent.hex() for parent in options.parents} | self._patterns.keys()
+
+    def servers(self, saved: Servers) -> Servers:
+        """Return what a stream keeps after this survey."""
+        found, options = {}, self._options
+        selected = options.scope or self._named | self._stored | saved.keys()
+        for topic in selected if len(options.relays) > 1 else ():
+            before, absent = saved.get(topic, frozenset()), self._absent(topic)
+            listing = self._listing.get(topic, set())
+            if topic in self._named:
+                known = before.intersection(options.relays) | listing
+                found[topic] = known or (before & _ANY if self._survey.down else _ANY)
+            elif (before or topic in self._stored) and listing != self._survey.stated.keys():
+                found[topic] = before & absent | listing
+            elif absent and before:
+                found[topic] = before | listing
+        return {topic: relays for topic, relays in found.items() if relays}
+
+    def unserved(self, servers: Servers, faults: Faults) -> SyncUnreachableError | None:
+        """Return the error for the topics that only absent relays may have, if there are any."""
+        lacking = {}
+        for topic in self._named | servers.keys():
+            absent, known = self._absent(topic), servers.get(topic, frozenset())
+            # A token that denies a topic which its relay never had is no fault.
+            is_lacking = known <= absent if known else bool(self._survey.down)
+            if not self._listing.get(topic) and (is_lacking or len(absent) == self._survey.listed):
+                lacking[self._text(topic)] = known & absent or absent
+        if not lacking:
+            return None
+        first = min(lacking)
+        more = f" and {len(lacking) - 1} more" if len(lacking) > 1 else ""
+        return not_served(first + more, lacking[first], faults)
+
+    def _absent(self, topic: str) -> frozenset[str]:
+        denying = (x for x, topics in self._denied.items() if bytes.fromhex(topic) in topics)
+        return frozenset((*self._survey.down, *denying))
+
+    def _text(self, topic: str) -> str:
+        if topic in self._patterns:
+            return f"a topic of {self._patterns[topic].text!r}"
+        return f"the topic {self._survey.topics.get(bytes.fromhex(topic), topic)!r}"
+
+
+def not_served(subject: str, relays: Collection[str], faults: Faults) -> SyncUnreachableError:
+    """Return the error for something that only these relays may have."""
+    causes = (
+        faults[relay].what if relay in faults else "the token does not allow the topic"
+        for relay in sorted(relays)
+    )
+    return SyncUnreachableError(
+        f"no relay that can be read serves {subject}: {'; '.join(dict.fromkeys(causes))}",
+        where=", ".join(sorted(relays)),
+        hint="bring the relay back or renew its token; failOnDataLoss=false reads on without it",
+    )

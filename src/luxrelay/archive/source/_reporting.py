@@ -1,0 +1,79 @@
+"""Keeps the status in a stream's offsets current (`_status`)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Final
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._absence import Coverage
+from luxrelay.archive.source._asking import is_refusal
+from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._status import Servers, Status
+from luxrelay.archive.source._survey import Survey, Surveyor
+from luxrelay.archive.source.offsets import Reach, end_offsets
+from luxrelay.errors import SyncUnreachableError
+
+_LAG_EVERY_S: Final = 10.0
+"""A change of the lag alone makes an empty micro-batch at most this often."""
+
+
+class Reporter:
+    """Follows the plannings of one stream; pickles as its surveyor."""
+
+    def __init__(self, surveyor: Surveyor) -> None:
+        self._surveyor = surveyor
+        self._covered: Survey | None = None
+        self._servers: Servers | None = None
+        self._unserved: SyncUnreachableError | None = None
+        self._reported_at: float | None = None
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._surveyor,)
+
+    def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        """Learn who serves which topic, and return the error for those that nobody does."""
+        surveyor, options = self._surveyor, self._surveyor.options
+        if survey is not self._covered and survey.listed > 1:
+            if self._servers is None:
+                # With other patterns, the name of a saved topic may be unknown and not match.
+                is_kept = not options.patterns or start.matching(options.pattern_texts)
+                is_same = start.patterns == options.pattern_texts
+                self._servers = start.status.servers if is_kept or is_same else {}
+            coverage = Coverage(options, survey, surveyor.denied)
+            self._covered, self._servers = survey, coverage.servers(self._servers)
+            self._unserved = coverage.unserved(self._servers, surveyor.causes(survey.down))
+        return self._unserved
+
+    def status(self, before: Status, down: Collection[str], now_ms: int) -> Status:
+        """Return the next status, with the relays that are away now."""
+        servers = before.servers if self._servers is None else self._servers
+        refused = {x for x, fault in self._surveyor.causes(down).items() if is_refusal(fault)}
+        # A partner's token need not allow the reader's own topics, which that relay never served.
+        for relay, topics in self._surveyor.denied.items():
+            if any(relay in servers.get(topic.hex(), {relay}) for topic in topics):
+                refused.add(relay)
+        away = {relay: before.away.get(relay, now_ms) for relay in {*down, *refused}}
+        return replace(before, away=away, refused=frozenset(refused), servers=servers, planned=0)
+
+    def is_due(self, before: Status, status: Status, now: float, *, has_batch: bool) -> bool:
+        """Return whether to write a status: Spark saves and shows an offset only with a batch."""
+        if self._reported_at is None:
+            self._reported_at = now
+        due = (
+            has_batch
+            or (status.away, status.refused) != (before.away, before.refused)
+            or (status.behind != before.behind and now - self._reported_at >= _LAG_EVERY_S)
+        )
+        if due:
+            self._reported_at = now
+        return due
+
+
+def backlog(reach: Mapping[str, Reach], lasts: Mapping[str, int]) -> int:
+    """Return how many sequences the relays have above some offsets."""
+    ahead = {name: each for name, each in reach.items() if each.last > lasts.get(name, 0)}
+    ends = end_offsets(ahead, lasts).items()
+    counts = (max(0, last - max(lasts.get(x, 0), ahead[x].earliest - 1)) for x, last in ends)
+    return min(sum(counts), MAX_I64)

@@ -1,0 +1,56 @@
+"""The keys of a stream's offset that describe its state, and select no message. Pure.
+
+A source written in Python cannot report metrics, but Spark shows its offsets in a query's progress.
+
+    away:<relay>              since when the relay has not answered
+    refused:<relay>           the same, if it refuses the token, also for a single topic
+    behind                    messages that relays have above the offset
+    resolved                  with ``waitForResolved``: the time before which rows are delivered
+    served:<topic>:<relay>    0; the relay has had the topic (`_absence`)
+    planned                   in a query's first offset: the messages of its batch (`_replay`)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+Servers = Mapping[str, frozenset[str]]
+"""The relays that have had each topic, by its id as hex."""
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The state of a stream when it planned a batch."""
+
+    away: Mapping[str, int] = field(default_factory=dict)
+    refused: frozenset[str] = frozenset()
+    """Those of ``away`` that refuse the token."""
+    behind: int = 0
+    resolved_ms: int = 0
+    servers: Servers = field(default_factory=dict)
+    planned: int = 0
+
+    @classmethod
+    def parse(cls, offset: Mapping[str, int]) -> Status:
+        """Return the status in a checked offset."""
+        away, refused, servers = dict[str, int](), set[str](), dict[str, frozenset[str]]()
+        for key in (x for x in offset if x.startswith(("away:", "refused:", "served:"))):
+            kind, _, rest = key.partition(":")
+            if kind == "served":
+                topic, _, relay = rest.partition(":")
+                servers[topic] = servers.get(topic, frozenset()) | {relay}
+                continue
+            away[rest] = offset[key]
+            if kind == "refused":
+                refused.add(rest)
+        behind, resolved_ms, planned = (offset.get(x, 0) for x in ("behind", "resolved", "planned"))
+        return cls(away, frozenset(refused), behind, resolved_ms, servers, planned)
+
+    def entries(self) -> dict[str, int]:
+        """Return its part of an offset."""
+        numbers = {"behind": self.behind, "resolved": self.resolved_ms, "planned": self.planned}
+        keys = {key: number for key, number in numbers.items() if number}
+        for relay, since_ms in self.away.items():
+            keys[f"{'refused' if relay in self.refused else 'away'}:{relay}"] = since_ms
+        return keys | {f"served:{x}:{y}": 0 for x, relays in self.servers.items() for y in relays}

@@ -1,0 +1,200 @@
+"""A relay that is away, and messages that are gone, never look like "no data"; needs no JVM."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+from planned_stream import PlannedStream, batch
+
+from luxrelay.archive import stream_status
+from luxrelay.archive.source import _outage, _stream_reader
+from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
+
+from .test_source_beside_liar import (  # noqa: F401  world is a fixture
+    SELECTIONS,
+    TTL_MS,
+    A,
+    B,
+    said,
+    world,
+)
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.slow
+LENIENT = {"failOnDataLoss": "false"}
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    """The clock of outages; each pause takes 100 s, and then calls ``meanwhile``."""
+
+    def sleep(_):
+        made.now += 100
+        made.meanwhile()
+
+    made = SimpleNamespace(now=0, monotonic=lambda: made.now, sleep=sleep, meanwhile=lambda: None)
+    monkeypatch.setattr(_outage, "time", made)
+    return made
+
+
+def with_partner(world, **options):
+    """Return a stream that has read one topic at its own relay, and one at a partner's."""
+    world.publish(A, 1, at=[world.honest])
+    world.publish(B, 1, at=[world.behind])
+    stream = PlannedStream(world.options(**options))
+    assert len(stream.run()) == 2
+    world.publish(A, 2, at=[world.honest])
+    world.publish(B, 2, at=[world.behind])
+    return stream
+
+
+def available_now(stream):
+    reader = stream.reader()
+    reader.prepareForTriggerAvailableNow()
+    return stream.run(reader=reader)
+
+
+@pytest.mark.parametrize("selection", SELECTIONS, ids=str)
+def test_a_topic_that_no_relay_serves_fails_the_stream_after_the_timeout(world, clock, selection):
+    stream, partner = with_partner(world, **selection), world.liar.address
+    world.lie("refuses the token")
+    reader = stream.reader()
+    assert stream.run(reader=reader) == said(A, 2)
+    assert stream.status.away == {partner: world.honest.now_ms}
+    assert stream.status.refused == {partner}
+
+    clock.now = 300
+    with pytest.raises(SyncUnreachableError, match=r"serves the topic.*UNAUTHENTICATED"):
+        stream.run(reader=reader)
+    assert available_now(PlannedStream(stream.options | LENIENT, stream.offset)) == []
+    world.lie()
+    assert (stream.run(), stream.status.away) == (said(B, 2), {})
+
+
+def test_a_run_that_is_to_end_reads_the_rest_and_waits_for_that_topic(world, clock, monkeypatch):
+    stream = with_partner(world, topicPattern="/fleet/*")
+    world.lie("unavailable")
+    with pytest.raises(SyncUnreachableError, match="retried for 300 s"):
+        available_now(stream)
+    with monkeypatch.context() as older:
+        older.setattr("pyspark.__version__", "4.1.0")
+        (reader := stream.reader()).partitions(stream.offset, stream.offset)
+        with pytest.raises(SyncUnreachableError, match="retried for 300 s"):
+            reader.latestOffset()
+
+    clock.meanwhile = world.lie
+    assert available_now(stream) == said(B, 2)
+
+
+@pytest.mark.parametrize("selection", SELECTIONS, ids=str)
+def test_a_dead_relay_of_a_cluster_fails_nothing_however_quiet_the_topics(world, selection):
+    stream = world.begun(outageTimeoutMs=0, **selection)
+    world.lie("unavailable")
+    stream.run()
+    since_ms = world.honest.now_ms
+
+    world.wait(30 * 86_400_000)
+
+    assert available_now(stream) == []
+    assert (stream.status.away, stream.status.refused) == ({world.liar.address: since_ms}, set())
+
+
+def test_a_refusal_that_no_new_token_can_end_fails_at_once(world, clock):
+    stream = world.begun(relays=world.liar.address)
+    stream.run(reader=(reader := stream.reader()))
+    world.lie("refuses the token")
+
+    with pytest.raises(SyncUnreachableError, match="UNAUTHENTICATED"):
+        stream.run(reader=reader)
+    assert clock.now == 0
+
+
+def test_a_stream_still_waits_for_a_first_message_when_a_relay_dies(world):
+    stream = PlannedStream(world.options(topics=A, failOnUnknown="false", outageTimeoutMs=0))
+    stream.run()
+    world.lie("unavailable")
+
+    assert stream.run() == []
+
+
+@pytest.mark.parametrize("selection", [{"topics": B}, {"topicPattern": "/fleet/*"}, {}], ids=str)
+def test_a_batch_read_is_not_empty_because_a_relay_is_away(world, clock, selection):
+    world.publish(A, 1, at=[world.honest])
+    world.wait(TTL_MS + 60_000)
+    world.publish(B, 1, at=[world.behind])
+    world.lie("unavailable")
+
+    with pytest.raises(SyncUnreachableError, match="no relay that can be read serves"):
+        batch(world.options(**selection))
+    assert batch(world.options(**selection, **LENIENT)) == []
+    clock.meanwhile = world.lie
+    assert batch(world.options(**selection, outageTimeoutMs=200_000)) == said(B, 1)
+
+
+def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
+    world.publish(A, 1, 2, at=[world.behind])
+    world.publish(A, 3)
+    world.lie("unavailable")
+    stream = PlannedStream(world.options(topics=A))
+    assert (stream.run(), stream.status.missing) == (said(A, 3), 2)
+
+    world.lie()
+    assert (stream.run(), stream.status.missing) == (said(A, 1, 2), 0)
+
+
+def test_an_interrupted_first_batch_waits_for_the_relay_with_its_start(world, clock):
+    world.publish(A, 1, 2, at=[world.behind])
+    world.publish(A, 3)
+    stream = PlannedStream(world.options(topics=A))
+    end = stream.plan()
+    world.lie("unavailable")
+    clock.meanwhile = world.lie
+
+    assert stream.replay(end) == said(A, 1, 2, 3)
+
+
+@pytest.mark.parametrize("case", ["later batch", "first batch", "partly counted", "only carrier"])
+def test_what_expires_from_an_interrupted_batch_fails_or_is_counted_once(world, case):
+    at = [world.behind] if case == "only carrier" else None
+    stream = PlannedStream(world.options(topics=A))
+    world.publish(A, 1, at=at)
+    read = [] if case == "first batch" else stream.run()
+    world.publish(A, 2, at=at)
+    world.wait(TTL_MS + 60_000 if case == "partly counted" else 1)
+    world.publish(A, 3, 4, at=at)
+    world.wait(TTL_MS // 2)
+    world.publish(A, 5, at=at)
+    end = stream.plan()
+    world.wait(TTL_MS // 2 + 60_000)
+
+    with pytest.raises(ArchiveError, match="were deleted from the relays"):
+        stream.replay(end)
+    accepting = PlannedStream(stream.options | LENIENT, stream.offset)
+    assert accepting.replay(end) == said(A, 5)
+    stream.offset = accepting.offset
+    assert (stream.run(), stream.status.lost) == ([], 4 - len(read))
+
+
+def test_the_lag_falls_with_each_batch_and_rises_while_a_lane_waits(world):
+    world.publish(A, *range(1, 6))
+    stream = PlannedStream(world.options(maxRowsPerTrigger=2, holePatienceMs=60_000))
+    reader = stream.reader()
+    stream.run(reader.getDefaultReadLimit(), reader)
+    assert [PlannedStream({}, end).status.lag for _, end in stream.batches] == [3, 1, 0]
+
+    world.publish(A, 7, 8)
+    _stream_reader.time.monotonic = lambda: 10.0  # the world's clock
+    assert (stream.run(reader=reader), stream.status.lag) == ([], 3)
+
+
+def test_the_status_sums_our_sources_and_ignores_others():
+    ours = [{"behind": 2, "away:[::1]:9641": 9}, {"behind": 3, "refused:[::1]:9641": 5, "lost": 1}]
+    others = [{"orders": {"0": 7}}, 12, None, {"logOffset": 3}]
+    text = json.dumps({"sources": [{"endOffset": each} for each in ours + others]})
+
+    status = stream_status(SimpleNamespace(json=text))
+
+    assert (status.lag, status.lost, status.away) == (5, 1, {"[::1]:9641": 5})
+    assert stream_status(None) is stream_status({"sources": [{"endOffset": 12}]}) is None
+    with pytest.raises(ArchiveArgumentError, match="lastProgress"):
+        stream_status(object())
