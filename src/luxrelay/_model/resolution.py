@@ -34,7 +34,7 @@ class PossibleLoss:
     since_ms: int
     until_ms: int
     reason: str
-    """``deleted``, ``refused``, ``reset``, ``removed`` or ``silent``."""
+    """``deleted``, ``refused``, ``payload``, ``reset``, ``removed`` or ``silent``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

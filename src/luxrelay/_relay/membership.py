@@ -69,7 +69,7 @@ class PeerMembership:
         self.limits: TopicLimits = {}
         self._limit_index = PatternIndex[tuple[str, frozenset[str]]]()
         self._confirmed: Mapping[bytes, TopicLimits] = {}
-        self._own_firm = ""
+        self.own_firm = ""
 
     def update(
         self,
@@ -91,7 +91,7 @@ class PeerMembership:
         others = listed.keys() - self.cluster - {self._own} if self._own in listed else ()
         self.partners = {peer: listed[peer] for peer in sorted(others)}
         ours = (listed[x].name for x in (self._own, *sorted(self.cluster)) if x in listed)
-        self._own_firm, self.limits = next(ours, ""), limits
+        self.own_firm, self.limits = next(ours, ""), limits
         self._confirmed = {k: v for k, v in self._confirmed.items() if k in self.partners}
         self._index_limits(limits)
         self.changed.notify()
@@ -120,7 +120,7 @@ class PeerMembership:
 
     def shares(self, name: str) -> bool:
         """Return whether a topic may leave this firm at all."""
-        return self.shares_with(self._own_firm, name)
+        return self.shares_with(self.own_firm, name)
 
     def shares_with(self, member: str, name: str) -> bool:
         """Return whether a topic crosses between this firm and a member, in either direction."""
@@ -140,7 +140,7 @@ class PeerMembership:
         return not (limits and unkept(dict(limits), self._confirmed.get(peer, {})))
 
     def _includes(self, to: frozenset[str], member: str) -> bool:
-        return member in to and self._own_firm in to
+        return member in to and self.own_firm in to
 
     def closed_to(self, member: str) -> tuple[str, ...]:
         """Return the patterns of the limits that leave out a member, or this firm."""

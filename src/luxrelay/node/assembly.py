@@ -48,6 +48,7 @@ from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.provider.checks import ProviderChecks
+from luxrelay._relay.resolved.keeper import ResolvedKeeper
 from luxrelay._relay.rounds import Rounds
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -137,6 +138,7 @@ class Parts:
     names: TopicDirectory
     membership: PeerMembership
     links: PeerLinks
+    resolved: ResolvedKeeper
     consortium: MemberTable | None
     onward: OnwardGossip
     network: NetworkHealth
@@ -290,6 +292,7 @@ def assemble(
         revocations=revocations,
         revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         links=links,
+        resolved=ResolvedKeeper(base.resolved, store, ingest, base.hosted),
         consortium=consortium_of(base, links),
         feed=feed,
         peer_heads=peer_heads,

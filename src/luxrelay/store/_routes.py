@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
@@ -34,6 +35,21 @@ class Provenance(NamedTuple):
     routes: Mapping[NamespaceId, LaneRoute]
     firms: int = 0
     """How many share a queue; 0 within the cluster, where a peer has accepted each job already."""
+
+
+class AcceptedBy(IntEnum):
+    """The nearest kind of relay that may have acknowledged a message to its client."""
+
+    SELF = 0
+    CLUSTER = 1
+    PARTNER = 2
+
+
+def accepted_by(routes: LaneRoutes, *, by_peer: bool | None = None) -> AcceptedBy:
+    """Judge a message by its lane's routes, and by whether a link has brought it, if known."""
+    if by_peer is not False and all(each and each[0] for each in routes):
+        return AcceptedBy.PARTNER
+    return AcceptedBy.CLUSTER if by_peer else AcceptedBy.SELF
 
 
 def encode_route(route: LaneRoute) -> bytes:

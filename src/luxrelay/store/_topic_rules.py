@@ -70,6 +70,11 @@ class TopicRules:
         """Return a topic's time to live, its account and that account's quota; 0 for a default."""
         return (0, topic, 0) if topic in self.exempt else self._values(topic, name)
 
+    def pattern_of(self, name: str) -> str:
+        """Return the pattern that counts first for a name; ``**`` without one."""
+        matched = (self.patterns[each].text for each in sorted(self._index.match(name)))
+        return max(matched, key=lambda text: len(text.partition("*")[0]), default="**")
+
     def inherited_ttl_ms(self, topic: NamespaceId, name: str, otherwise_ms: int) -> int:
         """Return what a table without a time to live takes from the patterns; 0 for nothing.
 

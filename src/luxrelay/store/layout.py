@@ -50,6 +50,8 @@ default               ``layout``                             version, u32
                       ``lane/`` ‖ namespace (20)             `encode_past`, if it has a floor or
                                                              its latest message is not the newest
                       ``mark/``, ``marked/``, ``absence/``…  see `luxrelay.store._horizons`
+                      ``deleted/``…                          see `luxrelay.store._deletions`
+                      ``resolved/``…                         see `luxrelay.store.reading.deliveries`
                       ``hold/``…                             see `luxrelay.store._handoff`
                       ``released/``…                         see `luxrelay.store._released`
                       ``routes/`` ‖ namespace (20)           its `_routes`, with spaces between them
@@ -130,6 +132,7 @@ HOLD_PREFIX: Final = b"hold/"
 RELEASED_PREFIX: Final = b"released/"
 ROUTES_PREFIX: Final = b"routes/"
 ERASED_PREFIX: Final = b"erased/"
+DELETED_PREFIX: Final = b"deleted/"
 
 SLOT_BYTES: Final = c.NAMESPACE_BYTES + 8
 MESSAGE_KEY_BYTES: Final = SLOT_BYTES + c.HASH_BYTES

@@ -18,6 +18,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus._merkle import MerkleTree
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
+from luxrelay.store._deletions import Deletions
 from luxrelay.store._handoff import Holds
 from luxrelay.store._head_log import HeadLog
 from luxrelay.store._horizons import Horizons
@@ -40,6 +41,7 @@ class Ledger:
         "_hashing",
         "blob_hint",
         "changes",
+        "deletions",
         "displaced",
         "empty",
         "forgotten",
@@ -92,6 +94,7 @@ class Ledger:
         self.forgotten = 0
         """The number of unlisted namespaces, whose heads are only on disk."""
         self.horizons = Horizons(config, self.watermark)
+        self.deletions = Deletions(config)
         self.holds = Holds()
         self.held = 0
         """The number of expired messages that wait for the archive."""
@@ -145,6 +148,7 @@ class Ledger:
             ledger.publish([state], state.messages, state.size_bytes)
         ledger.holds.load(database)
         ledger.horizons.load(database)
+        ledger.deletions.load(database)
         ledger.horizons.survey(ledger.states.values())
         ledger.displaced.mark = displaced_mark
         ledger.displaced.load(database)
@@ -177,6 +181,10 @@ class Ledger:
             return state.watermark
         parent = self.states.get(state.parent)
         return None if parent is None or parent.watermark is None else 0
+
+    def arrived_by(self, state: NamespaceState) -> int:
+        """Return a time by which all messages of a lane had arrived."""
+        return max(state.arrived_ms, self.horizons.opened_ms)  # a restart may forget the former
 
     def is_released(self, state: NamespaceState, seq: int, timestamp: int) -> bool:
         """Return whether a queue has deleted this message; a newer one reuses the sequence."""

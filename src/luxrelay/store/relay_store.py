@@ -55,6 +55,7 @@ from luxrelay.store.maintenance.topic_index import complete_topic_index
 from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writing
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
 from luxrelay.store.namespaces import NamespaceState, check_names
+from luxrelay.store.reading.deliveries import DeliveryRecords
 from luxrelay.store.reading.store_reading import StoreReading
 from luxrelay.store.retention import Collector, CycleStats
 from luxrelay.store.rocks import Database
@@ -105,6 +106,9 @@ class RelayStore(StoreReading):
             self._writer.letters.complete()
         self._save_absence(self._horizons.unsaved_return())
         self.documents = Documents(database, self._gate)
+        self._deliveries = DeliveryRecords(
+            database, self._gate, config, lambda: self._ledger, self._read_row
+        )
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )

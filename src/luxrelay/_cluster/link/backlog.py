@@ -15,7 +15,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from itertools import islice
 from typing import Final
 
 from luxrelay._cluster.link import wire
@@ -26,9 +25,12 @@ from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import CommitClaims
+from luxrelay._relay.resolved.owed import OwedMessages
+from luxrelay._relay.resolved.values import LossReason
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._retry import is_private_retry
 from luxrelay.pause import doubled
+from luxrelay.store._routes import AcceptedBy
 
 OFFER_DELAY_S: Final = 1.0
 """Long enough for a busy peer to have the message from its source."""
@@ -40,7 +42,6 @@ name of a topic whose messages travel without it is repeated this often while me
 AGAIN_S: Final = 1.0
 """The pause before a further comparison; it doubles while each calls for another."""
 AGAIN_MAX_S: Final = 300.0
-_LAG_SAMPLE: Final = 64
 
 
 class WorkKind(Enum):
@@ -85,6 +86,8 @@ class PeerBacklog:
         """Whether a stream takes from it."""
         self.names_cursor = b""
         self.displaced_mark = 0
+        self.owed = OwedMessages(name_of)
+        """Has each message from before it is queued until it is answered."""
         self._name_of = name_of
         self._unnamed_max = unnamed_max
         self._lock = threading.Lock()
@@ -108,17 +111,17 @@ class PeerBacklog:
         """Whether the peer is another firm's."""
         return self.selection.within is not None
 
-    def lag(self) -> tuple[int, int | None]:
+    def lag(self, now_ms: int) -> tuple[int, int | None] | None:
         """Return how many messages the peer is owed, and the timestamp of the oldest.
 
-        Offers of what it gets from another relay do not count.
+        None while a comparison has yet to find that out.
         """
-        with self._lock:
-            count = len(self._pushes) + len(self._refused) + len(self._whole)
-            # Each queue is about in the order of time, and health asks often.
-            queues = self._pushes.entries(), self._refused.entries(), self._whole
-            first = (each.timestamp for queue in queues for each in islice(queue, _LAG_SAMPLE))
-            return count, min(first, default=None)
+        count, oldest_ms = self.owed.lag(now_ms)
+        with self._lock:  # it may also refuse messages from before its resolved time
+            if len(self._refused) > count:
+                return len(self._refused), next(self._refused.entries()).timestamp
+            is_counted = self._compare_from_ms is None and not self.owed.is_comparing
+        return (count, oldest_ms) if count or is_counted else None
 
     # The stream.
 
@@ -190,7 +193,9 @@ class PeerBacklog:
 
     # Commits.
 
-    def add(self, batch: Batch, claims: CommitClaims | None, now: float, *, fresh: bool) -> None:
+    def add(
+        self, batch: Batch, claims: CommitClaims | None, now: float, *, fresh: bool, at_ms: int = 0
+    ) -> None:
         """Queue the stored messages that the peer wants and has not sent itself.
 
         Those that a partner has brought are only offered, so that a peer can charge what is pushed
@@ -211,23 +216,43 @@ class PeerBacklog:
         is_own = batch.provenance is None or not any(batch.provenance.routes.values())
         has_room = pushed and is_own and self.attached and self._pushes.has_room
         frames = pushes_of(batch, pushed, terms, now) if has_room else []
+        first = [x for each in frames for x in each.entries] or list(_entries(batch, pushed))
+        later = list(_entries(batch, offered))
+        self._owe(batch, first + later, at_ms)
         with self._lock:
             if not self.attached:
-                self._pushes.add_late(_entries(batch, pushed + offered), now)
+                self._pushes.add_late(first + later, now)
                 return
             if frames:
                 self._push(frames, claims if self.cursor else None)
             elif pushed:
-                self._offer_late(_entries(batch, pushed), now)
+                self._offer_late(first, now)
             if offered:
-                self._offer(_entries(batch, offered), now)
+                self._offer(later, now)
 
-    def completed(self, batch: Batch, now: float) -> None:
+    def _owe(self, batch: Batch, entries: list[Entry], at_ms: int) -> None:
+        routes = batch.provenance.routes if batch.provenance else {}
+        if foreign := {lane for lane, route in routes.items() if route and route[0]}:
+            self.owed.owe([x for x in entries if x.lane in foreign], AcceptedBy.PARTNER, at_ms)
+            entries = [each for each in entries if each.lane not in foreign]
+        if entries:
+            by = AcceptedBy.CLUSTER if all(batch.sources) else AcceptedBy.SELF
+            self.owed.owe(entries, by, at_ms)
+
+    def completed(
+        self, batch: Batch, now: float, accepted_by: Callable[[NamespaceId], AcceptedBy]
+    ) -> None:
         """Offer a partner the messages whose payloads have arrived after their headers."""
         if self.is_partner and (terms := self.terms(set(batch.parents), now)):
             rows = [row for row, parent in enumerate(batch.parents) if parent in terms]
             rows = [row for row in rows if not is_private_retry(batch.blobs[row])]
-            self.offer_again(_entries(batch, rows))
+            for entry in _entries(batch, rows):
+                self.offer_whole(entry, accepted_by(entry.lane))
+
+    def offer_whole(self, entry: Entry, by: AcceptedBy) -> None:
+        """Offer a partner one such message."""
+        self.owed.owe_again([entry], by)
+        self.offer_again([entry])
 
     def _push(self, frames: Sequence[Push], claims: CommitClaims | None) -> None:
         if not self._pushes.has_ready:
@@ -265,7 +290,17 @@ class PeerBacklog:
                 self._overflow(entry, now)
 
     def _overflow(self, entry: Entry, now: float) -> None:
-        self._compare(entry.timestamp, now, soon=True)
+        self._leave(entry, now, soon=True)
+
+    def _leave(self, entry: Entry, now: float, *, soon: bool = False) -> None:
+        self.owed.leave_to_comparison(entry)
+        self._schedule(entry.timestamp, now, soon=soon)
+
+    def leave_to_comparison(self, entries: Iterable[Entry], now: float) -> None:
+        """Take back messages that cannot be read now."""
+        with self._lock:
+            for entry in entries:
+                self._leave(entry, now)
 
     @property
     def late_count(self) -> int:
@@ -298,6 +333,8 @@ class PeerBacklog:
 
     def answered(self, entries: Sequence[Entry], fates: bytes, now: float) -> None:
         """Take the peer's answer to some messages; raises `FrameError`."""
+        if not (fates and self.cursor):
+            self.owed.settle(entries)
         if not fates:
             return
         if not self.cursor:
@@ -305,15 +342,27 @@ class PeerBacklog:
             return
         if len(fates) != len(entries):
             raise wire.malformed()
+        self.settle(entries, fates)
         with self._lock:
             for entry, fate in zip(entries, fates, strict=True):
+                if fate in {Disposition.SETTLED, Disposition.DECLINED}:
+                    continue
+                self.owed.postpone(entry)
                 if fate == Disposition.WHOLE and len(self._whole) < QUEUED_MAX:
                     self._whole[entry] = None
                 elif fate == Disposition.AGAIN and len(self._refused) < QUEUED_MAX:
                     self._refused.add(entry)
-                elif fate:
-                    self._compare(entry.timestamp, now)
+                else:
+                    self._leave(entry, now)
         self.wake(WorkKind.RETRY)
+
+    def settle(self, entries: Sequence[Entry], fates: bytes) -> None:
+        """Take the final ones among the answers to some messages, or to their offer."""
+        answers = list(zip(entries, fates, strict=True))
+        self.owed.settle([entry for entry, fate in answers if not fate])
+        if Disposition.DECLINED in fates:
+            declined = [entry for entry, fate in answers if fate == Disposition.DECLINED]
+            self.owed.lose(declined, LossReason.REFUSED)
 
     def take_whole(self) -> list[Entry]:
         """Remove messages whose payloads the peer wants in a frame."""
@@ -329,7 +378,7 @@ class PeerBacklog:
         """Bring forward a comparison that waits; return whether there is one."""
         with self._lock:
             if self._compare_from_ms is not None:
-                self._compare(self._compare_from_ms, now, soon=True)
+                self._schedule(self._compare_from_ms, now, soon=True)
             return self._compare_from_ms is not None
 
     @property
@@ -345,6 +394,10 @@ class PeerBacklog:
             self._compare(from_ms, now)
 
     def _compare(self, from_ms: int, now: float, *, soon: bool = False) -> None:
+        self.owed.compare(from_ms)
+        self._schedule(from_ms, now, soon=soon)
+
+    def _schedule(self, from_ms: int, now: float, *, soon: bool) -> None:
         if self._compare_from_ms is None:
             self._repeats += 1
             self._compare_at = now + doubled(AGAIN_S, self._repeats, AGAIN_MAX_S)
@@ -364,6 +417,7 @@ class PeerBacklog:
             if now < self._compare_at:
                 return None, self._compare_at
             from_ms, self._compare_from_ms = self._compare_from_ms, None
+            self.owed.begin_comparison()
             if not from_ms:
                 self._unnamed.clear()  # the comparison meets those that are still stored
             return from_ms, now

@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import compress
 from typing import Final, TypeVar
 
 import trio
@@ -29,6 +28,7 @@ from luxrelay._cluster.link.wire import Disposition, Entry, Kind
 from luxrelay._limits.cost import price_of_bytes
 from luxrelay._mesh.catch_up.linked_peers import LATE_MS
 from luxrelay._relay.log import field_log
+from luxrelay._relay.resolved.values import LossReason
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._retry import is_private_retry
 from luxrelay.errors import StoreError
@@ -44,6 +44,7 @@ TURN_S: Final = 2.0
 them from no other peer meanwhile, and another may be much faster."""
 _UNDER_WAY_MAX: Final = 2
 """The peer queues one frame behind the one that it handles; a third would block its commits."""
+_MAY_WAIT: Final = frozenset({Kind.OFFER, Kind.PROMPT_OFFER, Kind.MARK})
 _Result = TypeVar("_Result")
 
 
@@ -97,13 +98,18 @@ class PeerCalls:
         if call.entries:
             self._backlog.answered(call.entries, call.answer, time.monotonic())
         # A small offer has mostly waited for another peer's turn to end.
-        if call.kind not in {Kind.OFFER, Kind.PROMPT_OFFER} or call.size_bytes > LEAST_BYTES:
+        if call.kind not in _MAY_WAIT or call.size_bytes > LEAST_BYTES:
             self._window.answered(call.window_bytes, trio.current_time() - call.at)
         call.done.set()
 
     async def open(self) -> None:
         """Send the first frame of a link."""
         self._later_kinds = await self.call(Kind.CURSOR, [self._backlog.cursor])
+
+    @property
+    def takes_marks(self) -> bool:
+        """Whether the peer does, once the link is open."""
+        return Kind.MARK in self._later_kinds
 
     async def call(self, kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
         """Send a frame, and return the field of its answer."""
@@ -120,7 +126,8 @@ class PeerCalls:
                 await self._under_way[0].wait()
             window_bytes = len(frame) + sum(each.size_bytes for each in self._under_way)
             self._under_way.append(call := _Call(kind, len(frame), window_bytes, entries))
-            self._parts.metrics.frames += 1
+            self._parts.metrics.frames += kind is not Kind.MARK
+            self._parts.metrics.marks += kind is Kind.MARK
             self._parts.metrics.sent += len(entries)
             await self._stream.send([frame])
         return call
@@ -152,6 +159,8 @@ class PeerCalls:
 
         ``due`` is when new messages were to be offered. Until they are late, the offer says so.
         """
+        if kind is Kind.HISTORY:
+            await self._owe(entries)
         sent = list[_Call]()
         while entries:
             count = min(self._offered_max, self.entries_max)
@@ -163,7 +172,9 @@ class PeerCalls:
                 answer = await self.call(offer, map(Entry.encode, part))
                 if len(answer) != len(part):
                     raise wire.malformed()
-                wanted = list(compress(part, answer))
+                self._backlog.settle(part, answer)
+                fates = zip(part, answer, strict=True)
+                wanted = [x for x, fate in fates if fate and fate != Disposition.DECLINED]
                 if Kind.ROUTES in self._later_kinds:
                     # Most live offers repeat what a third firm has pushed, which needs no route.
                     await self._send_routes(part if kind is Kind.HISTORY else wanted, if_own=part)
@@ -174,6 +185,21 @@ class PeerCalls:
             elif len(part) == count:
                 self._offered_max = 2 * count
         return await _refused(sent)
+
+    async def _owe(self, entries: Sequence[Entry]) -> None:
+        """List the messages that a comparison has found, and that the peer's rows have yet to pass."""
+        owed = self._backlog.owed
+        floor_ms = min(owed.position.floors.values(), default=math.inf)
+        if recent := [each for each in entries if each.timestamp >= floor_ms]:
+            arrivals = self._parts.store._deliveries.arrivals  # noqa: SLF001  no user needs it
+            try:
+                found = await self.in_thread(
+                    partial(arrivals, [(each.lane, each.content_id) for each in recent])
+                )
+            except StoreError as error:
+                self.unreadable(min(each.timestamp for each in recent), error)
+            else:
+                owed.found((x, *y) for x, y in zip(recent, found, strict=True) if y is not None)
 
     async def send_whole(self, entries: Iterable[Entry]) -> None:
         """Send stored messages with their payloads, however large."""
@@ -203,11 +229,12 @@ class PeerCalls:
         self, wanted: dict[ContentId, Entry], *, whole: bool
     ) -> list[tuple[Entry, bytes]]:
         """Call `_read` in a thread; if the store fails, leave all messages to a comparison."""
-        from_ms = min(each.timestamp for each in wanted.values())
+        entries = list(wanted.values())
         try:
             found = await self.in_thread(partial(self._read, wanted, whole=whole))
         except StoreError as error:
-            self.unreadable(from_ms, error)
+            self.unreadable(min(each.timestamp for each in entries), error)
+            self._backlog.leave_to_comparison(entries, time.monotonic())
             wanted.clear()
             return []
         self._stream.peer.charge(price_of_bytes(sum(len(packed) for _, packed in found)))
@@ -223,7 +250,7 @@ class PeerCalls:
         store, now_ms = self._parts.store, self._parts.clock_ms()
         stored, gone = store.get_contents(list(wanted)[: store.config.ids_max], now_ms)
         found = [(each, self._sidecar(each, now_ms), whole) for each in stored]
-        size_bytes = 0
+        size_bytes, deleted = 0, list[Entry]()
         for content_id in gone:
             loser = store.losers.entry(content_id, now_ms)
             if loser is not None and size_bytes >= wire.BATCH_BYTES:
@@ -232,7 +259,8 @@ class PeerCalls:
                 found.append((row.message, row.sidecar, True))  # no fetcher completes a loser
                 size_bytes += loser.size_bytes
             else:
-                del wanted[content_id]
+                deleted.append(wanted.pop(content_id))
+        self._backlog.owed.lose(deleted, LossReason.DELETED)
         entries = [wanted.pop(message.header.content_id) for message, _, _ in found]
         terms = self._backlog.terms({each.parent for each in entries}, time.monotonic())
         packed = []
@@ -246,7 +274,24 @@ class PeerCalls:
                 if unlimited and own.payload_max:
                     own = own._replace(payload_max=wire.FRAME_BYTES_MAX)
                 packed.append((entry, own.packed(message.header_bytes, message.blob, sidecar)))
+            elif lacks and entry.parent in terms:
+                self._pass_over(entry, now_ms)
+            else:
+                self._backlog.owed.settle([entry])
         return packed
+
+    def _pass_over(self, entry: Entry, now_ms: int) -> None:
+        """Stop owing a partner a header without its payload."""
+        store, backlog = self._parts.store, self._backlog
+        is_whole = partial(store.is_whole, entry.content_id, now_ms)
+        is_coming = any(
+            self._parts.ingest.wanted.lists((entry.content_id, x)) for x in (False, True)
+        )
+        if store.config.bounds_blobs() and not (is_coming or is_whole()):
+            backlog.owed.lose([entry], LossReason.DELETED)
+        backlog.owed.settle([entry])  # this relay's own rows wait for a payload that is to come
+        if is_whole():  # it has come since the read
+            backlog.offer_whole(entry, store._deliveries.accepted_by(entry.lane))  # noqa: SLF001
 
     def _sidecar(self, stored: StoredMessage, now_ms: int) -> bytes | None:
         if stored.sidecar_len and (reference := stored.header.tfhe_sidecar) is not None:

@@ -17,6 +17,7 @@ import trio
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.frames import Frame, FrameStream
+from luxrelay._cluster.link.marks import MarkReceiver
 from luxrelay._cluster.link.partner_receiver import PartnerReceiver
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
@@ -99,6 +100,7 @@ class LinkReader:
                 nursery.cancel_scope.cancel()
         finally:
             link.working = link.linked = False
+            self._parts.resolved.closed(self._peer.id)
             self._shared.promised.pop(self._peer.id, None)
         return Obstacle.REFUSED
 
@@ -167,7 +169,14 @@ class LinkReader:
         self, stream: FrameStream, receiver: Receiver, called: trio.MemoryReceiveChannel[Frame]
     ) -> None:
         link, last, prompt = self._link, None, False
+        marks = MarkReceiver(self._parts, self._peer, lambda: self._reopened)
         async for sent, fields in called:
+            if sent is Kind.MARK and link.linked:
+                receiver.has_marks = True
+                await stream.send([wire.encode(Kind.ANSWER, [await marks.answer(fields)])])
+                continue
+            if sent is not Kind.CURSOR and not receiver.has_marks:
+                self._parts.resolved.unmarked(self._peer.id)
             kind = Kind.OFFER if sent is Kind.PROMPT_OFFER else sent
             if kind is Kind.OFFER:  # its messages follow it
                 prompt = sent is Kind.PROMPT_OFFER
@@ -184,7 +193,7 @@ class LinkReader:
             else:
                 late = kind is Kind.HISTORY or self._parts.clock_ms() - receiver.oldest_ms > LATE_MS
             # From the offer on, or a catch-up that began earlier would fetch each message first.
-            wanted = kind is Kind.OFFER and link.state is State.COMPARING and any(answer)
+            wanted = kind is Kind.OFFER and link.state is State.COMPARING and 1 in answer
             if wanted or (receiver.stored > stored and late):
                 link.note_brought(receiver.stored - stored)
             self.has_policies |= kind not in {Kind.CURSOR, Kind.POLICY}  # it sends them first
@@ -221,8 +230,8 @@ class LinkReader:
     def _note_promise(self, kind: Kind, fields: Sequence[bytes], answer: bytes) -> None:
         peer, promised, until = self._peer.id, self._shared.promised, time.monotonic() + _PROMISE_S
         if kind is Kind.OFFER:
-            self._awaited = sum(answer)
-            wanted = {each for each, wants in zip(fields, answer, strict=True) if wants}
+            self._awaited = answer.count(1)
+            wanted = {each for each, wants in zip(fields, answer, strict=True) if wants == 1}
             promised[peer] = wanted, until
         elif kind in {Kind.LIVE, Kind.HISTORY} and peer in promised:
             self._awaited -= len(fields) // 4

@@ -102,6 +102,8 @@ class PeerLinks:
         if self.awaited and not link.linked and state is State.LIVE is not link.state:
             self.compared.notify()
         link.state = state
+        if state in _OBSTACLES:
+            self._parts.resolved.unmarked(peer)
         self._progress.tell()
         self._tell_peers()
         self.changed.notify()
@@ -184,12 +186,26 @@ class PeerLinks:
     def lag(self, peer: bytes) -> tuple[int, float] | None:
         """Return how many messages wait for a peer, and the age of the oldest in seconds.
 
-        None if it has not subscribed since the start, so that it may lack anything.
+        None before it has subscribed and been compared with, because it may lack anything.
         """
-        if (backlog := self.table.backlogs.get(PeerId(peer))) is None:
+        backlog, now_ms = self.table.backlogs.get(PeerId(peer)), self._parts.clock_ms()
+        if backlog is None or (lag := backlog.lag(now_ms)) is None:
             return None
-        (count, oldest_ms), now_ms = backlog.lag(), self._parts.clock_ms()
+        count, oldest_ms = lag
         return count, round(max(0, now_ms - (oldest_ms or now_ms)) / 1000, 1)
+
+    def resolved_ms(self, peer: bytes) -> tuple[int | None, int | None]:
+        """Return until when this relay has all messages of a peer, and that peer has ours.
+
+        A partner stands for its firm. None is for a time that is not known.
+        """
+        resolved, backlog = self._parts.resolved, self.table.backlogs.get(PeerId(peer))
+        table, link = resolved.book.table, resolved.links.get(peer)
+        if link is None or (row := table.rows.get(link[0])) is None or row.unknown:
+            return None, None
+        floors = {} if backlog is None else backlog.owed.position.floors
+        ours = (ms for source, ms in floors.items() if link[0].is_member or source == table.own)
+        return row.floor_ms, min((min(ms, table.taken_ms) for ms in ours), default=None)
 
     def view(self) -> dict[str, Any]:
         """Return the state for the status page."""

@@ -69,9 +69,12 @@ class LinkServer:
                 by_pattern = any(map(self._parts.hosted.by_pattern, set(batch.parents)))
                 fresh = commit.origin is Origin.CLIENT and by_pattern
             if batch:
-                backlog.add(batch, claims, now, fresh=fresh)
+                backlog.add(batch, claims, now, fresh=fresh, at_ms=commit.at_ms)
+            if commit.displaced and backlog.cursor:  # their list is sent too, but holds no mark
+                backlog.add(commit.displaced, None, now, fresh=False, at_ms=commit.at_ms)
             if commit.completed:
-                backlog.completed(commit.completed, now)
+                accepted_by = self._parts.store._deliveries.accepted_by  # noqa: SLF001
+                backlog.completed(commit.completed, now, accepted_by)
             if backlog.cursor and backlog.displaced_mark != mark:
                 backlog.wake(WorkKind.COMPARE)
 

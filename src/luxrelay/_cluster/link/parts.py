@@ -15,6 +15,7 @@ from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.policy_store import PolicyStore
@@ -30,9 +31,10 @@ class StreamMetrics:
 
     links: int = gauge("luxrelay_links", "Configured peers whose commits arrive by a link.")
     frames: int = counter(
-        "luxrelay_topic_stream_frames", "Frames sent to peers on their links; none when idle."
+        "luxrelay_topic_stream_frames", "Frames sent on the links, without marks; none when idle."
     )
     commits: int = counter("luxrelay_link_commits", "Of those frames, the ones with a commit.")
+    marks: int = counter("luxrelay_link_marks", "Marks sent: one a second on each link.")
     hops: int = counter(
         "luxrelay_link_writes", "Writes of commits that links have brought; several may share one."
     )
@@ -101,6 +103,7 @@ class StreamParts:
     membership: PeerMembership
     meter: PeerMeter
     declined: Declined
+    resolved: ResolvedTime
     clock_ms: Callable[[], int]
     sign: Callable[[ClaimDigests], Signed]
     arrived: Callable[[Batch], None]

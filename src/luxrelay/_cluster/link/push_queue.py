@@ -12,8 +12,7 @@ Only a commit whose receipts a request is waiting for overtakes.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
@@ -58,12 +57,6 @@ class PushQueue:
     def has_room(self) -> bool:
         """Whether a further commit may be kept with its payloads."""
         return self._size_bytes < PAYLOAD_BYTES_MAX and self._count < QUEUED_MAX
-
-    def entries(self) -> Iterator[Entry]:
-        """Yield all messages; change nothing meanwhile."""
-        yield from self._late
-        for push in chain(self._held, self._ready):
-            yield from push.entries
 
     def add(self, push: Push) -> None:
         """Queue a commit."""

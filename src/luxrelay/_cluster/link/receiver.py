@@ -79,6 +79,8 @@ class Receiver:
         self._parts, self._peer, self._linked = parts, peer, linked
         self._routes = StatedRoutes(parts, peer)
         self._declined = 0
+        self.has_marks = False
+        """Whether the peer sends marks, and so must learn what is refused for good."""
         self.lacking = 0
         """Messages of patterns that the last comparison found, and that could not be stored yet."""
         self.stored = 0
@@ -108,13 +110,15 @@ class Receiver:
                 now_ms = self._parts.clock_ms()
                 answers = [self._wants(Entry.decode(each), now_ms) for each in fields]
                 self._refused([each for each in answers if isinstance(each, Refusal)], {})
-                return bytes([each is True for each in answers])
+                declined = Disposition.DECLINED * self.has_marks
+                return bytes([declined if isinstance(x, Refusal) else x for x in answers])
             case Kind.COMPARED, []:
                 self.lacking, self._declined = self._declined, 0
             case Kind.LOSSES, _ if self._linked:
                 self._parts.take_losses(list(map(wire.loss_of, fields)))
             case Kind.CURSOR, [_] if self._linked:
-                return bytes([Kind.PROMPT_OFFER, *[Kind.ROUTES] * self._parts.membership.closed])
+                routes = [Kind.ROUTES] * self._parts.membership.closed
+                return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK])
             case Kind.ROUTES, _ if self._parts.membership.closed:
                 self._routes.take(fields)
             case _:
@@ -199,14 +203,13 @@ class Receiver:
             self._refused(list(left_out.values()), names)
             kept = [row for row in range(len(batch)) if row not in left_out]
             places: dict[int | None, int] = {row: at for at, row in enumerate(kept)}
-            waiting = {row for row, refusal in left_out.items() if refusal.again}
-            early = [Disposition.AGAIN * (x in waiting) for x in rows]
+            early = self._fates_of(left_out, rows)
             batch, rows = batch.select(kept), list(map(places.get, rows))
         with parts.names.giving(list(names.values())):
             commit = self._commit(batch)
         self._routes.committed(commit)
-        if commit.stored is not batch or parts.store.config.bounds_blobs():
-            self._refused(list(self._refusals(commit)), names)
+        if refusals := dict(self._refusals(commit)):
+            self._refused(list(refusals.values()), names)
         parts.metrics.received += len(messages)
         parts.metrics.stored += len(commit.stored)
         if fresh and commit.stored:
@@ -215,6 +218,8 @@ class Receiver:
         fates = bytearray(len(rows))
         if crowded or commit.stored is not batch:
             fates[:] = [0 if x is None else self._fate(commit, x, crowded=crowded) for x in rows]
+        if refusals:
+            fates[:] = map(max, fates, self._fates_of(refusals, rows))
         if left_out:
             fates[:] = map(max, fates, early)
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
@@ -224,16 +229,23 @@ class Receiver:
         """Return the rows that are not even validated."""
         return {}
 
-    def _refusals(self, commit: Commit) -> Iterator[Refusal]:
+    def _fates_of(self, refusals: Mapping[int, Refusal], rows: Sequence[int | None]) -> list[int]:
+        declined = Disposition.DECLINED * self.has_marks
+        fates = {row: Disposition.AGAIN if x.again else declined for row, x in refusals.items()}
+        return [0 if row is None else fates.get(row, 0) for row in rows]
+
+    def _refusals(self, commit: Commit) -> Iterator[tuple[int, Refusal]]:
         batch, store = commit.batch, self._parts.store
+        if commit.stored is batch and not store.config.bounds_blobs():
+            return
         for row, verdict in enumerate(commit.verdicts):
             header, topic = batch.headers[row], batch.parents[row]
             if cause := CAUSES.get(verdict.code, Cause.OTHER):
                 again = self._may_come_again(header, topic, verdict)
                 had = cause is Cause.TOO_OLD and self._may_have_had(Entry.of(topic, header))
-                yield Refusal(topic, header.timestamp, cause, again, verdict.reason, not had)
+                yield row, Refusal(topic, header.timestamp, cause, again, verdict.reason, not had)
             elif verdict.accepted and store.config.bounds_blobs() and self._is_stripped(batch, row):
-                yield Refusal(topic, header.timestamp, Cause.PAYLOAD)
+                yield row, Refusal(topic, header.timestamp, Cause.PAYLOAD)
 
     def _is_stripped(self, batch: Batch, row: int) -> bool:
         """Return whether the store has kept a header without a payload that came with it."""

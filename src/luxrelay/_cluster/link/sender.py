@@ -3,7 +3,7 @@
 It sends the operator's policies, and from then on each commit. Beside those go the names, what the
 peer has missed in a break or else a comparison of all stored messages, the displaced messages, the
 delayed offers, and what the peer has refused for the moment. The stream is reliable, so nothing has
-to be compared periodically: without new messages no frame is sent and no timer runs.
+to be compared periodically: without new messages, only one mark a second is sent.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from luxrelay._cluster.link.calls import PeerCalls
 from luxrelay._cluster.link.commits import CommitSender
 from luxrelay._cluster.link.comparison import Comparison
 from luxrelay._cluster.link.frames import FrameStream
+from luxrelay._cluster.link.marks import MarkSender
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._relay.log import field_log
@@ -55,6 +56,7 @@ class LinkSender:
         self._calls = PeerCalls(parts, stream, backlog)
         self._commits = CommitSender(parts, stream, backlog, due[WorkKind.PUSH])
         self._comparison = Comparison(parts, self._calls, backlog)
+        self._marks = MarkSender(parts, stream.peer, self._calls, backlog)
         self._policies_sent: set[NamespaceId] = set()
         self._level = False
         """Whether the peer has been offered all that was stored."""
@@ -68,6 +70,9 @@ class LinkSender:
                 nursery.start_soon(self._read)
                 if linked:
                     await self._calls.open()
+                if self._calls.takes_marks:
+                    await self._marks.open()
+                    nursery.start_soon(self._marks.keep)
                 await self._send_policies()
                 nursery.start_soon(self._commits.run if linked else self._keep_pushing)
                 await self._send_names()  # first, because the peer compares only topics it knows
@@ -201,6 +206,8 @@ class LinkSender:
                 owed = await self._comparison.run(from_ms)
             if self._stream.linked:
                 await self._send_displaced(time.monotonic() if from_ms is None else -math.inf)
+            if backlog.owed.is_comparing:
+                await self._marks.end_comparison()
             if owed:
                 await self._calls.call(Kind.COMPARED)
                 owed, self._level = False, True

@@ -90,6 +90,9 @@ class Kind(IntEnum):
     PROMPT_OFFER = 16
     """An `OFFER` of messages that the sender has only just stored, so the receiver has not missed
     them. Their dates cannot show that: anybody may bring the sender old messages."""
+    MARK = 17
+    """A `Mark` → the receiver's `MarkPosition`; see `_relay/resolved/codec.py`. The first one
+    follows `CURSOR` and has no field. From then on the receiver may answer with `DECLINED`."""
 
 
 class Disposition(IntEnum):
@@ -100,6 +103,8 @@ class Disposition(IntEnum):
     """It is refused for the moment."""
     WHOLE = 2
     """The fetcher has no room for its payload, which must come in a frame."""
+    DECLINED = 3
+    """It is refused for good, so it is a possible loss. An offer can get this answer too."""
 
 
 class Entry(NamedTuple):

@@ -88,7 +88,7 @@ class ClientIngest:
         clock_ms: Callable[[], int],
     ) -> None:
         self._ingest = ingest
-        self.barrier = barrier
+        self.barrier, self.under_way = barrier, ingest.under_way
         self._rules = rules
         self._payloads = payloads
         self._budgets = budgets
@@ -113,7 +113,12 @@ class ClientIngest:
         """Take all four steps for a client, or for the relay's ``own`` messages."""
         batch = Batch.from_items(items, trusted=trusted, own=own, user=user)
         with self._names.giving({item.topic for item in items}, batch.parents):
-            return self.announce(self.prepare(self.commit([self.check(batch)])))
+            ticket = self.under_way.begin()
+            try:
+                commit = self.commit([self.check(batch)])
+            finally:
+                self.under_way.end(ticket)
+            return self.announce(self.prepare(commit))
 
     def check(self, batch: Batch, *, hold: bool = True) -> Checked:
         """Admit and validate a batch; with ``hold`` it waits while the relay catches up."""

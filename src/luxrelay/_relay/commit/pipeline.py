@@ -22,6 +22,7 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.commit.batch import NO_MESSAGES, Batch, Checked, Commit, Origin, Served
 from luxrelay._relay.commit.fees import FeeCollector
 from luxrelay._relay.commit.tracing import Traces
+from luxrelay._relay.commit.under_way import CommitsUnderWay
 from luxrelay._relay.commit.validate import DUPLICATE, ERASED, Validator
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.fitness.monitor import FitnessMonitor
@@ -140,6 +141,8 @@ class Ingest:
         self._clock_ms = clock_ms
         self._blobs = BlobArrivals(wanted, store.has_payload)
         self._fault_logged_ms = 0
+        self.under_way = CommitsUnderWay()
+        """Whoever calls `check` and `commit` holds a ticket meanwhile."""
         self.counts = VerdictCounts()
         """Verdicts by origin, kind and code."""
         self.commits: Observers[Commit] = Observers()
@@ -147,7 +150,11 @@ class Ingest:
 
     def ingest(self, batch: Batch, origin: Origin) -> Commit:
         """Validate and commit one batch."""
-        return self.commit([self.check(batch, origin)])
+        ticket = self.under_way.begin()
+        try:
+            return self.commit([self.check(batch, origin)])
+        finally:
+            self.under_way.end(ticket)
 
     def check(self, batch: Batch, origin: Origin) -> Checked:
         """Validate a batch."""

@@ -164,7 +164,7 @@ class CommitQueue:
         clock = self._cpu_clock if shared else float
         parts: list[Checked] = []
         named: list[NamespaceId] = []
-        now = clock()
+        now, ticket = clock(), self._ingest.under_way.begin()
         try:
             for requests in by_caller.values():
                 parts += self._check(group, requests, named, shared=shared)
@@ -178,6 +178,7 @@ class CommitQueue:
         except LuxRelayError as error:
             raise _fault(error) from error
         finally:
+            self._ingest.under_way.end(ticket)
             if named:
                 self._names.release(named)
             _divide(clock() - now, group.checked)

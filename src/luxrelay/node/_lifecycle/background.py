@@ -98,6 +98,7 @@ class Background:
                     ("refill", parts.refill.keep),
                     ("policies loop", parts.policy_streams.keep),
                     ("links", parts.links.keep),
+                    ("resolved time", parts.resolved.keep),
                     ("onward gossip", parts.onward.keep),
                     ("announcements", parts.announce_backlog),
                     ("finality loop", self._keep_finality),

@@ -19,6 +19,7 @@ from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.limits.meters import Meters
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable
@@ -38,6 +39,7 @@ from luxrelay.node._parts.peering import (
     net_config_of,
     score_params_of,
 )
+from luxrelay.node._parts.resolved import resolved_of
 from luxrelay.node._parts.serving import meters_of
 from luxrelay.node._parts.tuning import read_places
 from luxrelay.node.config import NodeConfig
@@ -77,6 +79,7 @@ class BaseParts:
     names: TopicDirectory
     known: KnownPeers
     links: LinkTable
+    resolved: ResolvedTime
     repair: RepairState
 
     @property
@@ -116,6 +119,10 @@ def base_of(
     names = NameTable()
     hosted = _hosted(config, store, names, peer_follows)
     policies.attach(hosted)
+    directory = TopicDirectory(store, hosted.topics, names)
+    resolved = resolved_of(
+        config, store, membership, names=directory, hosted=hosted, host=host, clock_ms=clock.now_ms
+    )
     return BaseParts(
         config=config,
         identity=identity,
@@ -134,9 +141,10 @@ def base_of(
         gossip=GossipState(host.config),
         peer_follows=peer_follows,
         hosted=hosted,
-        names=TopicDirectory(store, hosted.topics, names),
+        names=directory,
         known=KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new),
         links=LinkTable(membership.cluster, host.peer_id),
+        resolved=resolved,
         repair=RepairState(rng, config.sync_limits.declined_ms / 1000),
     )
 

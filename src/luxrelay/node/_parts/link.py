@@ -65,6 +65,7 @@ def links_of(
         membership=base.membership,
         meter=base.meters.peers,
         declined=Declined(base.policies.store),
+        resolved=base.resolved,
         clock_ms=base.clock.now_ms,
         sign=signer.sign_claims,
         arrived=arrived,

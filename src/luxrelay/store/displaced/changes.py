@@ -92,6 +92,10 @@ class DisplacedChanges:
                 if row.sidecar:
                     batch.put(layout.META, rows.SIDECARS + record.digest, row.sidecar)
 
+    def removed(self) -> list[Displacement]:
+        """Return the messages that the batch deletes; call `stage` first."""
+        return [each for each in self._gone.values() if isinstance(each, Displacement)]
+
     def publish(self) -> None:
         """Change the index, once the batch is written."""
         if self._new or self._gone:

@@ -42,6 +42,7 @@ class BlobGroup(PendingWrite):
         self._rows.strip(self._slices.of(row.expires_at), key, row, rows[content], growth)
         self._change(state)
         self._count(state, 0, growth)
+        self._note_deleted(state, row)
         return row.attached_bytes
 
 

@@ -19,6 +19,8 @@ from luxrelay.store.writing._releasing import ReleaseGroup
 class EraseGroup(ReleaseGroup):
     """Each method is called once for a batch."""
 
+    _EXPIRES = False
+
     def erase(self, keys: Sequence[bytes]) -> None:
         """Delete those of some messages that are still in their slots."""
         self.prefetch(keys)

@@ -55,7 +55,7 @@ class FinalGroup(PendingWrite):
             self._change(state)
         if final and len(rows) > 1:
             for other in found.keys() - {content}:
-                self._erase(state, slot, rows, other)
+                self._take_out(state, slot, rows, other)
                 self.superseded += 1
             if seq == state.latest:
                 set_head_content(state, rows, header)

@@ -24,9 +24,11 @@ from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import StoreError
 from luxrelay.store import blobs, layout
+from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._released import RunChanges
+from luxrelay.store._routes import accepted_by
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.changes import DisplacedChanges
 from luxrelay.store.displaced.rows import DisplacedRow
@@ -132,6 +134,9 @@ def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) ->
 class PendingWrite:
     """Decides messages one by one; `commit` makes all of it true at once."""
 
+    _EXPIRES = True
+    """Whether what it deletes goes for its age or for room, so that readers miss it."""
+
     def __init__(
         self,
         database: Database,
@@ -156,6 +161,8 @@ class PendingWrite:
         self._unlisted: list[NamespaceId] = []
         self._forgotten: list[NamespaceState] = []
         """The states whose gaps readers can no longer learn."""
+        self._deleted: dict[tuple[NamespaceId, bool | None], tuple[int, int]] = {}
+        """The newest date and arrival of what goes, by lane and whether a link has brought it."""
         self._touched = TouchedSlots(ledger.slices)
         self._released = RunChanges(ledger.released, self._batch)
         self._messages = 0
@@ -222,7 +229,7 @@ class PendingWrite:
             return PutOutcome.FULL
         for gone in leaving:
             self._keep_displaced(state, slot, layout.decode_row(rows[gone]), content, now_ms)
-            self._erase(state, slot, rows, gone)
+            self._take_out(state, slot, rows, gone)
         self._add(state, rows, message, row, charge)
         return PutOutcome.STORED
 
@@ -383,6 +390,11 @@ class PendingWrite:
             state.messages -= share.messages
             state.size_bytes -= share.size_bytes
             state.delete_to(last, gone.timestamp_at(namespace, last) if state.messages else 0)
+            # The topic's own namespace has many senders, so its last message need not be the newest.
+            is_lane, ttl_ms = namespace != state.parent, self._config.ttl_ms_of(state.parent)
+            bound_ms = min(state.newest_ms, gone.end_ms - ttl_ms + c.LIVE_TOLERANCE_MS)
+            newest_ms = max(state.floor_ms, 0 if is_lane else bound_ms)
+            self._deleted[namespace, None] = newest_ms, self._ledger.arrived_by(state)
             self.changed.add(namespace)
             if state.earliest <= last:
                 state.earliest = self._slices.earliest_without(gone, namespace)
@@ -458,11 +470,13 @@ class PendingWrite:
         if not len(self._batch):
             return False
         marks = ledger.horizons.stage(self._database, self._batch, self._forgotten)
+        deleted = self._stage_deletions()
         with ledger.lock:
             ledger.returning = revived
             self._database.write(self._batch)
             # Before the lanes go, so that a reader that does not find them finds the marks.
             ledger.horizons.publish(marks)
+            ledger.deletions.publish(deleted)
             ledger.publish(changed, self._messages, self._size_bytes)
             self._rows.publish(ledger.tree)
             self.displaced.publish()
@@ -475,6 +489,22 @@ class PendingWrite:
         ledger.holding |= self._holding
         ledger.came(self._first_time)
         return True
+
+    def _stage_deletions(self) -> dict[DeletedKey, DeletedTimes | None]:
+        ledger, deleted = self._ledger, dict[DeletedKey, DeletedTimes]()
+        for (lane, by_peer), (newest_ms, arrived_ms) in self._deleted.items():
+            by = accepted_by(ledger.quotas.routes_of(lane), by_peer=by_peer)
+            times = DeletedTimes(newest_ms, arrived_ms, newest_ms * self._EXPIRES)
+            widen(deleted, (self._states[lane].parent, by), times)
+        for each in self.displaced.removed():
+            by = accepted_by(ledger.quotas.routes_of(each.namespace_id))
+            widen(deleted, (each.parent, by), DeletedTimes(each.timestamp, each.received_at))
+        if not (deleted or self._unlisted):
+            return {}
+        unlisted = (ledger.states[lane].parent for lane in self._unlisted)
+        return ledger.deletions.stage(
+            self._database, self._batch, deleted, unlisted=unlisted, listed=ledger.topics
+        )
 
     @property
     def size_bytes(self) -> int:
@@ -650,13 +680,25 @@ class PendingWrite:
 
     def _erase(self, state: NamespaceState, slot: bytes, rows: SlotRows, content: ContentId) -> int:
         """Delete a message; return its timestamp."""
+        return self._note_deleted(state, self._take_out(state, slot, rows, content))
+
+    def _note_deleted(self, state: NamespaceState, row: MessageRow) -> int:
+        """Record that a peer can no longer get a message whole; return its timestamp."""
+        key, timestamp = (state.namespace_id, bool(row.source)), row.timestamp
+        newest_ms, arrived_ms = self._deleted.get(key, (0, 0))
+        self._deleted[key] = max(newest_ms, timestamp), max(arrived_ms, row.received_at)
+        return timestamp
+
+    def _take_out(
+        self, state: NamespaceState, slot: bytes, rows: SlotRows, content: ContentId
+    ) -> MessageRow:
         row = layout.decode_row(rows.pop(content))
         where = self._slices.of(row.expires_at)
         charge = layout.charge_bytes(row)
         self._held -= self._rows.remove(where, slot, content, row, charge)
         self._count(state, -1, -charge)
         state.gone = None
-        return row.timestamp
+        return row
 
     def _count(self, state: NamespaceState, messages: int, size_bytes: int) -> None:
         self._lanes += bool(state.messages + messages) - bool(state.messages)

@@ -63,6 +63,7 @@ class Relay:
             membership=PeerMembership(b"own", [b"peer"]),
             meter=None,
             declined=None,
+            resolved=None,
             sign=None,
             arrived=lambda _: None,
             shown=None,

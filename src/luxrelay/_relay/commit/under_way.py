@@ -1,0 +1,26 @@
+"""`CommitsUnderWay`: the batches between the start of their validation and their observers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+
+class CommitsUnderWay:
+    """Any thread may call it. It takes no lock, since each step is one operation on a set."""
+
+    def __init__(self) -> None:
+        self._tickets: set[object] = set()
+
+    def begin(self) -> object:
+        """Return a ticket for `end`; call it before the validation reads the clock."""
+        self._tickets.add(ticket := object())
+        return ticket
+
+    def end(self, ticket: object) -> None:
+        """Note that the observers have the commit, or that it has failed."""
+        self._tickets.discard(ticket)
+
+    def watch(self) -> Callable[[], bool]:
+        """Return a test of whether all that are under way now have ended."""
+        earlier = self._tickets.copy()
+        return lambda: earlier.isdisjoint(self._tickets)

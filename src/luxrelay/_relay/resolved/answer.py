@@ -1,0 +1,135 @@
+"""Whether a period is complete, from a relay's table; no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from luxrelay._model.resolution import Holder, PeriodState, PossibleLoss, Resolution
+from luxrelay._relay.resolved.spans import merged
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    ResolvedTable,
+    Source,
+    Topics,
+    parsed,
+)
+
+SILENCE_MIN_MS: Final = 30_000
+"""A healthy link's marks take some seconds, which must be no loss for a short time to live."""
+
+Crosses = Callable[[str, Topics], bool]
+"""Whether any of some topics crosses between this firm and a member."""
+
+
+class Question(NamedTuple):
+    """A period of some topics."""
+
+    ttls_ms: Mapping[Topics, int]
+    """The topics, each with its longest time to live at this relay."""
+    since_ms: int
+    until_ms: int
+    members: Collection[str] | None = None
+    """None for all. The relay's own cluster always counts."""
+
+
+def resolve(table: ResolvedTable, question: Question, crosses: Crosses) -> Resolution:
+    """Return the answer, without what has expired since."""
+    carried = [_carried_since(table, each) for each in question.ttls_ms]
+    if not carried or None in carried:
+        return Resolution(state="unknown", reason="this relay does not carry the topic in full")
+    known_ms = max([table.since_ms, *filter(None, carried)])
+    reason = "the period begins before this relay's records" * (question.since_ms < known_ms)
+    times, losses = dict[Source, int](), list[PossibleLoss]()
+    for source in sorted({*table.rows, *table.losses}):
+        if not (asked := _asked_of(source, question, crosses)):
+            continue
+        spans = list(_recorded(table, source, asked, question))
+        if (row := table.rows.get(source)) is not None:
+            if row.unknown and min(map(row.at, asked)) < question.until_ms:
+                return Resolution(state="unknown", reason=_no_marks(source))
+            silences = [_silence(table, source, each, question) for each in asked]
+            times[source] = min(max(each.since_ms, each.until_ms) for each in silences)
+            spans += (each for each in merged(silences) if _overlaps(each, question))
+        if unrecorded_ms := _unrecorded_until(source, spans, question):
+            known_ms = max(known_ms, unrecorded_ms)
+            reason = reason or f"part of the period lies before the records of {source.name}"
+        losses += (_loss(source, each) for each in spans if each.reason.is_loss)
+    behind = sorted((ms, x.name) for x, ms in times.items() if ms < question.until_ms)
+    closed: PeriodState = "lost" if losses else "complete"
+    return Resolution(
+        state="unknown" if reason else "open" if behind else closed,
+        resolved_ms=min(times.values()),
+        holders=tuple(Holder(name, ms) for ms, name in behind),
+        losses=tuple(losses),
+        known_since_ms=known_ms,
+        reason=reason,
+    )
+
+
+def _no_marks(source: Source) -> str:
+    cause = "a relay is of a release before 0.6.0, or those of a cluster do not all list each other"
+    return f"{source.name} states no time: {cause}"
+
+
+def _carried_since(table: ResolvedTable, topics: Topics) -> int | None:
+    """Return since when the relay has carried a topic, or its part of a pattern."""
+    if topics.id and not topics.name:
+        return table.carried.get(ANY, table.carried.get(topics))
+    found = {each: ms for each, ms in table.carried.items() if each.overlaps(topics)}
+    covering = (
+        ms
+        for each, ms in found.items()
+        if topics.id or (each.pattern and parsed(each.pattern).covers(parsed(topics.pattern)))
+    )
+    return min(covering, default=max(found.values(), default=None))
+
+
+def _asked_of(source: Source, question: Question, crosses: Crosses) -> list[Topics]:
+    if not source.is_member:
+        return list(question.ttls_ms)
+    if question.members is not None and source.name not in question.members:
+        return []
+    return [each for each in question.ttls_ms if crosses(source.name, each)]
+
+
+def _overlaps(span: LostSpan, question: Question) -> bool:
+    return span.since_ms < question.until_ms and question.since_ms < span.until_ms
+
+
+def _recorded(
+    table: ResolvedTable, source: Source, asked: Sequence[Topics], question: Question
+) -> Iterator[LostSpan]:
+    spans = (each for each in table.losses.get(source, ()) if _overlaps(each, question))
+    return (each for each in spans if any(map(each.topics.overlaps, asked)))
+
+
+def _silence(table: ResolvedTable, source: Source, topics: Topics, question: Question) -> LostSpan:
+    """Return the period after a row whose messages would be too old to store; mostly empty.
+
+    It is not recorded: if the source returns, its marks say what was lost, which may be nothing.
+    """
+    until_ms = table.rows[table.own].time_ms - max(question.ttls_ms[topics], SILENCE_MIN_MS)
+    return LostSpan(topics, LossReason.SILENT, table.rows[source].at(topics), until_ms)
+
+
+def _unrecorded_until(source: Source, spans: Sequence[LostSpan], question: Question) -> int:
+    """Return the end of the last time of which nothing is known, not even a loss; 0 for none."""
+    # A period stays complete when somebody joins later, unless the reader asks for that member.
+    named = source.is_member and question.members is not None
+    unknown = {LossReason.UNRECORDED, *[LossReason.JOINED] * named}
+    lost = [each for each in spans if each.reason.is_loss and each.topics == ANY]
+    ends = (
+        each.until_ms
+        for each in spans
+        if each.reason in unknown
+        and not any(x.since_ms <= each.since_ms and each.until_ms <= x.until_ms for x in lost)
+    )
+    return max(ends, default=0)
+
+
+def _loss(source: Source, span: LostSpan) -> PossibleLoss:
+    topic = span.topics.name or span.topics.pattern or ANY.pattern
+    return PossibleLoss(source.name, topic, span.since_ms, span.until_ms, span.reason.value)

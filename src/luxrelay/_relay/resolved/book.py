@@ -1,0 +1,198 @@
+"""`ResolvedBook`: the rows and losses of one relay, as marks move them; no I/O, no lock.
+
+The promise: every message that an honest source acknowledges, and that is dated before that
+source's row, has been stored here whole or lies in a loss of that source. The resolved time of a
+topic is the minimum of the rows that concern it (`answer.py`).
+
+A relay accepts a client's message only within the tolerance of its clock. So its own row is its
+clock less that tolerance, once the commits that were under way have ended. Each link carries the
+rows on as a *mark*, held back by what the peer has not answered (`owed.py`). A partner's mark has
+one row, for its whole cluster. A peer of the cluster also passes on the rows of other sources.
+
+A row only advances. No timeout moves it, so a fault stalls the time and never hides a loss.
+
+The book does not know whether a source is honest. Messages come late from a liar, after a clock was
+set back, by an import, and with the past of a new source or of a newly shared topic.
+
+Source: docs/development/link.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from luxrelay._relay.resolved.spans import beyond, merged
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    Mark,
+    MarkCursor,
+    MarkPosition,
+    ResolvedTable,
+    Source,
+    SourceRow,
+    Topics,
+)
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+
+KEPT_MS: Final = 30 * 24 * 3_600_000
+RUNS_MAX: Final = 32
+_AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
+"""How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
+
+Holds = Mapping[Source, Sequence[tuple[Topics, int]]]
+
+
+class ResolvedBook:
+    """Continues from a ``saved`` table, or begins the records at ``now_ms``."""
+
+    def __init__(self, own: Source, saved: ResolvedTable | None, now_ms: int) -> None:
+        self._is_new = saved is None or saved.own != own
+        self.table = ResolvedTable(
+            own=own,
+            since_ms=now_ms,
+            taken_ms=now_ms,
+            whole_ms=0,
+            runs=(),
+            rows={own: SourceRow(0)},
+            cursors={},
+            losses={},
+            carried={},
+        )
+        """The last one that was saved. Answers and marks come from it alone."""
+        if saved is not None and not self._is_new:
+            self.table = saved
+        runs = self.table.runs
+        if len(runs) >= RUNS_MAX:
+            runs = (runs[0][0], runs[1][1]), *runs[2:]
+        self._runs, self._run = runs, (now_ms, now_ms)
+        self._since_ms, self._losses = self.table.since_ms, self.table.losses
+        self._carried, self._linked = self.table.carried, frozenset[Source]()
+        self._rows = {k: v for k, v in self.table.rows.items() if k != own}
+        self._cursors = dict(self.table.cursors)
+
+    def revert(self) -> None:
+        """Forget the marks since the last saved table: the store may have lost what they cover."""
+        self._rows = {k: self.table.rows.get(k, row) for k, row in self._rows.items()}
+        self._cursors = dict(self.table.cursors)
+
+    # The configuration.
+
+    def follow(self, sources: Collection[Source], links: Mapping[str, Source], now_ms: int) -> None:
+        """Take the other sources, and the source of each relay that has a link to this one."""
+        for gone in self._rows.keys() - sources:
+            self.lose(gone, [LostSpan(ANY, LossReason.REMOVED, 0, now_ms + _AHEAD_MS)], now_ms)
+            del self._rows[gone]
+        for new in sources - self._rows.keys():
+            self._rows[new] = SourceRow(now_ms)
+            self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
+        self._cursors = {k: v for k, v in self._cursors.items() if k in links}
+        self._linked = frozenset(links.values())
+
+    def carry(self, topics: Iterable[Topics], now_ms: int) -> None:
+        """Take what the relay carries; the rows say nothing of a topic's time before that."""
+        since_ms = now_ms if now_ms > self._since_ms else 0
+        self._carried = {each: self._carried.get(each, since_ms) for each in topics}
+
+    # Marks.
+
+    def position(self, sender: Source, relay: str) -> MarkPosition:
+        """Return what this relay has of another; a partner learns only its own row."""
+        rows = (x for x in self._rows.items() if x[0] == sender or not sender.is_member)
+        floors = {source: row.floor_ms for source, row in rows}
+        return MarkPosition(self._cursors.get(relay, MarkCursor()), floors)
+
+    def take(self, sender: Source, relay: str, mark: Mark, now_ms: int) -> None:
+        """Take a mark of one of a source's relays."""
+        if sender not in self._rows:
+            return
+        self.check_own(sender, mark.yours_ms, now_ms)
+        self._cursors[relay] = mark.cursor
+        for source in self.position(sender, relay).floors.keys() & mark.rows.keys():
+            old, losses = self._rows[source], mark.losses.get(source, ())
+            new = mark.rows[source].holding([(ANY, now_ms - LIVE_TOLERANCE_MS)])
+            if source == sender or source not in self._linked:
+                self.lose(source, losses, now_ms)
+                self._rows[source] = old.advanced(new)
+            # What is lost on the way through the sender may yet come from the source itself.
+            elif not any(beyond(old, losses, new.time_ms)):
+                self._rows[source] = old.advanced(replace(new, unknown=old.unknown))
+
+    def check_own(self, sender: Source, marked_ms: int, now_ms: int) -> None:
+        """Record a loss if a peer has a mark of this relay that its store does not know."""
+        if sender.is_member:  # a partner's word moves only its own row
+            self.lose(sender, self.table.reset(marked_ms), now_ms)
+        else:
+            self._record(self.table.own, self.table.reset(marked_ms), now_ms)
+
+    def unmarked(self, source: Source) -> None:
+        """Note that a relay of a source sends no marks."""
+        if source in self._rows:
+            self._rows[source] = replace(self._rows[source], unknown=True)
+
+    def lose(self, source: Source, spans: Sequence[LostSpan], now_ms: int) -> None:
+        """Record the parts of some losses that the source's row has not passed."""
+        if spans and source in self._rows:
+            # The saved row, because a missing payload may hold it behind the marks.
+            row = self.table.rows.get(source, self._rows[source])
+            self._record(source, list(beyond(row, spans, now_ms + _AHEAD_MS)), now_ms)
+
+    def _record(self, source: Source, spans: Sequence[LostSpan], now_ms: int) -> None:
+        old, new = self._losses.get(source, ()), (x._replace(learned_ms=now_ms) for x in spans)
+        if spans and (joined := merged([*old, *new])) != old:
+            self._losses = {**self._losses, source: joined}
+
+    # Tables: take a `draft`, let the commits under way end, `seal` it, save it and `publish` it.
+
+    def draft(self, now_ms: int) -> ResolvedTable:
+        """Return the rows as they are now."""
+        if self._is_new and now_ms < self._since_ms - LIVE_TOLERANCE_MS:
+            # The records began by a clock that was ahead, which would leave that time unknown.
+            self._since_ms = now_ms
+            self._rows = {k: v.holding([(ANY, now_ms)]) for k, v in self._rows.items()}
+            self.table = replace(self.table, rows={**self.table.rows, **self._rows})
+        self._forget_before(now_ms - KEPT_MS)
+        self._run = min(self._run[0], now_ms), max(self._run[1], now_ms)
+        return replace(
+            self.table,
+            since_ms=self._since_ms,
+            taken_ms=now_ms,
+            runs=(*self._runs, self._run),
+            rows={**self._rows, self.table.own: SourceRow(now_ms - LIVE_TOLERANCE_MS)},
+            cursors=dict(self._cursors),
+            carried=self._carried,
+        )
+
+    def _forget_before(self, time_ms: int) -> None:
+        if time_ms > self._since_ms:
+            self._since_ms, self._is_new = time_ms, False
+            if any(x.until_ms <= time_ms for spans in self._losses.values() for x in spans):
+                losses = self._losses.items()
+                kept = {k: tuple(x for x in spans if x.until_ms > time_ms) for k, spans in losses}
+                self._losses = {source: spans for source, spans in kept.items() if spans}
+
+    def seal(self, draft: ResolvedTable, lacking: Holds) -> ResolvedTable:
+        """Return the table to save; ``lacking`` has the dates of headers without their payloads."""
+        rows, cursors, whole_ms = dict(draft.rows), draft.cursors, draft.taken_ms
+        for source in lacking.keys() & rows.keys():
+            before = self.table.rows.get(source, rows[source])
+            rows[source] = before.advanced(rows[source].holding(lacking[source]))
+        if dates := [ms for holds in lacking.values() for _, ms in holds]:
+            # If such a header is deleted during a restart, only its sender can report the loss.
+            whole_ms = max(0, min(whole_ms, min(dates) - _AHEAD_MS))
+            cursors = {k: MarkCursor(x[0], min(x[1], whole_ms)) for k, x in cursors.items()}
+        return replace(draft, rows=rows, cursors=cursors, whole_ms=whole_ms, losses=self._losses)
+
+    def publish(self, table: ResolvedTable) -> list[tuple[Source, LostSpan]]:
+        """Put a saved table in force; return its new and widened losses."""
+        before, self.table = self.table.losses, table
+        return [
+            (source, span)
+            for source, spans in table.losses.items()
+            if spans is not before.get(source)
+            for span in sorted(set(spans).difference(before.get(source, ())))
+            if span.reason.is_loss
+        ]

@@ -1,0 +1,182 @@
+"""Marks, positions and tables as JSON, for the link and the store; no I/O.
+
+A reader ignores keys that it does not know, so a later release can add some. The decoders raise
+only `ValueError`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, TypeVar
+
+from luxrelay._parsing.text import parse_json
+from luxrelay._relay.resolved.spans import SPANS_MAX
+from luxrelay._relay.resolved.values import (
+    HELD_MAX,
+    LossReason,
+    LostSpan,
+    Mark,
+    MarkCursor,
+    MarkPosition,
+    ResolvedTable,
+    Source,
+    SourceRow,
+    Topics,
+    parsed,
+)
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._patterns import is_name
+from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
+from luxrelay.errors import BusArgumentError
+
+_MEMBER: Final = "member "
+_Value = TypeVar("_Value")
+
+
+def encode_mark(mark: Mark) -> bytes:
+    """Return the field of a mark."""
+    return _json(
+        cursor=mark.cursor,
+        rows=_by_source(mark.rows, _row),
+        losses=_by_source(mark.losses, _spans),
+        yours=mark.yours_ms,
+        behind=mark.behind,
+    )
+
+
+def decode_mark(data: bytes) -> Mark:
+    """Undo `encode_mark`."""
+    with _reading(data) as found:
+        return Mark(
+            _cursor_in(found["cursor"]),
+            _sources_in(found["rows"], _row_in),
+            _sources_in(found["losses"], _spans_in),
+            _time_in(found["yours"]),
+            behind=bool(found["behind"]),
+        )
+
+
+def encode_position(position: MarkPosition) -> bytes:
+    """Return the answer to a mark."""
+    return _json(cursor=position.cursor, floors=_by_source(position.floors, int))
+
+
+def decode_position(data: bytes) -> MarkPosition:
+    """Undo `encode_position`."""
+    with _reading(data) as found:
+        return MarkPosition(_cursor_in(found["cursor"]), _sources_in(found["floors"], _time_in))
+
+
+def encode_times(table: ResolvedTable) -> bytes:
+    """Return the part of a table that changes every second."""
+    return _json(
+        own=table.own.name,
+        times=(table.since_ms, table.taken_ms, table.whole_ms),
+        runs=table.runs,
+        rows=_by_source(table.rows, _row),
+        cursors=table.cursors,
+    )
+
+
+def encode_records(table: ResolvedTable) -> bytes:
+    """Return the rest of a table."""
+    return _json(losses=_by_source(table.losses, _spans), carried=_dates(table.carried))
+
+
+def decode_table(times: bytes, records: bytes) -> ResolvedTable:
+    """Undo `encode_times` and `encode_records`."""
+    with _reading(times) as found, _reading(records) as rest:
+        since_ms, taken_ms, whole_ms = map(_time_in, found["times"])
+        return ResolvedTable(
+            own=Source(found["own"]),
+            since_ms=since_ms,
+            taken_ms=taken_ms,
+            whole_ms=whole_ms,
+            runs=tuple((_time_in(first), _time_in(last)) for first, last in found["runs"]),
+            rows=_sources_in(found["rows"], _row_in),
+            cursors={relay: _cursor_in(each) for relay, each in found["cursors"].items()},
+            losses=_sources_in(rest["losses"], _spans_in),
+            carried=_dates_in(rest["carried"]),
+        )
+
+
+def _json(**fields: object) -> bytes:
+    return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+@contextmanager
+def _reading(data: bytes) -> Iterator[Any]:
+    try:
+        yield parse_json(data)
+    except (TypeError, LookupError, AttributeError, BusArgumentError) as error:
+        raise ValueError("a field is missing or of another type") from error
+
+
+def _by_source(values: Mapping[Source, _Value], encode: Callable[[_Value], object]) -> object:
+    return {_MEMBER * key.is_member + key.name: encode(each) for key, each in values.items()}
+
+
+def _sources_in(found: Any, decode: Callable[[Any], _Value]) -> dict[Source, _Value]:
+    pairs = found.items()
+    return {Source(k.removeprefix(_MEMBER), k.startswith(_MEMBER)): decode(v) for k, v in pairs}
+
+
+def _time_in(found: Any) -> int:
+    if type(found) is not int or not 0 <= found <= MAX_U64:
+        raise ValueError("a time is out of range")
+    return found
+
+
+def _cursor_in(found: Any) -> MarkCursor:
+    return MarkCursor(*map(_time_in, found))
+
+
+def _topics(topics: Topics) -> str:
+    if topics.pattern:
+        return f"pattern {topics.pattern}"
+    return f"name {topics.name}" if is_name(topics.name) else f"id {topics.id.hex()}"
+
+
+def _topics_in(found: Any) -> Topics:
+    kind, _, text = found.partition(" ")
+    if kind == "pattern":
+        return Topics(pattern=parsed(text).text)
+    if kind == "name" and is_name(text):
+        return Topics.named(text)
+    if kind == "id" and len(topic := bytes.fromhex(text)) == NAMESPACE_BYTES:
+        return Topics(NamespaceId(topic))
+    raise ValueError("a topic is malformed")
+
+
+def _dates(dates: Mapping[Topics, int]) -> dict[str, int]:
+    return {_topics(topics): ms for topics, ms in dates.items()}
+
+
+def _dates_in(found: Any) -> dict[Topics, int]:
+    return {_topics_in(topics): _time_in(ms) for topics, ms in found.items()}
+
+
+def _row(row: SourceRow) -> object:
+    return row.time_ms, _dates(row.held), row.unknown
+
+
+def _row_in(found: Any) -> SourceRow:
+    time_ms, held, unknown = found
+    if len(held) > HELD_MAX:
+        raise ValueError("a row holds too many topics")
+    return SourceRow(_time_in(time_ms), unknown=bool(unknown)).holding(_dates_in(held).items())
+
+
+def _spans(spans: Sequence[LostSpan]) -> object:
+    return [(_topics(each.topics), *each[1:]) for each in spans]
+
+
+def _spans_in(found: Any) -> tuple[LostSpan, ...]:
+    if len(found) > SPANS_MAX:
+        raise ValueError("a source has too many losses")
+    return tuple(
+        LostSpan(_topics_in(topics), LossReason(reason), *map(_time_in, times))
+        for topics, reason, *times in found
+    )

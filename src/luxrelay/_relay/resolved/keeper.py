@@ -1,0 +1,128 @@
+"""`ResolvedKeeper`: takes, saves and publishes a relay's table once a second."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.limits.threads import abandoned_on_cancel
+from luxrelay._relay.resolved import codec
+from luxrelay._relay.resolved.book import Holds
+from luxrelay._relay.resolved.payloads import LackingPayloads, Periods
+from luxrelay._relay.resolved.report import ResolvedReport
+from luxrelay._relay.resolved.service import RECORDS_KEY, TIMES_KEY, ResolvedTime
+from luxrelay._relay.resolved.values import LossReason, LostSpan, ResolvedTable, Source, Topics
+from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay.bus import NamespaceId
+from luxrelay.errors import StoreError
+from luxrelay.store import RelayStore
+from luxrelay.store._routes import AcceptedBy
+
+INTERVAL_S: Final = 1.0
+_LOOK_S: Final = 0.01, 0.25
+"""The first and the longest pause while commits are under way."""
+
+
+class ResolvedKeeper:
+    """On the loop."""
+
+    def __init__(
+        self, resolved: ResolvedTime, store: RelayStore, ingest: Ingest, hosted: HostedNamespaces
+    ) -> None:
+        self.time, self._book, self._store = resolved, resolved.book, store
+        self._under_way = ingest.under_way
+        self._payloads = LackingPayloads(store, ingest.wanted, self._counts, time.monotonic)
+        self.report = ResolvedReport(resolved)
+        self._saved: ResolvedTable | None = None
+        self._searched = self._reopened = self._follows_others = False
+        ingest.commits.subscribe(self._payloads.committed)
+        ingest.commits.subscribe(self.report.committed)
+        store.reopened.subscribe(self._note_reopening)
+        hosted.changed.subscribe(self._note_following)
+
+    def _note_reopening(self) -> None:
+        self._reopened = True
+
+    def _note_following(self, *_: object) -> None:
+        self._follows_others = True
+
+    def _counts(self, topic: NamespaceId, peer: bytes) -> bool:
+        # A partner sends whole messages, and is answered that a payload was refused.
+        link = self.time.links.get(peer)
+        is_of_cluster = not link[0].is_member if link else bool(self.time.links)
+        return is_of_cluster and topic not in self.time.headers_only
+
+    async def keep(self) -> None:
+        """Publish tables until cancelled."""
+        while True:
+            due = trio.current_time() + INTERVAL_S
+            with suppress(StoreError):  # health reports the store, and the time stands still
+                await self._advance()
+            await trio.sleep_until(due)
+
+    async def _advance(self) -> None:
+        book, clock_ms = self._book, self.time.clock_ms
+        if not self._searched and self.time.links:
+            from_ms = min(row.floor_ms for row in book.table.rows.values())
+            await abandoned_on_cancel(partial(self._payloads.search, from_ms, clock_ms()))
+        self._searched = True
+        if self._reopened:
+            self._reopened, self._saved = False, None
+            book.revert()
+        if self._follows_others:
+            self._follows_others = False
+            book.carry(self.time.carried(), clock_ms())
+        draft = book.draft(clock_ms())
+        # They may have passed the clock before the draft, or be stored and in no link's list yet.
+        have_ended, pause_s = self._under_way.watch(), _LOOK_S[0]
+        while not have_ended():
+            await trio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _LOOK_S[1])
+        table = book.seal(draft, await self._lacking(draft))
+        if not self._reopened:
+            await self._save(table)
+            self.time.publish(table)
+
+    async def _lacking(self, draft: ResolvedTable) -> Holds:
+        holds: dict[Source, list[tuple[Topics, int]]] = {}
+        if self._payloads:
+            cluster = (peer for peer, (x, _) in self.time.links.items() if not x.is_member)
+            is_linked = all(map(self.time.is_through, cluster))
+            survey = partial(self._payloads.survey, draft.taken_ms, is_linked=is_linked)
+            awaited, lost = await abandoned_on_cancel(survey)
+            for source, spans in self._by_source(draft, lost):
+                self._book.lose(source, spans, draft.taken_ms)
+            for source, spans in self._by_source(draft, awaited):
+                holds[source] = [(each.topics, each.since_ms) for each in spans]
+        return holds
+
+    def _by_source(
+        self, draft: ResolvedTable, periods: Periods
+    ) -> Iterator[tuple[Source, list[LostSpan]]]:
+        """Yield for each source the periods of the headers that it may have acknowledged."""
+        spans = [
+            (by, LostSpan(self.time.topic(topic), LossReason.PAYLOAD, oldest, newest + 1))
+            for (topic, by), (oldest, newest) in periods.items()
+        ]
+        for source in draft.rows.keys() - {draft.own}:
+            if source.is_member:
+                yield source, [x for _, x in spans if self.time.crosses(source.name, x.topics)]
+            else:
+                yield source, [x for by, x in spans if by is not AcceptedBy.PARTNER]
+
+    async def _save(self, table: ResolvedTable) -> None:
+        saved, values = self._saved, {}
+        if saved is None or saved.losses is not table.losses or saved.carried is not table.carried:
+            values[RECORDS_KEY] = codec.encode_records(table)
+        # The only row of a relay without peers follows from its clock, so its disk can rest.
+        if values or len(table.rows) > 1:
+            values[TIMES_KEY] = codec.encode_times(table)
+            await abandoned_on_cancel(partial(self._store._deliveries.save, values))  # noqa: SLF001
+            self._saved = table
+            self.report.writes += 1

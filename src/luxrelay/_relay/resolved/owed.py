@@ -1,0 +1,239 @@
+"""`OwedMessages`: what one peer has not answered; no I/O.
+
+A link has several queues, which overtake each other, so a mark cannot travel behind the messages.
+Every message is listed here as well. Only an answer, a loss or a comparison takes it off the list,
+so a case that the link forgets stalls the mark and loses nothing.
+
+A comparison cannot find what was deleted before it ran. It ends with the store's record of
+deletions: what had arrived since the peer's last answer, and is gone, is a possible loss.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from itertools import chain, islice
+from typing import Final, NamedTuple, Protocol
+
+from luxrelay._relay.resolved.spans import merged
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    MarkCursor,
+    MarkPosition,
+    Topics,
+)
+from luxrelay.bus import NamespaceId
+from luxrelay.store._routes import AcceptedBy
+
+BEHIND_MS: Final = 3000
+"""A link is behind while a message has waited this long."""
+COMPARED_TOPICS_MAX: Final = 64
+"""Topics that wait for a comparison one by one; further ones hold back all topics."""
+_LAG_SAMPLE: Final = 64
+
+
+class Dated(Protocol):
+    """A message; hashable."""
+
+    @property
+    def parent(self) -> NamespaceId:
+        """Its topic."""
+
+    @property
+    def timestamp(self) -> int:
+        """Its signed date."""
+
+
+class Debt(NamedTuple):
+    """What is owed of the messages that one kind of relay has accepted."""
+
+    holds: Mapping[Topics, int]
+    """The oldest date in each topic."""
+    queued_ms: int
+    """When the first of them was queued; 0 if that is not known."""
+    losses: tuple[LostSpan, ...]
+    behind: bool
+
+
+class _Part:
+    """The messages of one `AcceptedBy`."""
+
+    def __init__(self) -> None:
+        self.queued: dict[Dated, int] = {}
+        """Each with the time of its commit."""
+        self.waiting: set[Dated] = set()
+        """Refused for the moment, or completed by a payload; they may have arrived at any time."""
+        self.to_compare: dict[Topics, int] = {}
+        self.comparing: dict[Topics, int] = {}
+        self.losses: tuple[LostSpan, ...] = ()
+
+
+class OwedMessages:
+    """Thread-safe. At first it owes a comparison of everything."""
+
+    def __init__(self, name_of: Callable[[NamespaceId], str]) -> None:
+        self._name_of = name_of
+        self._lock = threading.Lock()
+        self._parts = {by: _Part() for by in AcceptedBy}
+        self._found: dict[Dated, AcceptedBy] = {}
+        self.position = MarkPosition(MarkCursor(), {})
+        """The peer's last; it has no floors if the peer takes no marks."""
+        self.compare(0)
+
+    def _topic(self, topic: NamespaceId) -> Topics:
+        return Topics(topic, self._name_of(topic))
+
+    def owe(self, messages: Iterable[Dated], by: AcceptedBy, at_ms: int) -> None:
+        """List the messages of a commit, before the link queues them."""
+        with self._lock:
+            self._parts[by].queued.update(dict.fromkeys(messages, at_ms))
+
+    def owe_again(self, messages: Iterable[Dated], by: AcceptedBy) -> None:
+        """List messages of earlier commits."""
+        with self._lock:
+            self._parts[by].waiting.update(messages)
+
+    # Answers.
+
+    def settle(self, messages: Iterable[Dated]) -> None:
+        """Strike off messages that the peer has, or is not meant to get."""
+        answered = set(messages)
+        with self._lock:
+            for listed in (self._found, *(part.queued for part in self._parts.values())):
+                for each in answered if listed else ():
+                    listed.pop(each, None)
+            for part in self._parts.values():
+                part.waiting -= answered
+
+    def postpone(self, message: Dated) -> None:
+        """Keep a message that the peer has refused for the moment."""
+        with self._lock:
+            if (by := self._remove(message)) is not None:
+                self._parts[by].waiting.add(message)
+
+    def lose(self, messages: Iterable[Dated], reason: LossReason) -> None:
+        """Turn messages that the peer will never get into losses."""
+        dates: dict[AcceptedBy, dict[NamespaceId, list[int]]] = {}
+        with self._lock:
+            for each in messages:
+                if (by := self._remove(each)) is not None:
+                    dates.setdefault(by, {}).setdefault(each.parent, []).append(each.timestamp)
+            for by, topics in dates.items():
+                periods = ((self._topic(k), min(x), max(x) + 1) for k, x in topics.items())
+                self._add_losses(by, (LostSpan(x, reason, low, end) for x, low, end in periods))
+
+    def report(self, spans: Iterable[LostSpan]) -> None:
+        """Add losses of this relay's own messages."""
+        with self._lock:
+            self._add_losses(AcceptedBy.SELF, spans)
+
+    def _add_losses(self, by: AcceptedBy, spans: Iterable[LostSpan]) -> None:
+        self._parts[by].losses = merged([*self._parts[by].losses, *spans])
+
+    def _remove(self, message: Dated) -> AcceptedBy | None:
+        found = [self._found.pop(message)] if message in self._found else []
+        for by, part in self._parts.items():
+            if part.queued.pop(message, None) is not None or message in part.waiting:
+                part.waiting.discard(message)
+                found.append(by)
+        return min(found, default=None)
+
+    # Comparisons.
+
+    def compare(self, from_ms: int) -> None:
+        """Owe a comparison of all messages from a date on."""
+        with self._lock:
+            _lower(self._parts[AcceptedBy.SELF].to_compare, ANY, from_ms)
+
+    def leave_to_comparison(self, message: Dated) -> None:
+        """Replace a message that the link no longer queues by a comparison of its topic."""
+        with self._lock:
+            if (by := self._remove(message)) is not None:
+                dates, topic = self._parts[by].to_compare, self._topic(message.parent)
+                fits = topic in dates or len(dates) < COMPARED_TOPICS_MAX
+                _lower(dates, topic if fits else ANY, message.timestamp)
+
+    def begin_comparison(self) -> None:
+        """Note that a comparison begins, which covers all that was left to one so far."""
+        with self._lock:
+            for part in self._parts.values():
+                while part.to_compare:
+                    _lower(part.comparing, *part.to_compare.popitem())
+
+    @property
+    def is_comparing(self) -> bool:
+        """Whether a comparison has begun and not ended."""
+        return any(part.comparing for part in self._parts.values())
+
+    def found(self, arrivals: Iterable[tuple[Dated, AcceptedBy, int]]) -> None:
+        """Take the messages that a comparison offers next, each with the time of its arrival."""
+        # The peer may refuse an earlier one just because it has had it, and has deleted it since.
+        since_ms = self.position.cursor.answered_ms
+        with self._lock:
+            self._found = {each: by for each, by, at_ms in arrivals if at_ms >= since_ms}
+
+    def end_comparison(self, deleted: Iterable[tuple[Topics, AcceptedBy, int]]) -> None:
+        """End it with the newest dates of what has arrived and gone since the peer's cursor."""
+        spans: dict[AcceptedBy, list[LostSpan]] = {}
+        with self._lock:
+            compared = [(by, *x) for by, y in self._parts.items() for x in y.comparing.items()]
+            for topics, deleted_by, newest_ms in deleted:
+                for by, sought, from_ms in compared:
+                    if sought.overlaps(topics):
+                        lost = sought if sought.id else topics
+                        span = LostSpan(lost, LossReason.DELETED, from_ms, newest_ms + 1)
+                        spans.setdefault(max(by, deleted_by), []).append(span)
+            for by, part in self._parts.items():
+                self._add_losses(by, spans.get(by, ()))
+                part.comparing = {}
+            self._found = {}
+
+    # Marks.
+
+    def moved(self, position: MarkPosition, now_ms: int) -> None:
+        """Take the peer's position, and forget the losses that all its rows have passed."""
+        if position.cursor.answered_ms > now_ms:  # this relay's clock was set back
+            position = position._replace(cursor=position.cursor._replace(answered_ms=0))
+        floor_ms = min(position.floors.values(), default=0)
+        with self._lock:
+            self.position = position
+            for part in self._parts.values():
+                part.losses = tuple(each for each in part.losses if each.until_ms > floor_ms)
+
+    def debts(self, before_ms: int, now_ms: int) -> dict[AcceptedBy, Debt]:
+        """Return what is owed; a message holds nothing back unless it is dated ``before_ms``."""
+        with self._lock:
+            return {by: self._debt(part, before_ms, now_ms) for by, part in self._parts.items()}
+
+    def _debt(self, part: _Part, before_ms: int, now_ms: int) -> Debt:
+        dates: dict[NamespaceId, int] = {}
+        for each in [x for x in chain(part.queued, part.waiting) if x.timestamp < before_ms]:
+            if each.timestamp < dates.get(each.parent, before_ms):
+                dates[each.parent] = each.timestamp
+        holds = {self._topic(topic): ms for topic, ms in dates.items()}
+        compared = [*part.to_compare.items(), *part.comparing.items()]
+        for topics, from_ms in compared:
+            _lower(holds, topics, from_ms)
+        queued_ms = min(part.queued.values(), default=now_ms)
+        behind = bool(compared) or now_ms - queued_ms > BEHIND_MS
+        return Debt(holds, 0 if compared or part.waiting else queued_ms, part.losses, behind)
+
+    def lag(self, now_ms: int) -> tuple[int, int | None]:
+        """Return how many messages are owed, and about the date of the oldest.
+
+        What the peer gets from another relay counts only once it has waited.
+        """
+        with self._lock:
+            lists: list[Mapping[Dated, int] | set[Dated]] = [self._found]
+            for by, part in self._parts.items():
+                waited_ms = now_ms - next(iter(part.queued.values()), now_ms)
+                counts = by is AcceptedBy.SELF or waited_ms > BEHIND_MS
+                lists += [part.waiting, part.queued] if counts else [part.waiting]
+            first = (each.timestamp for listed in lists for each in islice(listed, _LAG_SAMPLE))
+            return sum(map(len, lists)), min(first, default=None)
+
+
+def _lower(dates: dict[Topics, int], topics: Topics, time_ms: int) -> None:
+    dates[topics] = min(time_ms, dates.get(topics, time_ms))

@@ -1,0 +1,242 @@
+"""`ResolvedTime`: a relay's resolved time, for its readers and its links."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from luxrelay._model.resolution import Resolution
+from luxrelay._observers import Observers
+from luxrelay._parsing.text import clean
+from luxrelay._relay.log import field_log
+from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved import codec
+from luxrelay._relay.resolved.answer import Question, resolve
+from luxrelay._relay.resolved.book import ResolvedBook
+from luxrelay._relay.resolved.owed import BEHIND_MS
+from luxrelay._relay.resolved.retention import TopicRetention
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LostSpan,
+    Mark,
+    MarkPosition,
+    ResolvedTable,
+    Source,
+    Topics,
+    parsed,
+)
+from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._patterns import TopicPattern
+from luxrelay.errors import BusArgumentError, StoreError
+from luxrelay.net.addresses import peer_text
+from luxrelay.store import RelayStore
+
+log = field_log(logging.getLogger("luxrelay.node.resolved"))
+
+TIMES_KEY: Final = b"times"
+RECORDS_KEY: Final = b"records"
+_RECENT_TABLES: Final = 16
+
+
+class ResolvedTime:
+    """Any thread may ask it, and it reads no disk then. The links and `keeper.py` use the loop.
+
+    Args:
+        store: Has the saved table.
+        membership: Says who the sources are.
+        names: The relay's.
+        own: This relay's id.
+        carried: Returns the topics and patterns that the relay carries.
+        headers_only: Topics whose payloads it does not keep.
+        is_open: Whether it gets messages from relays beyond its cluster and its consortium.
+        clock_ms: The clock by which it accepts messages.
+
+    """
+
+    def __init__(
+        self,
+        store: RelayStore,
+        membership: PeerMembership,
+        names: TopicDirectory,
+        *,
+        own: bytes,
+        carried: Callable[[], Iterable[Topics]],
+        headers_only: Collection[NamespaceId],
+        is_open: Callable[[], bool],
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._membership, self._names, self._own = membership, names, own
+        self.carried, self.headers_only = carried, headers_only
+        self._is_open, self.clock_ms = is_open, clock_ms
+        self._retention = TopicRetention(store, names)
+        self.book = book = ResolvedBook(Source(peer_text(own)), _saved(store), now_ms := clock_ms())
+        self.links: Mapping[bytes, tuple[Source, str]] = {}
+        """The source and the id as text of each relay that may have a link to this one."""
+        self._through_at: Mapping[bytes, float] = {}
+        """For each open link with marks, when it last had no backlog."""
+        self._follow(now_ms)
+        book.carry(carried(), now_ms)
+        book.publish(book.seal(book.draft(now_ms), {}))
+        self._open = is_open()
+        self.tables: deque[ResolvedTable] = deque(maxlen=_RECENT_TABLES)
+        """The last ones that were saved."""
+        self.published = trio.Event()
+        """Set, and replaced, with each of them."""
+        self.lost: Observers[Source, LostSpan] = Observers()
+        """Notified on the loop of each new or widened loss, once it is saved."""
+        membership.changed.subscribe(lambda: self._follow(clock_ms()))
+
+    def _follow(self, now_ms: int) -> None:
+        membership = self._membership
+        cluster = membership.cluster | {self._own}
+        links = {peer: Source(peer_text(peer)) for peer in cluster - {self._own}}
+        links |= {peer: Source(x.name, is_member=True) for peer, x in membership.partners.items()}
+        sources = set(links.values())
+        # A relay that the roster leaves out still gets the members' messages from its cluster.
+        if any(map(membership.member_of, cluster)):
+            others = (each for each in membership.members if each.peers - cluster)
+            sources |= {Source(each.name, is_member=True) for each in others}
+        self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
+        self.book.follow(sources, {text: source for source, text in self.links.values()}, now_ms)
+
+    def publish(self, table: ResolvedTable) -> None:
+        """Put a saved table in force."""
+        news, self._open = self.book.publish(table), self._is_open()
+        self.tables.append(table)
+        published, self.published = self.published, trio.Event()
+        published.set()
+        for source, span in news:
+            self.lost.notify(source, span)
+
+    # The links.
+
+    def take(self, peer: bytes, mark: Mark | None) -> MarkPosition | None:
+        """Take a mark, or with None the news that marks will follow; None for a former peer."""
+        if (link := self.links.get(peer)) is None:
+            return None
+        if mark is None or not mark.behind:
+            at = -math.inf if mark is None else time.monotonic()
+            self._through_at = {**self._through_at, peer: at}
+        if mark is not None:
+            self.book.take(*link, self._believed(link[0], mark), self.clock_ms())
+        return self.book.position(*link)
+
+    def _believed(self, sender: Source, mark: Mark) -> Mark:
+        """Return a partner's mark without what it says of topics that do not cross with it."""
+        if not sender.is_member or (row := mark.rows.get(sender)) is None:
+            return mark
+        held = {k: v for k, v in row.held.items() if self.crosses(sender.name, k)}
+        spans = (each for each in mark.losses.get(sender, ()) if each.topics.id or each[0] == ANY)
+        losses = tuple(each for each in spans if self.crosses(sender.name, each.topics))
+        return mark._replace(rows={sender: replace(row, held=held)}, losses={sender: losses})
+
+    def unmarked(self, peer: bytes) -> None:
+        """Note that a peer sends no marks."""
+        if (link := self.links.get(peer)) is not None:
+            self.book.unmarked(link[0])
+
+    def closed(self, peer: bytes) -> None:
+        """Note that a peer's link has ended."""
+        self._through_at = {k: v for k, v in self._through_at.items() if k != peer}
+
+    def is_through(self, peer: bytes) -> bool:
+        """Return whether a peer has lately said that it has no backlog for this relay."""
+        return time.monotonic() - self._through_at.get(peer, -math.inf) < BEHIND_MS / 1000
+
+    # The relay's own readers.
+
+    def topic(self, topic: NamespaceId) -> Topics:
+        """Return a topic with its name."""
+        return Topics(topic, self._names.get(topic))
+
+    def crosses(self, member: str, topics: Topics) -> bool:
+        """Return whether any of some topics crosses with a member, or did before its removal."""
+        membership = self._membership
+        if not any(each.name == member for each in membership.members):
+            member = membership.own_firm  # its limits have gone with it
+        if topics.id:
+            return membership.shares_with(member, topics.name)
+        common = (parsed(each).common(parsed(topics.pattern)) for each in membership.crossing)
+        closed = list(map(parsed, membership.closed_to(member)))
+        return any(not any(x.covers(each) for x in closed) for each in common if each)
+
+    def members_ms(self, topic: NamespaceId) -> dict[str, int]:
+        """Return the time of each member that sends marks, and with which a topic crosses."""
+        asked, rows = self.topic(topic), self.book.table.rows.items()
+        members = ((x.name, row) for x, row in rows if x.is_member and not row.unknown)
+        return {name: row.at(asked) for name, row in members if self.crosses(name, asked)}
+
+    def behind(self, topic: NamespaceId) -> bool:
+        """Return whether a partner's open link has a backlog, which may be of this topic."""
+        firms = (self._membership.firm_of(x) for x in self._through_at if not self.is_through(x))
+        return any(self.crosses(firm, self.topic(topic)) for firm in firms if firm)
+
+    def losses(self, topics: Topics) -> list[tuple[Source, LostSpan]]:
+        """Return the recorded losses that concern some topics."""
+        return [
+            (source, span)
+            for source, spans in self.book.table.losses.items()
+            if not source.is_member or self.crosses(source.name, topics)
+            for span in spans
+            if span.reason.is_loss and span.topics.overlaps(topics)
+        ]
+
+    # Clients.
+
+    def ask(
+        self,
+        wanted: Sequence[NamespaceId | TopicPattern],
+        since_ms: int,
+        until_ms: int,
+        members: Collection[str] | None,
+    ) -> Resolution:
+        """Return whether a period of some topics is complete; an end of 0 is now.
+
+        Raises:
+            BusArgumentError: the period is empty, or a member is not known.
+
+        """
+        table, now_ms = self.book.table, self.clock_ms()
+        if until_ms and until_ms <= since_ms:
+            raise BusArgumentError("the period must end after its start", where="until")
+        self._require_members(table, members or ())
+        asked = {self.topic(x) if isinstance(x, bytes) else Topics.matching(x) for x in wanted}
+        ttls_ms = {each: self._retention.ttls_ms(each) for each in asked}
+        partial = map(self.topic, self.headers_only)
+        if self._open:
+            reason = "this relay is on the open network, where nobody knows all relays"
+            found = Resolution(state="unknown", reason=reason)
+        elif any(each.overlaps(other) for each in partial for other in asked):
+            found = Resolution(state="unknown", reason="this relay keeps only the topic's headers")
+        else:
+            longest = {topics: max(each) for topics, each in ttls_ms.items()}
+            question = Question(longest, since_ms, until_ms or max(now_ms, since_ms + 1), members)
+            found = resolve(table, question, self.crosses)
+        aged = any(since_ms <= now_ms - min(each) for each in ttls_ms.values())
+        return replace(found, expired=aged or self._retention.has_deleted(asked, since_ms))
+
+    def _require_members(self, table: ResolvedTable, members: Collection[str]) -> None:
+        """Refuse a misspelt name, for which the answer would wait for nobody."""
+        known = {each.name for each in table.losses if each.is_member}
+        if unknown := set(members) - known - {each.name for each in self._membership.members}:
+            what = f"{clean(min(unknown), 80)!r} is not a member of this relay's consortium"
+            raise BusArgumentError(what, where="members", hint="see `luxrelay consortium status`")
+
+
+def _saved(store: RelayStore) -> ResolvedTable | None:
+    """Return the table of the last run, unless the store has lost writes since."""
+    load = store._deliveries.load  # noqa: SLF001  no user needs it
+    try:
+        if store.loss is None and (times := load(TIMES_KEY)):
+            return codec.decode_table(times, load(RECORDS_KEY))
+    except (StoreError, ValueError) as error:
+        log(logging.WARNING, "the resolved time is unreadable, and begins again", error=str(error))
+    return None

@@ -1,0 +1,53 @@
+"""Builds the resolved time of a relay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved.service import ResolvedTime
+from luxrelay._relay.resolved.values import ANY, Topics
+from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay.gossip import NodeRole
+from luxrelay.net import RelayHost
+from luxrelay.node._parts.subscription_config import headers_only_of
+from luxrelay.node.config import NodeConfig
+from luxrelay.store import RelayStore
+
+
+def resolved_of(
+    config: NodeConfig,
+    store: RelayStore,
+    membership: PeerMembership,
+    *,
+    names: TopicDirectory,
+    hosted: HostedNamespaces,
+    host: RelayHost,
+    clock_ms: Callable[[], int],
+) -> ResolvedTime:
+    """Return it as the store has saved it."""
+
+    def carried() -> Iterator[Topics]:
+        if hosted.everything and config.peering.role != NodeRole.VALIDATOR:
+            yield ANY
+            return
+        yield from map(Topics.matching, hosted.patterns)
+        yield from (Topics(each.namespace_id, each.content_topic) for each in hosted.entries())
+
+    def is_open() -> bool:
+        # A sync peer without a link may be anybody, and states no time.
+        follows = bool(config.sync_peers) and not config.gossip_peers
+        strangers = not membership.cluster.issuperset(host.connected)
+        return bool(config.peering.bootstrap) or follows or strangers
+
+    return ResolvedTime(
+        store,
+        membership,
+        names,
+        own=host.peer_id,
+        carried=carried,
+        headers_only=headers_only_of(config),
+        is_open=is_open,
+        clock_ms=clock_ms,
+    )

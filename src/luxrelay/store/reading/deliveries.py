@@ -1,0 +1,118 @@
+"""`DeliveryRecords`: what the store knows for the resolved time, and where that is saved."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final
+
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus import constants as c
+from luxrelay.store import layout
+from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
+from luxrelay.store._locks import CallBarrier
+from luxrelay.store._routes import AcceptedBy, accepted_by
+from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store.ledger import Ledger
+from luxrelay.store.rocks import Database
+
+_PREFIX: Final = b"resolved/"
+"""Neither a repair nor an export copies these rows, because either may leave out messages."""
+
+
+class DeliveryRecords:
+    """Any thread may call it; what reads or writes the disk raises `StoreError`."""
+
+    def __init__(
+        self,
+        database: Database,
+        gate: CallBarrier,
+        config: RelayStoreConfig,
+        ledger: Callable[[], Ledger],
+        read_row: Callable[[ContentId], layout.MessageRow | None],
+    ) -> None:
+        self._database, self._gate, self._config = database, gate, config
+        self._ledger, self._read_row = ledger, read_row
+
+    def load(self, key: bytes) -> bytes:
+        """Return what `save` has saved; empty for nothing."""
+        with self._gate.passage():
+            return self._database.get(layout.META, _PREFIX + key) or b""
+
+    def save(self, values: Mapping[bytes, bytes]) -> None:
+        """Save some values together; they and all earlier writes are on the disk afterwards."""
+        with self._gate.passage():
+            batch = self._database.batch()
+            for key, value in values.items():
+                batch.put(layout.META, _PREFIX + key, value)
+            self._database.write(batch)
+            self._database.sync()
+
+    def accepted_by(self, lane: NamespaceId) -> AcceptedBy:
+        """Return who has accepted the messages that peers have brought of a lane; reads no disk."""
+        return accepted_by(self._ledger().quotas.routes_of(lane), by_peer=True)
+
+    def arrivals(
+        self, messages: Iterable[tuple[NamespaceId, ContentId]]
+    ) -> list[tuple[AcceptedBy, int] | None]:
+        """Return for each lane and content who has accepted it, and when it has arrived."""
+        found: list[tuple[AcceptedBy, int] | None] = []
+        with self._gate.passage():
+            ledger = self._ledger()
+            for lane, content_id in messages:
+                routes = ledger.quotas.routes_of(lane)
+                if (row := self._read_row(content_id)) is not None:
+                    found.append((accepted_by(routes, by_peer=bool(row.source)), row.received_at))
+                elif (loser := ledger.displaced.message(content_id)) is not None:
+                    found.append((accepted_by(routes), loser.received_at))
+                else:
+                    found.append(None)
+        return found
+
+    def deleted(self) -> dict[DeletedKey, DeletedTimes]:
+        """Return the times of all that has been deleted; reads no disk."""
+        ledger = self._ledger()
+        with ledger.lock:  # a batch is readable a moment before it is published
+            return ledger.deletions.times.copy()
+
+    def gone(self, arrived_ms: int, from_ms: int, now_ms: int) -> dict[DeletedKey, int]:
+        """Return the newest dates of what has arrived since a time, and is deleted or expired."""
+        found: dict[DeletedKey, DeletedTimes] = {}
+        with self._gate.passage():
+            # In this order, because a deletion cycle may run meanwhile.
+            for key, times in [*self._expired(from_ms, now_ms), *self.deleted().items()]:
+                if times.arrived_ms >= arrived_ms and times.newest_ms >= from_ms:
+                    widen(found, key, times)
+        return {key: times.newest_ms for key, times in found.items()}
+
+    def _expired(self, from_ms: int, now_ms: int) -> Iterator[tuple[DeletedKey, DeletedTimes]]:
+        """Yield what is no longer served, although it is still stored."""
+        ledger, config = self._ledger(), self._config
+        for state in [x for x in [*ledger.states.values()] if x.newest_ms >= from_ms]:
+            lane, ttl_ms = state.namespace_id, config.ttl_ms_of(state.parent)
+            # A message that is dated ahead expires by its arrival.
+            newest_ms = now_ms - min(ttl_ms, config.retention_window_ms) + c.LIVE_TOLERANCE_MS
+            if state.messages and newest_ms >= from_ms:
+                start = layout.slot_key(lane, state.earliest)
+                first = next(ledger.slices.scan(layout.HEADERS, start, layout.after(lane)), None)
+                if first is not None and layout.expires_at_of(first[1]) <= now_ms:
+                    times = DeletedTimes(min(state.newest_ms, newest_ms), ledger.arrived_by(state))
+                    yield (state.parent, accepted_by(ledger.quotas.routes_of(lane))), times
+        for each in ledger.displaced.messages(None):
+            if each.expires_at <= now_ms:
+                by = accepted_by(ledger.quotas.routes_of(each.namespace_id))
+                yield (each.parent, by), DeletedTimes(each.timestamp, each.received_at)
+
+    def lacking(self, from_ms: int) -> Iterator[tuple[MsgHeader, NamespaceId, bytes]]:
+        """Yield the headers from a date on that lack a payload, each with its topic and peer."""
+        shortest_ms = min(*self._config.ttls_ms(), self._config.retention_window_ms)
+        expiry_ms = from_ms - c.LIVE_TOLERANCE_MS + shortest_ms
+        with self._gate.passage():
+            ledger = self._ledger()
+            for where in [x for x in ledger.slices.live if x.end_ms > expiry_ms]:
+                for key in where.table.keys(b"", b"", layout.LACKING):
+                    state = ledger.states.get(layout.split_slot(key[c.HASH_BYTES :])[0])
+                    if state is None or state.newest_ms < from_ms:
+                        continue
+                    value = where.get(layout.HEADERS, key[c.HASH_BYTES :])
+                    if value and (row := layout.decode_row(value)).timestamp >= from_ms:
+                        yield MsgHeader.decode(row.header), state.parent, row.source
