@@ -84,6 +84,9 @@ PARTS: dict[str, Part] = {
     "model-reader": Part(
         "one honest relay is enough in every history", "model-reader", "'ARGS=--count 200'"
     ),
+    "model-resolved": Part(
+        "no complete period lacks a message", "model-resolved", "'ARGS=--count 200'"
+    ),
     "history": Part(
         "nothing acknowledged is lost under faults",
         "history SEEDS=1-15 'ARGS=--workloads messages'",

@@ -247,6 +247,27 @@ groups:
         annotations:
           summary: "the oldest job of the group {{ $labels.group }} at {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
           action: "luxrelay group list; add workers before the jobs expire"
+      # Healthy is 30 to 40 s. Messages are lost once it reaches the time to live, 600 s by default.
+      - alert: ResolvedTimeStalls
+        expr: luxrelay_resolved_lag_seconds > 180
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} may lack the last {{ $value | humanizeDuration }} of the messages of {{ $labels.source }}"
+          action: "luxrelay consortium status; start or remove a relay that is down, or end the refusal that /healthz names"
+      - alert: MemberLacksOurMessages
+        expr: time() - max without (peer) (luxrelay_member_delivered_timestamp_seconds) > 180
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.member }} may lack the last {{ $value | humanizeDuration }} of the messages of {{ $labels.instance }}"
+          action: "luxrelay consortium status; check that all of this firm's relays run, then ask that member"
+      - alert: MessagesMayBeLost
+        expr: time() - luxrelay_resolved_last_loss_timestamp_seconds < 900
+        labels: {severity: ticket}
+        annotations:
+          summary: "messages of {{ $labels.source }} may never have reached {{ $labels.instance }}"
+          action: "luxrelay resolved '**' --since today names topics, period and reason; have them published again"
       - alert: ArchiveFallsBehind
         expr: increase(luxrelay_store_unread_evicted_total[15m]) > 0
         labels: {severity: page}

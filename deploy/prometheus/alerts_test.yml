@@ -92,6 +92,9 @@ tests:
       - {series: 'luxrelay_group_members{job="luxrelay", instance="a", topic="/t", group="g"}', values: "2x90"}
       - {series: 'luxrelay_group_oldest_age_seconds{job="luxrelay", instance="a", topic="/t", group="g"}', values: "200x90"}
       - {series: 'luxrelay_group_overdue_seconds{job="luxrelay", instance="a", topic="/t", group="g", member="w"}', values: "150x90"}
+      - {series: 'luxrelay_resolved_lag_seconds{job="luxrelay", instance="a", source="north"}', values: "33x90"}
+      - {series: 'luxrelay_member_delivered_timestamp_seconds{job="luxrelay", instance="a", member="north", peer="p"}', values: "-33+60x90"}
+      - {series: 'luxrelay_resolved_last_loss_timestamp_seconds{job="luxrelay", instance="a", source="north"}', values: "60x90"}
       - {series: 'luxrelay_store_unread_evicted_total{job="luxrelay", instance="a"}', values: "0x90"}
     alert_rule_test:
       - {eval_time: 80m, alertname: RelayLatencyHigh}
@@ -128,6 +131,9 @@ tests:
       - {eval_time: 80m, alertname: GroupJobHangs}
       - {eval_time: 80m, alertname: GroupFallsBehind}
       - {eval_time: 80m, alertname: ArchiveFallsBehind}
+      - {eval_time: 80m, alertname: ResolvedTimeStalls}
+      - {eval_time: 80m, alertname: MemberLacksOurMessages}
+      - {eval_time: 80m, alertname: MessagesMayBeLost}
   - name: a relay in trouble
     interval: 1m
     input_series:
@@ -173,11 +179,14 @@ tests:
       - {series: 'luxrelay_group_overdue_seconds{job="luxrelay", instance="b", topic="/t", group="g", member="w"}', values: "120+60x90"}
       - {series: 'luxrelay_group_members{job="luxrelay", instance="b", topic="/t", group="slow"}', values: "2x90"}
       - {series: 'luxrelay_group_oldest_age_seconds{job="luxrelay", instance="b", topic="/t", group="slow"}', values: "0+60x90"}
+      - {series: 'luxrelay_resolved_lag_seconds{job="luxrelay", instance="b", source="north"}', values: "33+60x90"}
+      - {series: 'luxrelay_member_delivered_timestamp_seconds{job="luxrelay", instance="b", member="north", peer="p"}', values: "60x90"}
+      - {series: 'luxrelay_resolved_last_loss_timestamp_seconds{job="luxrelay", instance="b", source="north"}', values: "0+60x90"}
       - {series: 'luxrelay_store_unread_evicted_total{job="luxrelay", instance="b"}', values: "0+1x90"}
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 33}]
+        exp_samples: [{labels: "{}", value: 36}]
   - name: a hung job is one alert, which names the worker
     interval: 1m
     input_series:

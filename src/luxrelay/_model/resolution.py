@@ -6,8 +6,10 @@ and excludes its end.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final, Literal, get_args
+from dataclasses import astuple, dataclass
+from typing import Any, Final, Literal, get_args
+
+from luxrelay.bus._patterns import TopicPattern, is_name, looks_like_pattern
 
 PeriodState = Literal["complete", "lost", "open", "unknown"]
 PERIOD_STATES: Final[tuple[PeriodState, ...]] = get_args(PeriodState)
@@ -61,3 +63,44 @@ class Resolution:
     def complete(self) -> bool:
         """Whether every message of the period has reached the relay."""
         return self.state == "complete"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the body of ``/v1/resolved``."""
+        return {
+            "state": self.state,
+            "resolvedMs": self.resolved_ms,
+            "holders": [{"source": x.source, "resolvedMs": x.resolved_ms} for x in self.holders],
+            "losses": [dict(zip(_LOSS_KEYS, astuple(x), strict=True)) for x in self.losses],
+            "expired": self.expired,
+            "knownSinceMs": self.known_since_ms,
+            "reason": self.reason,
+        }
+
+    @classmethod
+    def of(cls, found: Any) -> Resolution:
+        """Undo `to_json`; another form raises `KeyError`, `TypeError` or `ValueError`."""
+        losses = ([kind(x[key]) for key, kind in _LOSS_KEYS.items()] for x in found["losses"])
+        return cls(
+            state=state_of(found["state"]),
+            resolved_ms=None if found["resolvedMs"] is None else int(found["resolvedMs"]),
+            holders=tuple(Holder(str(x["source"]), int(x["resolvedMs"])) for x in found["holders"]),
+            losses=tuple(PossibleLoss(*each) for each in losses),
+            expired=bool(found["expired"]),
+            known_since_ms=int(found["knownSinceMs"]),
+            reason=str(found["reason"]),
+        )
+
+
+_LOSS_KEYS: Final = {"source": str, "topic": str, "sinceMs": int, "untilMs": int, "reason": str}
+OLDER_RELAY: Final = Resolution(state="unknown", reason="the relay is of a release before 0.6.0")
+
+
+def state_of(text: object) -> PeriodState:
+    """Return a relay's state of a period; one of a later release is ``unknown``."""
+    return next((each for each in PERIOD_STATES if each == text), "unknown")
+
+
+def topic_or_pattern(text: str) -> TopicPattern:
+    """Return what a question is about; raises `BusArgumentError`."""
+    is_topic = is_name(text) and not looks_like_pattern(text)
+    return TopicPattern.exactly(text) if is_topic else TopicPattern.parse(text)

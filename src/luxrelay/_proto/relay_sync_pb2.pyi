@@ -1393,3 +1393,158 @@ class Topic(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topic: _TypeAlias = Topic  # noqa: Y015
+
+@_typing.final
+class ResolvedRequest(_message.Message):
+    """neither ids nor patterns = all that the relay carries"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_IDS_FIELD_NUMBER: _builtins.int
+    PATTERNS_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    ONLY_MEMBERS_FIELD_NUMBER: _builtins.int
+    since_ms: _builtins.int
+    """inclusive; a signed timestamp, Unix milliseconds"""
+    until_ms: _builtins.int
+    """exclusive; 0 = now"""
+    only_members: _builtins.bool
+    """count only those, and the relay's own cluster"""
+    @_builtins.property
+    def parent_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """with the names among the patterns, 256 at most"""
+
+    @_builtins.property
+    def patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names of topics, and 16 patterns at most"""
+
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of a consortium"""
+
+    def __init__(
+        self,
+        *,
+        parent_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        patterns: _abc.Iterable[_builtins.str] | None = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
+        only_members: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "only_members", b"only_members", "parent_ids", b"parent_ids", "patterns", b"patterns", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolvedRequest: _TypeAlias = ResolvedRequest  # noqa: Y015
+
+@_typing.final
+class Resolved(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    RESOLVED_MS_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    KNOWN_SINCE_MS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """complete, lost, open or unknown"""
+    resolved_ms: _builtins.int
+    """every earlier message is stored, or lies in a possible loss"""
+    expired: _builtins.bool
+    """part of the period has since expired at this relay"""
+    known_since_ms: _builtins.int
+    """a period that begins earlier is unknown"""
+    reason: _builtins.str
+    """why it is unknown"""
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedHolder]:
+        """those before until_ms, the furthest behind first"""
+
+    @_builtins.property
+    def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedLoss]:
+        """those that overlap the period"""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        resolved_ms: _builtins.int | None = ...,
+        holders: _abc.Iterable[Global___ResolvedHolder] | None = ...,
+        losses: _abc.Iterable[Global___ResolvedLoss] | None = ...,
+        expired: _builtins.bool = ...,
+        known_since_ms: _builtins.int = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "resolved_ms", b"resolved_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "expired", b"expired", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "reason", b"reason", "resolved_ms", b"resolved_ms", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__resolved_ms: _TypeAlias = _typing.Literal["resolved_ms"]  # noqa: Y015
+    _WhichOneofArgType__resolved_ms: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__resolved_ms) -> _WhichOneofReturnType__resolved_ms | None: ...
+
+Global___Resolved: _TypeAlias = Resolved  # noqa: Y015
+
+@_typing.final
+class ResolvedHolder(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    RESOLVED_MS_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """the peer id of a relay of the cluster, or a member's name"""
+    resolved_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        resolved_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["resolved_ms", b"resolved_ms", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolvedHolder: _TypeAlias = ResolvedHolder  # noqa: Y015
+
+@_typing.final
+class ResolvedLoss(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    topic: _builtins.str
+    """a name or a pattern; ** = any"""
+    since_ms: _builtins.int
+    until_ms: _builtins.int
+    """exclusive"""
+    reason: _builtins.str
+    """deleted, refused, payload, reset, removed or silent"""
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "since_ms", b"since_ms", "source", b"source", "topic", b"topic", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolvedLoss: _TypeAlias = ResolvedLoss  # noqa: Y015

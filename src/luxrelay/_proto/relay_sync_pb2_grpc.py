@@ -80,6 +80,11 @@ class RelaySyncStub:
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocumentsRequest.SerializeToString,
                 response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocuments.FromString,
                 _registered_method=True)
+        self.GetResolved = channel.unary_unary(
+                '/lux.relay.v1.RelaySync/GetResolved',
+                request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ResolvedRequest.SerializeToString,
+                response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.Resolved.FromString,
+                _registered_method=True)
 
 
 class RelaySyncServicer:
@@ -178,6 +183,13 @@ class RelaySyncServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetResolved(self, request, context):
+        """Since 0.6.0. Whether the relay has all messages of a period; it does not wait.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelaySyncServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -245,6 +257,11 @@ def add_RelaySyncServicer_to_server(servicer, server):
                     servicer.ListPolicyDocuments,
                     request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocumentsRequest.FromString,
                     response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocuments.SerializeToString,
+            ),
+            'GetResolved': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetResolved,
+                    request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ResolvedRequest.FromString,
+                    response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.Resolved.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -598,6 +615,33 @@ class RelaySync:
             '/lux.relay.v1.RelaySync/ListPolicyDocuments',
             luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocumentsRequest.SerializeToString,
             luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.PolicyDocuments.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetResolved(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/lux.relay.v1.RelaySync/GetResolved',
+            luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ResolvedRequest.SerializeToString,
+            luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.Resolved.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,6 +65,8 @@ class RelaySyncStub:
     """The topics whose names the relay knows, in the order in which it learnt them; one page a call."""
     ListPolicyDocuments: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.PolicyDocumentsRequest, _relay_sync_pb2.PolicyDocuments]
     """A topic's changes of owner, newest policy version and closures; one page a call."""
+    GetResolved: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.ResolvedRequest, _relay_sync_pb2.Resolved]
+    """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
 
 @_typing.type_check_only
 class RelaySyncAsyncStub(RelaySyncStub):
@@ -99,6 +101,8 @@ class RelaySyncAsyncStub(RelaySyncStub):
     """The topics whose names the relay knows, in the order in which it learnt them; one page a call."""
     ListPolicyDocuments: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.PolicyDocumentsRequest, _relay_sync_pb2.PolicyDocuments]  # type: ignore[assignment]
     """A topic's changes of owner, newest policy version and closures; one page a call."""
+    GetResolved: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.ResolvedRequest, _relay_sync_pb2.Resolved]  # type: ignore[assignment]
+    """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
 
 class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -208,5 +212,13 @@ class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_relay_sync_pb2.PolicyDocuments, _abc.Awaitable[_relay_sync_pb2.PolicyDocuments]]:
         """A topic's changes of owner, newest policy version and closures; one page a call."""
+
+    @_abc_1.abstractmethod
+    def GetResolved(
+        self,
+        request: _relay_sync_pb2.ResolvedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_relay_sync_pb2.Resolved, _abc.Awaitable[_relay_sync_pb2.Resolved]]:
+        """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
 
 def add_RelaySyncServicer_to_server(servicer: RelaySyncServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

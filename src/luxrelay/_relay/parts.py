@@ -17,6 +17,7 @@ from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
 from luxrelay._relay.limits.load import PublishLoad
+from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -100,6 +101,7 @@ class RelayParts:
     older: OlderMessages | None = None
     """The archive that is asked for what has left the store."""
     group_peers: GroupPeers | None = None
+    resolved: ResolvedTime | None = None
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
     load: PublishLoad = field(default_factory=PublishLoad)

@@ -6,7 +6,7 @@ Source: LP-6421 §2.2, §4, §5.2; docs/reference/http.md.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -15,6 +15,7 @@ import trio
 
 from luxrelay._model.fitness import Service
 from luxrelay._model.requests import positions_max
+from luxrelay._model.resolution import Resolution, topic_or_pattern
 from luxrelay._model.topics import ChangedLanes
 from luxrelay._parsing.wire import to_hex
 from luxrelay._relay.access.auth import Caller, Scope, authorize
@@ -28,6 +29,7 @@ from luxrelay._relay.reports import limits_report, peers_report, user_limits
 from luxrelay._relay.topics.changes import Wanted, changed_lanes
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay._relay.topics.listing import Listed, TopicListing
+from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import Digest, MessageId, NamespaceId, topic_namespace
 from luxrelay.bus._closure import Closure
 from luxrelay.bus._patterns import TopicPattern
@@ -37,7 +39,7 @@ from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.registry import PolicyRecord
 from luxrelay.bus.seq_ranges import begins_too_early
-from luxrelay.errors import GatewayError, SyncArgumentError
+from luxrelay.errors import BusArgumentError, GatewayError, SyncArgumentError
 from luxrelay.store import (
     IndexPage,
     NamespaceHead,
@@ -363,6 +365,19 @@ class Queries:
             else partial(listing.topics, wanted)
         )
         return await self._work.run(lambda: encode(page(cursor, limit)))
+
+    async def resolved(
+        self, topic: str, period: tuple[int, int], members: Collection[str] | None
+    ) -> Resolution:
+        """Return whether a period of a topic, or of the caller's part of a pattern, is complete."""
+        try:
+            wanted = [*TopicSelection.of(self._caller, [topic_or_pattern(topic)]).patterns]
+            if (resolved := self._parts.resolved) is None:
+                return Resolution(state="unknown", reason="this relay keeps no resolved time")
+            ask = partial(resolved.ask, confined=self._caller.topics is not None)
+            return await self._work.run(partial(ask, wanted, period, members))
+        except BusArgumentError as error:
+            raise GatewayError(error.what, where=error.where, hint=error.hint) from None
 
     async def pattern_heads(
         self,

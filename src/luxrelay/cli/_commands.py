@@ -44,6 +44,7 @@ _SECTIONS: Final = {
         Command("fees", "fees", "issue, attach and show prepaid quotas"),
     ),
     "For analysts and auditors": (
+        Command("resolved", "_resolved", "say whether a period is complete, or wait for that"),
         Command("archive", "archive", "archive the relays' messages; query and audit the archive"),
         Command("verify", "verify", "verify a file from `archive prove` offline"),
     ),

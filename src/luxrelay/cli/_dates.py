@@ -56,6 +56,11 @@ def parse_time_ms(text: str, now: datetime) -> int:
     return max(0, round((moment - _EPOCH) / timedelta(milliseconds=1)))
 
 
+def utc_text(time_ms: int) -> str:
+    """Return a time to the second, without its zone; a relay may send any number."""
+    return f"{_EPOCH + timedelta(milliseconds=min(max(0, time_ms), 2**47)):%Y-%m-%d %H:%M:%S}"
+
+
 def moment_ms(text: str) -> int:
     """Return the Unix milliseconds of --since or --until."""
     try:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from datetime import UTC, datetime
 from itertools import islice
 from typing import Final
 
 from luxrelay._model.topics import TopicInfo
+from luxrelay.cli._dates import utc_text
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, table
@@ -60,7 +60,6 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _row(topic: TopicInfo) -> tuple[object, ...]:
-    moment = datetime.fromtimestamp(min(max(0, topic.last_timestamp), 2**47) / 1000, UTC)
-    last = f"{moment:%Y-%m-%d %H:%M:%S}" if topic.last_timestamp else "-"
+    last = utc_text(topic.last_timestamp) if topic.last_timestamp else "-"
     name = payload_line(topic.name.encode())
     return name, topic.messages, topic.size_bytes, topic.lanes, last

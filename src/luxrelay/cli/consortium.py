@@ -7,10 +7,13 @@ import shlex
 from collections.abc import Callable
 
 from luxrelay._cluster.consortium.roster import SUFFIX
+from luxrelay._model.resolution import PossibleLoss
 from luxrelay.cli import _steward
+from luxrelay.cli._dates import utc_text
 from luxrelay.cli._member_relay import member_status
+from luxrelay.cli._resolved import loss_line
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.output import print_json, printable, table
+from luxrelay.cli.output import payload_line, print_json, printable, table
 from luxrelay.cli.passphrase import add_passphrase_file
 
 
@@ -129,7 +132,7 @@ def _add_limit(limit: argparse.ArgumentParser) -> None:
 
 def _status(arguments: argparse.Namespace) -> int:
     status = member_status(arguments.config)
-    shown = status["consortium"]
+    shown = {**status["consortium"], "losses": status.get("resolved", {}).get("losses", [])}
     if arguments.json:
         print_json(shown)
         return 0
@@ -146,6 +149,16 @@ def _status(arguments: argparse.Namespace) -> int:
         for x in shown["relays"]
     ]
     print(table(("member", "relay", "link", "lag", "lag s", "roster"), rows))
+    times = "received_until_ms", "delivered_until_ms"
+    resolved = [
+        (x["member"], x["peer_id"][-6:], *(utc_text(x[y]) if x.get(y) else "?" for y in times))
+        for x in shown["relays"]
+        if x["link"] != "self"
+    ]
+    headings = "member", "relay", "we have theirs until", "they have ours until (UTC)"
+    print(f"\n{table(headings, resolved)}")
+    for loss in shown["losses"]:
+        print(payload_line(loss_line(PossibleLoss(**loss)).encode()))
     for each in status["problems"]:
         if each["check"].startswith(("roster", "member")):
             print(printable(f"warning: {each['text']}; {each['remedy']}"))

@@ -17,6 +17,7 @@ from luxrelay._model.events import (
 )
 from luxrelay._model.groups import Blocked
 from luxrelay._model.record import Record
+from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay._model.topics import TopicInfo
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.verdict import Receipt
@@ -81,6 +82,7 @@ __all__ = [
     "Group",
     "Head",
     "HistoryPage",
+    "Holder",
     "LaneSigner",
     "Last",
     "Live",
@@ -90,6 +92,7 @@ __all__ = [
     "Outgoing",
     "Page",
     "Place",
+    "PossibleLoss",
     "PublishStream",
     "Publisher",
     "PublisherConfig",
@@ -103,6 +106,7 @@ __all__ = [
     "Reply",
     "Request",
     "Requester",
+    "Resolution",
     "Responder",
     "Retry",
     "Search",

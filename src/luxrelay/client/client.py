@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -18,6 +19,7 @@ import anyio.lowlevel
 
 from luxrelay._model.groups import WINDOW_MAX
 from luxrelay._model.history import HISTORY_LIMIT_DEFAULT
+from luxrelay._model.resolution import Resolution
 from luxrelay._model.topics import TopicInfo
 from luxrelay.bus import FeePayer, SigningKey, TFHECiphertext, sender_address
 from luxrelay.bus._pack import Row
@@ -40,6 +42,7 @@ from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, checked_timeout
 from luxrelay.client._core.requests.envelopes import Reply, Request
+from luxrelay.client._core.resolved import resolved_call, until_closed
 from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import namespace_of
@@ -395,6 +398,45 @@ class AsyncClient(_OpensOnUse):
             senders=senders,
         )
 
+    async def resolved(
+        self,
+        topic: str,
+        since: datetime | int,
+        until: datetime | int | None = None,
+        *,
+        members: Iterable[str] | None = None,
+        timeout_s: float = 0,
+    ) -> Resolution:
+        """Return whether the relay has every message that is dated in a period.
+
+        A period closes about 35 seconds after its end, once all relays of the cluster and of the
+        consortium have reported. The answer is the word of the relay in use.
+
+        Args:
+            topic: A name, or a pattern such as ``/freight/**``.
+            since: The start: a time with a time zone, or Unix milliseconds.
+            until: The end, which the period excludes; None for now.
+            members: Of a consortium, only these and the relay's own cluster; None for all.
+            timeout_s: How long to wait while the period is open. After that it returns the state
+                ``open``, with those who hold the period back.
+
+        Raises:
+            ClientArgumentError: the topic or the period is invalid.
+            ClientRefusedError: the token does not allow the topic, or a member is not known.
+            ClientUnreachableError: no relay answers.
+        """
+        self._require_open()
+        core, wait_s = self._core, 0 if timeout_s == 0 else checked_timeout(timeout_s)
+        end = core.runtime.wall_ms() + 1 if until is None else until
+        call = partial(core.client.call, resolved_call(topic, since, end, members))
+
+        async def ask() -> Resolution:
+            self._require_open()
+            await leave_if_impaired(core.relays, core.relays.current)
+            return await patiently(core.runtime, call)
+
+        return await until_closed(core.runtime, ask, wait_s)
+
     async def topics(self, pattern: str = "**") -> list[TopicInfo]:
         """Return the topics of a pattern that the relay knows and the token allows, by name.
 
@@ -730,6 +772,19 @@ class Client(BlockingForm[AsyncClient]):
             senders=senders,
         )
         return self._adopt(Subscriber, inner)
+
+    def resolved(
+        self,
+        topic: str,
+        since: datetime | int,
+        until: datetime | int | None = None,
+        *,
+        members: Iterable[str] | None = None,
+        timeout_s: float = 0,
+    ) -> Resolution:
+        """Return whether a period is complete, or wait for that; see `AsyncClient.resolved`."""
+        ask = partial(self._inner.resolved, members=members, timeout_s=timeout_s)
+        return self._call(ask, topic, since, until)
 
     def topics(self, pattern: str = "**") -> list[TopicInfo]:
         """Return the topics of a pattern; see `AsyncClient.topics`."""

@@ -76,7 +76,7 @@ class Deletions:
                     gone += [key] * (key in self.times)
                     for times in filter(None, (self.times.get(key), raised.pop(key, None))):
                         widen(raised, (pattern, key[1]), times)
-        for each in raised:
+        for each in list(raised):
             widen(raised, each, self.times.get(each, DeletedTimes()))
             batch.put(layout.META, _row_key(each), _TIMES.pack(*raised[each]))
         for each in gone:

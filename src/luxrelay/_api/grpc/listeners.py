@@ -79,6 +79,7 @@ class _PublicServer(RelaySyncServer):
             tls=tls,
             counters=counters,
             directory=parts.names,
+            resolver=parts.resolved,
             documents=PolicySource(
                 parts.info.get("network", ""), lambda: parts.policies.chains, parts.hosted
             ),

@@ -43,6 +43,7 @@ from luxrelay.bus._policy_pages import PolicySource
 from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import SyncUnreachableError, cannot_listen
 from luxrelay.sync.rpc._readiness import ReadinessServicer
+from luxrelay.sync.rpc._resolved_answers import Resolver
 from luxrelay.sync.rpc._topic_answers import Directory
 from luxrelay.sync.rpc.backing import (
     ArchiveFallback,
@@ -130,6 +131,7 @@ class RelaySyncServer:
         network: ``NAME/ID`` of a network that has an id, which GetNamespaceHead then reports.
         directory: The names of topics; None answers ListTopics with UNIMPLEMENTED.
         documents: Likewise the signed policies, for ListPolicyDocuments.
+        resolver: Likewise the resolved time, for GetResolved.
 
     """
 
@@ -164,6 +166,7 @@ class RelaySyncServer:
         network: str = "",
         directory: Directory | None = None,
         documents: PolicySource | None = None,
+        resolver: Resolver | None = None,
     ) -> None:
         self.config = config or SyncServerConfig()
         self.meter = meter
@@ -193,6 +196,7 @@ class RelaySyncServer:
             before_head=before_head,
             network=network,
             directory=directory,
+            resolver=resolver,
             documents=documents,
             uplink=uplink or BlobUplink(time.monotonic),
         )

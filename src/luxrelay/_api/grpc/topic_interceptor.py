@@ -57,6 +57,11 @@ async def _parent(queries: Queries, request: pb.ListHeadsRequest | pb.ListHeldRe
     await queries.require([request.parent_id])
 
 
+async def _parents(queries: Queries, request: pb.ResolvedRequest) -> None:
+    if request.parent_ids:
+        await queries.require(request.parent_ids)
+
+
 async def _displaced(queries: Queries, request: pb.ListDisplacedRequest) -> None:
     if request.parent_id:
         await queries.require([request.parent_id])
@@ -102,6 +107,7 @@ _CHECKS: Final[dict[str, Callable[[Queries, Any], Awaitable[Any]]]] = {
     "RelaySync/GetMessages": _contents,
     "RelaySync/ListChangedHeads": _scoped,
     "RelaySync/ListTopics": _scoped,
+    "RelaySync/GetResolved": _parents,
     "RelaySync/GetDigests": _namespace,
     "RelaySync/ListPolicyDocuments": _namespace,
     "RelaySync/GetNamespaceHead": _head,

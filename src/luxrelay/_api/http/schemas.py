@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from luxrelay._model.blocks import STATES
+from luxrelay._model.resolution import PERIOD_STATES
 from luxrelay.store.messages import Fate
 
 Schema = Mapping[str, Any]
@@ -191,6 +192,20 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         }
     ),
     "Directory": _object({"topics": list_of(ref("Topic")), "nextCursor": _TEXT, "unnamed": _COUNT}),
+    "Resolution": _object(
+        {
+            "state": {"type": "string", "enum": list(PERIOD_STATES)},
+            "resolvedMs": {**_U64, "type": ["integer", "null"]},
+            "holders": list_of(_object({"source": _TEXT, "resolvedMs": _U64})),
+            "losses": list_of(ref("PossibleLoss")),
+            "expired": _FLAG,
+            "knownSinceMs": _U64,
+            "reason": _TEXT,
+        }
+    ),
+    "PossibleLoss": _object(
+        {"source": _TEXT, "topic": _TEXT, "sinceMs": _U64, "untilMs": _U64, "reason": _TEXT}
+    ),
     "Changes": _object(
         {
             "lanes": list_of(

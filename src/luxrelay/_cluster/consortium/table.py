@@ -34,10 +34,15 @@ class MemberRow:
     link: str
     """A `State`, or `SELF`."""
     lag_messages: int | None
-    """Messages of this relay that wait to be sent to it; None until it has subscribed."""
+    """Messages of this relay that wait to be sent to it; None until the two have compared."""
     lag_s: float | None
     version: int | None
     """Of its roster: None until it has sent one, and 0 for one that does not count here."""
+    received_until_ms: int | None = None
+    """This relay has that member's messages that are dated earlier, or knows of their loss. For a
+    relay of the cluster it covers that relay's messages. None beside a relay without marks."""
+    delivered_until_ms: int | None = None
+    """The same in the other direction, by that relay's word."""
 
 
 @dataclass(slots=True)
@@ -53,6 +58,11 @@ class ConsortiumMetrics:
     )
     lag_s: dict[tuple[str, str], float] = gauge(
         "luxrelay_member_lag_seconds", "Age of the oldest of those messages.", labels=_LABELS
+    )
+    delivered_s: dict[tuple[str, str], float] = gauge(
+        "luxrelay_member_delivered_timestamp_seconds",
+        "Until when a member's relay says that it has all of this firm's messages, Unix time.",
+        labels=_LABELS,
     )
     versions: dict[tuple[str, str], float] = gauge(
         "luxrelay_member_roster_version",
@@ -100,7 +110,8 @@ class MemberTable:
                 link, stated = self._links.state(ids[text]), self.versions.peers.statements
                 version = stated[ids[text]].version if ids[text] in stated else None
                 count, age_s = self._links.lag(ids[text]) or (None, None)
-                rows.append(MemberRow(member, text, link.value, count, age_s, version))
+                times = self._links.resolved_ms(ids[text])
+                rows.append(MemberRow(member, text, link.value, count, age_s, version, *times))
         return rows
 
     def view(self) -> dict[str, Any]:
@@ -124,6 +135,7 @@ class MemberTable:
             linked={key: int(x.link in _LINKED) for key, x in rows.items()},
             lag_messages={k: x.lag_messages for k, x in rows.items() if x.lag_messages is not None},
             lag_s={k: x.lag_s for k, x in rows.items() if x.lag_s is not None},
+            delivered_s={k: ms / 1000 for k, x in rows.items() if (ms := x.delivered_until_ms)},
             versions={key: x.version or 0 for key, x in rows.items()},
         )
 

@@ -187,7 +187,7 @@ class PeerCalls:
         return await _refused(sent)
 
     async def _owe(self, entries: Sequence[Entry]) -> None:
-        """List the messages that a comparison has found, and that the peer's rows have yet to pass."""
+        """List those of a comparison's messages that the peer's rows have yet to pass."""
         owed = self._backlog.owed
         floor_ms = min(owed.position.floors.values(), default=math.inf)
         if recent := [each for each in entries if each.timestamp >= floor_ms]:

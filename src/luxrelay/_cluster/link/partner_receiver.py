@@ -21,7 +21,8 @@ from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
-from luxrelay.bus import Code, NamespaceId, topic_namespace
+from luxrelay._relay.resolved.values import Source
+from luxrelay.bus import Code, ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
 from luxrelay.errors import PolicyError
@@ -90,7 +91,18 @@ class PartnerReceiver(Receiver):
     def _held(self, keys: list[bytes]) -> list[bytes]:
         # A partner has no blob stream, so it sends a payload only with a message that seems absent.
         unfetched = self._parts.ingest.wanted.unfetched
+        if self._parts.store.config.bounds_blobs():
+            places = ((x, int.from_bytes(x[:8]), ContentId(x[-HASH_BYTES:])) for x in keys)
+            keys = [key for key, ms, content_id in places if not self._is_bare(ms, content_id)]
         return [x for x in keys if x[-HASH_BYTES:] not in unfetched] if unfetched else keys
+
+    def _is_bare(self, timestamp: int, content_id: ContentId) -> bool:
+        """Return whether the member's marks must not pass a stored header without a loss."""
+        if not (self.has_marks and self._parts.store.config.bounds_blobs()):
+            return False
+        row = self._parts.resolved.book.table.rows.get(Source(self._peer.member, is_member=True))
+        is_open = row is not None and timestamp >= row.floor_ms
+        return is_open and not self._parts.store.is_whole(content_id, 0)
 
     def _wants(self, entry: Entry, now_ms: int) -> bool | Refusal:
         parts, store = self._parts, self._parts.store
@@ -99,6 +111,9 @@ class PartnerReceiver(Receiver):
         if (topic := store._topic_of(entry.content_id)) is not None:  # noqa: SLF001
             wanted, content_id = parts.ingest.wanted, entry.content_id
             lacks_payload = content_id in wanted.unfetched or wanted.lists((content_id, False))
-            return topic != entry.parent or lacks_payload
+            if topic != entry.parent or lacks_payload:
+                return True
+            refusal = Refusal(topic, entry.timestamp, Cause.PAYLOAD, certain=False)
+            return self._is_bare(entry.timestamp, content_id) and refusal
         head = store.head(entry.lane)
         return (head.latest_seq > 0 and head.parent != entry.parent) or self._lacks(entry, now_ms)

@@ -198,12 +198,11 @@ class Receiver:
             if field in topics:
                 batch.add_served(topics[field], message, source=self._peer.id)
             rows.append(row if len(batch.headers) > row else None)
-        batch.provenance = self._routes.provenance(batch, pushed=pushed)
+        batch.provenance, all_rows = self._routes.provenance(batch, pushed=pushed), rows
         if left_out := self._left_out(batch):
             self._refused(list(left_out.values()), names)
             kept = [row for row in range(len(batch)) if row not in left_out]
             places: dict[int | None, int] = {row: at for at, row in enumerate(kept)}
-            early = self._fates_of(left_out, rows)
             batch, rows = batch.select(kept), list(map(places.get, rows))
         with parts.names.giving(list(names.values())):
             commit = self._commit(batch)
@@ -218,10 +217,9 @@ class Receiver:
         fates = bytearray(len(rows))
         if crowded or commit.stored is not batch:
             fates[:] = [0 if x is None else self._fate(commit, x, crowded=crowded) for x in rows]
-        if refusals:
-            fates[:] = map(max, fates, self._fates_of(refusals, rows))
-        if left_out:
-            fates[:] = map(max, fates, early)
+        if refusals or left_out:
+            early, late = self._fates_of(left_out, all_rows), self._fates_of(refusals, rows)
+            fates[:] = map(max, fates, early, late)
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
 

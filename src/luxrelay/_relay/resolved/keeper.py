@@ -11,13 +11,13 @@ from typing import Final
 import trio
 
 from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.limits.threads import abandoned_on_cancel
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.book import Holds
 from luxrelay._relay.resolved.payloads import LackingPayloads, Periods
 from luxrelay._relay.resolved.report import ResolvedReport
 from luxrelay._relay.resolved.service import RECORDS_KEY, TIMES_KEY, ResolvedTime
 from luxrelay._relay.resolved.values import LossReason, LostSpan, ResolvedTable, Source, Topics
+from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError

@@ -101,10 +101,11 @@ class OwedMessages:
         """Strike off messages that the peer has, or is not meant to get."""
         answered = set(messages)
         with self._lock:
-            for listed in (self._found, *(part.queued for part in self._parts.values())):
-                for each in answered if listed else ():
-                    listed.pop(each, None)
+            for each in answered if self._found else ():
+                self._found.pop(each, None)
             for part in self._parts.values():
+                for each in answered if part.queued else ():
+                    part.queued.pop(each, None)
                 part.waiting -= answered
 
     def postpone(self, message: Dated) -> None:

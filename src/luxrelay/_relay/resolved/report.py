@@ -78,6 +78,8 @@ class ResolvedReport:
         """Return the table for the status page."""
         table, losses = self._resolved.book.table, self._losses()
         return {
+            "now_ms": self._resolved.clock_ms(),
+            "open_network": self._resolved.is_open,
             "known_since_ms": table.since_ms,
             "sources": [
                 {"source": source.name, "resolved_ms": None if row.unknown else row.floor_ms}

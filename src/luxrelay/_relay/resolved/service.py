@@ -85,7 +85,7 @@ class ResolvedTime:
         self._follow(now_ms)
         book.carry(carried(), now_ms)
         book.publish(book.seal(book.draft(now_ms), {}))
-        self._open = is_open()
+        self.is_open = is_open()
         self.tables: deque[ResolvedTable] = deque(maxlen=_RECENT_TABLES)
         """The last ones that were saved."""
         self.published = trio.Event()
@@ -109,7 +109,7 @@ class ResolvedTime:
 
     def publish(self, table: ResolvedTable) -> None:
         """Put a saved table in force."""
-        news, self._open = self.book.publish(table), self._is_open()
+        news, self.is_open = self.book.publish(table), self._is_open()
         self.tables.append(table)
         published, self.published = self.published, trio.Event()
         published.set()
@@ -194,24 +194,27 @@ class ResolvedTime:
     def ask(
         self,
         wanted: Sequence[NamespaceId | TopicPattern],
-        since_ms: int,
-        until_ms: int,
-        members: Collection[str] | None,
+        period: tuple[int, int],
+        members: Collection[str] | None = None,
+        *,
+        confined: bool = False,
     ) -> Resolution:
         """Return whether a period of some topics is complete; an end of 0 is now.
+
+        A caller that is ``confined`` to some topics learns no name that it has not given.
 
         Raises:
             BusArgumentError: the period is empty, or a member is not known.
 
         """
-        table, now_ms = self.book.table, self.clock_ms()
+        table, now_ms, (since_ms, until_ms) = self.book.table, self.clock_ms(), period
         if until_ms and until_ms <= since_ms:
             raise BusArgumentError("the period must end after its start", where="until")
         self._require_members(table, members or ())
         asked = {self.topic(x) if isinstance(x, bytes) else Topics.matching(x) for x in wanted}
         ttls_ms = {each: self._retention.ttls_ms(each) for each in asked}
         partial = map(self.topic, self.headers_only)
-        if self._open:
+        if self.is_open:
             reason = "this relay is on the open network, where nobody knows all relays"
             found = Resolution(state="unknown", reason=reason)
         elif any(each.overlaps(other) for each in partial for other in asked):
@@ -220,6 +223,12 @@ class ResolvedTime:
             longest = {topics: max(each) for topics, each in ttls_ms.items()}
             question = Question(longest, since_ms, until_ms or max(now_ms, since_ms + 1), members)
             found = resolve(table, question, self.crosses)
+        if confined:
+            given = {each.name for each in asked}
+            losses = (
+                x if x.topic in given else replace(x, topic=ANY.pattern) for x in found.losses
+            )
+            found = replace(found, losses=tuple(dict.fromkeys(losses)))
         aged = any(since_ms <= now_ms - min(each) for each in ttls_ms.values())
         return replace(found, expired=aged or self._retention.has_deleted(asked, since_ms))
 

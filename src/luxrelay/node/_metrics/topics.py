@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from luxrelay._cluster.consortium.table import ConsortiumMetrics
 from luxrelay._cluster.link.parts import StreamMetrics
 from luxrelay._relay.latency import LatencyHistogram
+from luxrelay._relay.resolved.report import ResolvedMetrics
 from luxrelay._relay.topics.policy_store import PolicyMetrics
 from luxrelay.net._stats import BlobCounters
 from luxrelay.node._metrics.families import (
@@ -48,6 +49,7 @@ class TopicSources:
     policies: PolicyMetrics | None = None
     streams: Callable[[], StreamMetrics] = StreamMetrics
     consortium: Callable[[], ConsortiumMetrics] = ConsortiumMetrics
+    resolved: Callable[[], ResolvedMetrics] = ResolvedMetrics
 
 
 def topic_metrics(sources: TopicSources) -> Families:
@@ -69,7 +71,10 @@ def topic_metrics(sources: TopicSources) -> Families:
         "luxrelay_block_height", "Highest finalized height announced.", blocks["height"]
     )
     yield from declared(
-        sources.policies or PolicyMetrics(), sources.streams(), sources.consortium()
+        sources.policies or PolicyMetrics(),
+        sources.streams(),
+        sources.consortium(),
+        sources.resolved(),
     )
     yield from declared(sources.blobs or BlobCounters())
     yield counter_family(

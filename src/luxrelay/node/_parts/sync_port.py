@@ -53,6 +53,7 @@ def sync_server_of(
         network=config.network_id and f"{config.network}/{config.network_id}",
         tls=base.certificates.sync,
         directory=base.names,
+        resolver=base.resolved,
         documents=PolicySource(config.network, lambda: base.policies.store.chains, base.hosted),
     )
 

@@ -67,6 +67,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         status=views.status,
         hosted=node.hosted,
         names=node.names,
+        resolved=node.resolved.time,
         policies=node.policies.store,
         meter=node.server.meter,
         config=config.gateway,

@@ -390,7 +390,7 @@ class PendingWrite:
             state.messages -= share.messages
             state.size_bytes -= share.size_bytes
             state.delete_to(last, gone.timestamp_at(namespace, last) if state.messages else 0)
-            # The topic's own namespace has many senders, so its last message need not be the newest.
+            # A topic's own namespace has many senders, so its dates have no order.
             is_lane, ttl_ms = namespace != state.parent, self._config.ttl_ms_of(state.parent)
             bound_ms = min(state.newest_ms, gone.end_ms - ttl_ms + c.LIVE_TOLERANCE_MS)
             newest_ms = max(state.floor_ms, 0 if is_lane else bound_ms)

@@ -48,6 +48,7 @@ from luxrelay.sync.rpc._changed_heads_calls import ChangedHeadsCalls
 from luxrelay.sync.rpc._deadlines import with_idle_timeout
 from luxrelay.sync.rpc._displaced_calls import DisplacedCalls
 from luxrelay.sync.rpc._listing_frames import listing_entries
+from luxrelay.sync.rpc._resolved_calls import ResolvedCalls
 from luxrelay.sync.rpc._topic_calls import TopicCalls
 from luxrelay.sync.rpc.config import (
     IDS_MAX,
@@ -147,7 +148,7 @@ class SearchCalls(RelayConnection):
 
 
 class RelaySyncClient(
-    SetCalls, NodeCalls, SearchCalls, DisplacedCalls, ChangedHeadsCalls, TopicCalls
+    SetCalls, NodeCalls, SearchCalls, DisplacedCalls, ChangedHeadsCalls, TopicCalls, ResolvedCalls
 ):
     """A relay at ``host:port``; connects on first use, may be shared by threads, pickles.
 

@@ -28,6 +28,7 @@ from luxrelay.sync.rpc._displaced_answers import list_displaced
 from luxrelay.sync.rpc._earlier_store import completed
 from luxrelay.sync.rpc._horizon_answers import horizon_of
 from luxrelay.sync.rpc._listing_answers import ListingAnswers
+from luxrelay.sync.rpc._resolved_answers import Resolver, get_resolved
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
 from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
@@ -66,11 +67,12 @@ class SyncServicer(RelaySyncServicer):
         network: str = "",
         directory: Directory | None = None,
         documents: PolicySource | None = None,
+        resolver: Resolver | None = None,
     ) -> None:
         self._store = None if store is None else completed(store)
         self._instance = os.urandom(8)
         """Begins the cursors that mean nothing after a restart."""
-        self._directory, self._documents = directory, documents
+        self._directory, self._documents, self._resolver = directory, documents, resolver
         self._uplink = uplink
         self._beyond = beyond
         self._hold = hold
@@ -259,6 +261,18 @@ class SyncServicer(RelaySyncServicer):
                 network=source.network,
                 followed=name in source.followed,
             )
+        raise AssertionError  # the call above returns or aborts
+
+    def GetResolved(  # noqa: N802 - the name in relay_sync.proto
+        self, request: pb.ResolvedRequest, context: grpc.ServicerContext
+    ) -> pb.Resolved:
+        """Return whether the relay has all messages of a period."""
+        with self._calls.call("GetResolved", context) as call, call.turn() as turn:
+            if self._resolver is None:
+                call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this server has no resolved time")
+            found = get_resolved(self._resolver, request)
+            turn.read(found.ByteSize())
+            return found
         raise AssertionError  # the call above returns or aborts
 
     def GetBlob(  # noqa: N802 - the name in relay_sync.proto

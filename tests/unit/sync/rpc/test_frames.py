@@ -128,6 +128,7 @@ def test_golden_service_names() -> None:
         "ListChangedHeads",
         "ListTopics",
         "ListPolicyDocuments",
+        "GetResolved",
     ]
     calls = [method.name for method in node.methods]
     assert calls == [

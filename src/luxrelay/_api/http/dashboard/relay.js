@@ -5,6 +5,8 @@ import { amount, at, counted, make, one, say, shape, size, span, update, whole }
 const SAMPLES_MAX = 180;
 const LATENCY_SAMPLES = 60;
 const LATE_MS = 500;
+const STALLED_MS = 60_000;
+const DAY_MS = 86_400_000;
 const LINKED = ["live", "comparing"];
 const DOORS = ["gossip", "publish", "sync"];
 
@@ -161,7 +163,7 @@ export function showRelay(state) {
   say("stored-note", `${size(store.sizeBytes)} of ${size(store.maxBytes)}`);
   meter.hidden = false;
   showCare(state);
-  showConsortium(state.consortium);
+  showConsortium(state.consortium, state.resolved?.now_ms);
   showPeers(net, new Map(relays.map((relay) => [relay.peer_id, relay.member])));
 }
 
@@ -177,6 +179,7 @@ function showCare(state) {
     ["Catch-up", catchUp.complete == null ? "no sync peers" : (catchUp.complete ? "complete" : (catchUp.runs ? "behind" : "not yet")), catchUp.complete === false && Boolean(catchUp.runs)],
     ["Clock against peers", clockText(state.clock || {}), state.clock && (state.clock.state === "off" || state.clock.state === "wrong")],
     ["Missing messages", whole.format(state.missing), state.missing > 0],
+    ...resolvedRows(state.resolved),
     ["Replicated from peers", whole.format(state.sample.accepted.sync), false],
     ["Failed calls", whole.format(catchUp.failures || 0), false],
     ["Deletion cycles", whole.format(gc.cycles) + (gc.running ? ", one runs" : ""), false],
@@ -199,7 +202,28 @@ function peerCell(peerId, member) {
   return cell;
 }
 
-function showConsortium(consortium) {
+function resolvedCell(relay, ms, now) {
+  if (!ms) return make("td", "n", relay.link === "self" ? "–" : "?");
+  return make("td", now - ms > STALLED_MS ? "n warn" : "n", `${span(Math.max(0, now - ms) / 1000)} ago`);
+}
+
+/** The rows of the maintenance card on the resolved time of all topics. */
+function resolvedRows(resolved) {
+  if (!resolved) return [];
+  const [holder] = [...resolved.sources].sort((a, b) => a.resolved_ms - b.resolved_ms);
+  const name = (source) => (source.length > 40 ? `…${source.slice(-6)}` : source);
+  const age = resolved.now_ms - holder.resolved_ms;
+  const known = holder.resolved_ms !== null && !resolved.open_network;
+  const stalled = known && age > STALLED_MS;
+  const recent = resolved.losses.filter((loss) => resolved.now_ms - loss.until_ms < DAY_MS);
+  const sources = [...new Set(recent.map((loss) => name(loss.source)))];
+  return [
+    ["Resolved until", known ? `${span(Math.max(0, age) / 1000)} ago${stalled ? `, held by ${name(holder.source)}` : ""}` : "unknown", stalled],
+    ["Possible losses in 24 h", sources.length ? `from ${sources.join(", ")}` : "none", sources.length > 0],
+  ];
+}
+
+function showConsortium(consortium, now) {
   at("consortium").hidden = !consortium;
   if (!consortium) return;
   say("consortium-title", `Consortium ${consortium.name}`);
@@ -210,6 +234,8 @@ function showConsortium(consortium) {
     make("td", "n", relay.lag_messages === null ? "?" : whole.format(relay.lag_messages)),
     make("td", "n", relay.lag_messages ? span(relay.lag_s) : "–"),
     make("td", relay.version === consortium.version ? "n" : "n warn", relay.version ? whole.format(relay.version) : "–"),
+    resolvedCell(relay, relay.received_until_ms, now),
+    resolvedCell(relay, relay.delivered_until_ms, now),
   )));
 }
 

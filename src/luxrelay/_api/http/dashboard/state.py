@@ -160,6 +160,7 @@ def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str,
         "archive": {"handoffs": store.handoffs, "held": store.held, "lost": store.unread_evicted},
         "catchUp": status.get("catch_up", {}),
         "consortium": status.get("consortium"),
+        "resolved": status.get("resolved"),
         "missing": sum(each["missing"] for each in topics),
         "topics": topics,
     }

@@ -36,15 +36,20 @@ class StoredStart(NamedTuple):
     since_ms: int = 0
 
 
+def unix_ms(time: datetime, where: str) -> int:
+    """Return a time in milliseconds; raises `ClientArgumentError` if it has no time zone."""
+    if time.utcoffset() is None:
+        hint = "use datetime.now(UTC), or .astimezone() for local time"
+        raise ClientArgumentError("the time has no time zone", where=where, hint=hint)
+    return (time - _EPOCH) // timedelta(milliseconds=1)
+
+
 def stored_start(start: object) -> StoredStart | None:
     """Return None for ``"earliest"`` and ``"latest"``; raise for what is no `Start`."""
     if isinstance(start, Last):
         return StoredStart(last=start.count)
     if isinstance(start, datetime):
-        if start.utcoffset() is None:
-            hint = "use datetime.now(UTC), or .astimezone() for local time"
-            raise ClientArgumentError("the time has no time zone", where="start", hint=hint)
-        return StoredStart(since_ms=max(1, (start - _EPOCH) // timedelta(milliseconds=1)))
+        return StoredStart(since_ms=max(1, unix_ms(start, "start")))
     if start not in ("earliest", "latest"):  # a list is not hashable
         what = '"earliest", "latest", Last(count) or a datetime is expected'
         raise ClientArgumentError(what, where="start")

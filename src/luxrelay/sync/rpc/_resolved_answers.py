@@ -1,0 +1,65 @@
+"""The server's side of GetResolved."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import asdict
+from typing import Final, Protocol
+
+from luxrelay._model.resolution import Resolution, topic_or_pattern
+from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._patterns import EVERY_NAME, PATTERNS_MAX, TopicPattern, looks_like_pattern
+from luxrelay.errors import BusArgumentError, SyncArgumentError
+from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
+from luxrelay.sync.rpc.set_answers import check_length
+
+TOPICS_MAX: Final = 256
+
+
+class Resolver(Protocol):
+    """A relay's resolved time."""
+
+    def ask(
+        self,
+        wanted: Sequence[NamespaceId | TopicPattern],
+        period: tuple[int, int],
+        members: Collection[str] | None,
+        *,
+        confined: bool,
+    ) -> Resolution:
+        """Return whether a period is complete; raises `BusArgumentError`."""
+
+
+def get_resolved(resolver: Resolver, request: pb.ResolvedRequest) -> pb.Resolved:
+    """Return the answer to a request whose ids the caller may read; raises `SyncArgumentError`."""
+    wildcards = sum(map(looks_like_pattern, request.patterns))
+    topics = len(request.parent_ids) + len(request.patterns) - wildcards
+    if topics > TOPICS_MAX or wildcards > PATTERNS_MAX:
+        what = f"at most {TOPICS_MAX} topics and {PATTERNS_MAX} patterns"
+        raise SyncArgumentError(what, where="ResolvedRequest")
+    for parent in request.parent_ids:
+        check_length("ResolvedRequest.parent_ids", parent)
+    try:
+        patterns = list(map(topic_or_pattern, request.patterns))
+        found = resolver.ask(
+            [
+                *map(NamespaceId, request.parent_ids),
+                *_visible(patterns if patterns or request.parent_ids else [EVERY_NAME]),
+            ],
+            (request.since_ms, request.until_ms),
+            request.members if request.only_members else None,
+            confined=TOPIC_SCOPE.get() is not None,
+        )
+    except BusArgumentError as error:
+        raise SyncArgumentError(error.what, where="ResolvedRequest", hint=error.hint) from None
+    return pb.Resolved(**asdict(found))
+
+
+def _visible(patterns: list[TopicPattern]) -> list[TopicPattern]:
+    if (scope := TOPIC_SCOPE.get()) is None:
+        return patterns
+    parts = [scope.within([each]) for each in patterns]
+    if not all(parts):  # to leave one out would call it complete
+        raise SyncArgumentError("the token allows no topic of a pattern", where="ResolvedRequest")
+    return [each for part in parts for each in part]

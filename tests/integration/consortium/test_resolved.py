@@ -1,0 +1,161 @@
+"""The resolved time between real firms. A period closes 30 s after its end, so tests are few."""
+
+import json
+import shutil
+
+import pytest
+from forked import run_command
+from tests.history.relays import wait_for
+from tests.history.rights import now_ms
+
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import ClientArgumentError, ClientRefusedError, SyncRemoteError
+from luxrelay.sync import RelaySyncClient
+
+pytestmark = pytest.mark.slow
+ORDERS, IDLE, WAIT_S = "/freight/1/orders", "/freight/1/idle", 180
+
+
+def publish(relay, *payloads, topic=ORDERS):
+    with relay.application() as client:
+        return [client.publish(topic, each) for each in payloads]
+
+
+def resolved(relay, *period, topic=ORDERS, timeout_s=WAIT_S, **options):
+    with relay.application() as client:
+        return client.resolved(topic, *period, timeout_s=timeout_s, **options)
+
+
+def command(relay, *words):
+    token = relay.folder.parent.with_name("shipper") / "app.token"
+    return run_command("resolved", *words, "--gateway", relay.gateway, "--token-file", token)
+
+
+def exchange_marks(*relays):
+    """Wait until each has sent a few further marks, and saved those of the others."""
+    wait_for(lambda: all(x.link_to(y) in {"live", "self"} for x in relays for y in relays), "links")
+
+    def sent(relay):
+        return relay.metrics()["luxrelay_link_marks_total"] / (len(relays) - 1)
+
+    goals = {each: sent(each) + 3 for each in relays}
+    wait_for(lambda: all(sent(each) >= goal for each, goal in goals.items()), "marks")
+
+
+def reasons(found):
+    return {(each.source, each.topic, each.reason) for each in found.losses}
+
+
+def test_every_interface_names_the_holders_and_refuses_a_bad_question(firms):
+    (shipper,), _ = firms.found("shipper"), firms.found("carrier")
+    firms.start(shipper)
+    period = since, until = now_ms(), now_ms() + 3_600_000
+
+    def holders(**options):
+        return {each.source for each in resolved(shipper, *period, timeout_s=0, **options).holders}
+
+    assert holders() == holders(topic="/freight/**") == {"carrier", shipper.peer_id}
+    assert holders(members=[]) == holders(topic="/shipper/1/own") == {shipper.peer_id}
+    assert resolved(shipper, *period, topic="/not/1/carried").resolved_ms is None
+    early = resolved(shipper, since - 10**9, until)
+    assert (early.state, early.expired, early.known_since_ms <= since) == ("unknown", True, True)
+    with pytest.raises(ClientRefusedError, match="'carier' is not a member"):
+        holders(members=["carier"])
+    for wrong in (until, since), (since // 1000, until), ("yesterday", until):
+        with pytest.raises(ClientArgumentError):
+            resolved(shipper, *wrong)
+    with RelaySyncClient(shipper.sync) as client:
+        own = topic_namespace("/shipper/1/own")
+        found = client.resolved([own], [ORDERS], since_ms=since, until_ms=until)
+        assert (found.state, len(found.holders), found.expired) == ("open", 2, False)
+        with pytest.raises(SyncRemoteError, match="not a member"):
+            client.resolved(members=["carier"])
+    done = command(shipper, ORDERS, "--since", str(since), "--until", str(until))
+    assert (done.returncode, "held by carrier" in done.stdout) == (3, True), done.stderr
+    done = command(shipper, ORDERS, "--since", "yesterday", "--json")
+    assert (done.returncode, json.loads(done.stdout)["state"]) == (5, "unknown")
+
+
+@pytest.mark.long
+def test_a_period_waits_for_the_relay_with_the_only_copy_and_survives_restarts(firms):
+    (first, second), (carrier,) = firms.found("shipper", 2), firms.found("carrier")
+    firms.start(first, second, carrier)
+    since, payloads = now_ms(), {b"small", bytes(200_000)}
+    first.end(), carrier.end()
+    publish(second, *payloads)
+    period = since, now_ms()
+    second.end()
+    firms.start(first, carrier)
+    assert resolved(carrier, *period, members=[]).complete
+    exchange_marks(first, carrier)
+    for relay, holder in (carrier, "shipper"), (first, second.peer_id):
+        found = resolved(relay, *period, timeout_s=0)
+        assert (found.state, found.holders[0].source) == ("open", holder)
+    firms.start(second)
+    for relay in carrier, first:
+        assert resolved(relay, *period).complete
+        assert relay.payloads(ORDERS) == payloads
+    exchange_marks(first, second, carrier)
+    rows = {x["member"]: x for x in first.get("/v1/status")["consortium"]["relays"]}
+    assert min(rows["carrier"][f"{x}_until_ms"] for x in ("received", "delivered")) >= period[1]
+    firms.close()
+    firms.start(carrier)
+    assert (
+        command(carrier, ORDERS, "--since", str(since), "--until", str(period[1])).returncode == 0
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("brief", "reason"), [("shipper", "deleted"), ("carrier", "refused")])
+def test_what_expires_during_an_outage_is_a_loss_of_its_topic_alone(firms, brief, reason):
+    relays = {name: firms.found(name)[0] for name in ("shipper", "carrier")}
+    relays[brief].set("store", ttl_ms=5_000)
+    shipper, carrier = relays.values()
+    firms.start(shipper, carrier)
+    exchange_marks(shipper, carrier)
+    carrier.end()
+    since = now_ms()
+    publish(shipper, b"order"), publish(shipper, b"secret", topic="/shipper/1/own")
+    until = now_ms()
+    shipper.end()
+    wait_for(lambda: now_ms() > until + 5_000, "the time to live")
+    firms.start(shipper, carrier)
+    exchange_marks(shipper, carrier)
+    found = resolved(carrier, since, until, topic="**")
+    assert (found.state, reasons(found)) == ("lost", {("shipper", ORDERS, reason)})
+    assert found.expired == (brief == "carrier")
+    assert resolved(carrier, since, until, topic=IDLE).complete
+    assert resolved(carrier, since, until, members=[]).complete
+    assert f"possible loss ({reason}): {ORDERS}" in carrier.command("consortium", "status").stdout
+
+
+@pytest.mark.long
+def test_a_wiped_partner_is_a_loss_and_knows_nothing_of_that_period(firms):
+    (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
+    firms.start(shipper, carrier)
+    exchange_marks(shipper, carrier)
+    carrier.end()
+    since = now_ms()
+    publish(shipper, b"order")
+    period = since, now_ms()
+    shipper.end()
+    shipper.wipe()
+    firms.start(shipper, carrier)
+    found = resolved(carrier, *period)
+    assert (found.state, reasons(found)) == ("lost", {("shipper", "**", "reset")})
+    assert resolved(carrier, *period, topic="/carrier/1/own").complete
+    assert resolved(shipper, *period).state == "unknown"
+
+
+@pytest.mark.long
+def test_a_payload_that_the_receiver_does_not_keep_is_a_loss(firms):
+    (first, second), (carrier,) = firms.found("shipper", 2), firms.found("carrier")
+    for each in second, carrier:
+        each.set("store", blob_bytes_max=1_000)
+    firms.start(first, second, carrier)
+    since = now_ms()
+    publish(first, bytes(200_000))
+    until = now_ms()
+    assert ("shipper", ORDERS, "refused") in reasons(resolved(carrier, since, until))
+    assert (first.peer_id, ORDERS, "payload") in reasons(resolved(second, since, until))
+    assert resolved(first, since, until).complete
