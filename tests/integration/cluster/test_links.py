@@ -15,6 +15,7 @@ from clusters import Cluster  # in tests/support
 from luxrelay import AsyncClient, Client, connect
 from luxrelay._cluster.link import calls, inbound, wire
 from luxrelay._relay.commit import queue as commit_queue
+from luxrelay._relay.resolved import codec, keeper
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
@@ -355,3 +356,60 @@ def test_an_unlisted_peer_gets_by_gossip_what_came_by_a_link(cluster, eventually
 
 def _gossip_topic(relay):
     return topic_for_namespace(relay.config.network, topic_namespace(ROOM))
+
+
+def test_marks_cost_the_same_with_many_idle_topics(cluster, monkeypatch, eventually):
+    monkeypatch.setattr(keeper, "INTERVAL_S", 0.25)
+    first, second = cluster.linked(2)
+    writes, marks, store = [], [], first.parts.store._deliveries
+    save, encode = store.save, codec.encode_mark
+    monkeypatch.setattr(store, "save", lambda values: (writes.append(values), save(values)))
+    monkeypatch.setattr(codec, "encode_mark", lambda x: (marks.append(y := encode(x)), y)[1])
+
+    def cost():
+        """Return the bytes of a write and of a mark; there is one of each for a table."""
+        writes.clear()
+        before, last = first.metrics.marks, first.parts.resolved.time.tables[-1].taken_ms
+        eventually(lambda: len(writes) >= 5, WAIT_S)
+        sent, written = first.metrics.marks - before, len(writes)
+        tables = sum(each.taken_ms > last for each in list(first.parts.resolved.time.tables))
+        assert max(sent, written) <= tables + 2  # one may be under way at either end
+        return sum(map(len, writes[-1].values())), max(map(len, marks[-4:]))
+
+    few = cost()
+    with cluster.client(first) as client:
+        for number in range(200):
+            client.send(f"/fleet/{number}", "on")
+        client.flush()
+    eventually(lambda: second.holds == 200, WAIT_S)
+    # A cursor is 0 at first, and a time has 13 digits.
+    assert all(after <= before + 2 * 13 for before, after in zip(few, cost(), strict=True))
+
+
+def test_the_resolved_time_waits_for_a_commit_that_has_passed_the_clock(
+    cluster, monkeypatch, eventually
+):
+    monkeypatch.setattr(keeper, "INTERVAL_S", 0.02)
+    (relay,), looks = cluster.linked(1), []
+    store, book, under_way = (
+        relay.parts.store,
+        relay.parts.resolved.time.book,
+        relay.parts.ingest.under_way,
+    )
+    put, watch, ahead_ms = store.put_many, under_way.watch, []
+    monkeypatch.setattr(under_way, "watch", lambda: partial(look, watch()))
+
+    def look(have_ended):
+        looks.append(1)
+        return have_ended()
+
+    def slow_put(messages, now_ms):
+        looks.clear()
+        eventually(lambda: len(looks) > 4, WAIT_S)
+        ahead_ms.append(book.table.taken_ms - now_ms)
+        return put(messages, now_ms)
+
+    monkeypatch.setattr(store, "put_many", slow_put)
+    with cluster.client(relay) as client:
+        client.publish(ROOM, "on")
+    assert max(ahead_ms) <= 0

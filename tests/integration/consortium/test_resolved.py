@@ -1,7 +1,6 @@
 """The resolved time between real firms. A period closes 30 s after its end, so tests are few."""
 
 import json
-import shutil
 
 import pytest
 from forked import run_command
@@ -85,7 +84,7 @@ def test_a_period_waits_for_the_relay_with_the_only_copy_and_survives_restarts(f
     publish(second, *payloads)
     period = since, now_ms()
     second.end()
-    firms.start(first, carrier)
+    first.launch(), firms.start(carrier)  # without its peer, the first does not become ready
     assert resolved(carrier, *period, members=[]).complete
     exchange_marks(first, carrier)
     for relay, holder in (carrier, "shipper"), (first, second.peer_id):

@@ -1,0 +1,155 @@
+"""Unknown periods, limits and the encoding, which the histories do not reach."""
+
+import json
+import random
+from contextlib import suppress
+
+import pytest
+
+from luxrelay._relay.resolved import codec
+from luxrelay._relay.resolved.answer import Question, resolve
+from luxrelay._relay.resolved.book import KEPT_MS, RUNS_MAX, ResolvedBook
+from luxrelay._relay.resolved.marking import MarkReader, mark_for
+from luxrelay._relay.resolved.owed import OwedMessages
+from luxrelay._relay.resolved.spans import SPANS_MAX, merged
+from luxrelay._relay.resolved.values import (
+    ANY,
+    HELD_MAX,
+    LossReason,
+    LostSpan,
+    Mark,
+    MarkCursor,
+    Source,
+    SourceRow,
+    Topics,
+)
+
+NOW, MINUTE = 1_800_000_000_000, 60_000
+OWN, PEER, NORTH = Source("own"), Source("peer"), Source("north", is_member=True)
+ORDERS, FREIGHT = Topics.named("/freight/orders"), Topics(pattern="/freight/**")
+
+
+def started(*sources, own=OWN, saved=None, at_ms=NOW):
+    book = ResolvedBook(own, saved, at_ms)
+    book.follow(sources, {each.name: each for each in sources}, at_ms)
+    book.carry([FREIGHT], at_ms)
+    return book
+
+
+def table_at(book, now_ms):
+    book.publish(book.seal(book.draft(now_ms), {}))
+    return book.table
+
+
+def state(book, since_ms, *, topics=ORDERS, members=None, now_ms=NOW + 10 * MINUTE):
+    question = Question({topics: 2 * KEPT_MS}, since_ms, since_ms + 1000, members)
+    return resolve(table_at(book, now_ms), question, lambda *_: True).state
+
+
+def mark(book, sender, receiver, now_ms=NOW + 10 * MINUTE):
+    """Carry one over a link that owes nothing."""
+    owed = OwedMessages(lambda _: "")
+    owed.begin_comparison(), owed.end_comparison([])
+    owed.moved(receiver.position(sender, sender.name), now_ms)
+    reader = MarkReader(receiver.table.own.name, sender.is_member, lambda _: True)
+    sent = codec.encode_mark(mark_for(reader, owed, [table_at(book, now_ms)]))
+    receiver.take(sender, sender.name, codec.decode_mark(sent), now_ms)
+
+
+def test_a_source_is_unknown_without_marks_and_before_its_records():
+    book = started(NORTH)
+    assert state(book, NOW) == "open"
+    book.unmarked(NORTH)
+    assert (state(book, NOW), state(book, NOW, members=[])) == ("unknown", "complete")
+    mark(started(at_ms=NOW + MINUTE), NORTH, book)
+    assert [state(book, NOW + MINUTE + each) for each in (-1, 0)] == ["unknown", "complete"]
+
+
+def test_an_older_relay_in_a_cluster_makes_its_firm_unknown_to_partners():
+    book, theirs = started(NORTH), started(PEER)
+    theirs.unmarked(PEER)
+    mark(theirs, NORTH, book)
+    assert state(book, NOW) == "unknown"
+
+
+@pytest.mark.parametrize("beyond", [Source("third"), NORTH])
+def test_the_end_of_a_chain_does_not_know(beyond):
+    mark(started(OWN, beyond, own=PEER), PEER, book := started(PEER))
+    assert state(book, NOW) == "unknown"
+
+
+def test_a_new_member_reopens_no_period_and_vouches_for_none():
+    (book := started()).follow([NORTH], {}, NOW + MINUTE)
+    assert (state(book, NOW), state(book, NOW, members=["north"])) == ("complete", "unknown")
+
+
+def test_a_topic_is_known_from_when_it_is_carried():
+    book, later = started(), Topics.named("/later")
+    assert state(book, NOW, topics=later) == "unknown"
+    book.carry([FREIGHT, later], NOW + MINUTE)
+    for topics in later, ANY:
+        assert [state(book, NOW + x, topics=topics) for x in (0, MINUTE)] == ["unknown", "complete"]
+    assert state(book, NOW, topics=FREIGHT) == "complete"
+
+
+def test_a_partner_cannot_vouch_for_the_future():
+    book = started(NORTH)
+    book.take(NORTH, "north", Mark(MarkCursor(), {NORTH: SourceRow(2 * NOW)}, {}), NOW + MINUTE)
+    assert [state(book, NOW + each) for each in (0, MINUTE)] == ["complete", "open"]
+
+
+def test_records_that_began_by_a_wrong_clock_begin_again():
+    table_at(book := started(at_ms=NOW + KEPT_MS), NOW)
+    assert state(book, NOW) == "complete"
+
+
+def test_the_table_of_a_long_life_is_bounded_and_forgets_no_loss_in_silence():
+    saved = table_at(started(NORTH), NOW)
+    for run in range(1, 2 * RUNS_MAX):
+        table = table_at(book := started(saved=saved, at_ms=NOW + run), NOW + run)
+        saved = codec.decode_table(codec.encode_times(table), codec.encode_records(table))
+        assert saved == table
+    assert (len(saved.runs), saved.reset(NOW), state(book, NOW)) == (RUNS_MAX, [], "lost")
+    assert state(book, NOW, now_ms=NOW + KEPT_MS + 2 * MINUTE) == "unknown"
+    assert not book.table.losses
+
+
+@pytest.mark.parametrize(("topics", "apart_ms"), [(1, 10_000), (1000, 1), (3, 10**7)])
+def test_merged_losses_cover_each_loss(topics, apart_ms):
+    times = [(Topics.named(f"/t/{x % topics}"), x * apart_ms) for x in range(2 * SPANS_MAX)]
+    spans = merged(LostSpan(topic, LossReason.DELETED, ms, ms + 1) for topic, ms in times)
+    assert len(spans) <= SPANS_MAX
+    for topic, ms in times:
+        assert any(x.since_ms <= ms < x.until_ms and x.topics.overlaps(topic) for x in spans)
+
+
+def test_too_many_held_topics_hold_the_whole_row():
+    holds = [(Topics.named(f"/t/{each}"), each) for each in range(2 * HELD_MAX)]
+    assert SourceRow(NOW).holding(holds[:HELD_MAX]).at(ORDERS) == NOW
+    row = SourceRow(NOW).holding(holds)
+    assert len(row.held) == HELD_MAX
+    assert all(row.at(topic) <= ms for topic, ms in holds)
+
+
+def test_a_malformed_mark_is_refused_or_can_be_saved():
+    rng, span = random.Random(1), LostSpan(FREIGHT, LossReason.DELETED, NOW, NOW + 9)
+    good = Mark(MarkCursor(1, 2), {NORTH: SourceRow(NOW, {ORDERS: 5})}, {NORTH: (span,)})
+    values = [None, -1, 2**64, 0.5, "", "id zz", "pattern a*", "name \ud800", [], {}, [[]] * 300]
+
+    def damaged(value):
+        if not (value and isinstance(value, list | dict)) or rng.random() < 0.1:
+            return rng.choice(values)
+        key = rng.choice(list(value) if isinstance(value, dict) else range(len(value)))
+        value[key] = damaged(value[key])
+        return value
+
+    for _ in range(1000):
+        data, found = json.dumps(damaged(json.loads(codec.encode_mark(good)))).encode(), None
+        with suppress(ValueError):
+            found = codec.decode_mark(data)
+        if found is not None:
+            (book := started(NORTH)).take(NORTH, "north", found, NOW)
+            table = table_at(book, NOW)
+            assert (
+                codec.decode_table(codec.encode_times(table), codec.encode_records(table)) == table
+            )
