@@ -390,7 +390,7 @@ def test_the_resolved_time_waits_for_a_commit_that_has_passed_the_clock(
     cluster, monkeypatch, eventually
 ):
     monkeypatch.setattr(keeper, "INTERVAL_S", 0.02)
-    (relay,), looks = cluster.linked(1), []
+    (relay, _), looks = cluster.linked(2), []
     store, book, under_way = (
         relay.parts.store,
         relay.parts.resolved.time.book,

@@ -7,6 +7,7 @@ from forked import run_command
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
 
+from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, SyncRemoteError
 from luxrelay.sync import RelaySyncClient
@@ -110,6 +111,8 @@ def test_what_expires_during_an_outage_is_a_loss_of_its_topic_alone(firms, brief
     relays = {name: firms.found(name)[0] for name in ("shipper", "carrier")}
     relays[brief].set("store", ttl_ms=5_000)
     shipper, carrier = relays.values()
+    file, limit = carrier.folder / "user.token", ("--topic-prefix", IDLE, "--scope", "read")
+    assert carrier.command("node", "token", "new", *limit, "--out", file, "user").returncode == 0
     firms.start(shipper, carrier)
     exchange_marks(shipper, carrier)
     carrier.end()
@@ -126,6 +129,10 @@ def test_what_expires_during_an_outage_is_a_loss_of_its_topic_alone(firms, brief
     assert resolved(carrier, since, until, topic=IDLE).complete
     assert resolved(carrier, since, until, members=[]).complete
     assert f"possible loss ({reason}): {ORDERS}" in carrier.command("consortium", "status").stdout
+    with Client(connect(carrier.url, file.read_text().strip())) as user:
+        assert ORDERS not in str(user.resolved("**", since, until))
+        with pytest.raises(ClientRefusedError, match="allows no topic"):
+            user.resolved(ORDERS, since, until)
 
 
 @pytest.mark.long

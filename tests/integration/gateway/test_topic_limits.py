@@ -235,6 +235,7 @@ def requests_of(kind: Any, topic: Topic) -> Iterator[Any]:
         "parent_id": [*lanes],
         "namespaces": [[each] for each in lanes],
         "namespace_ids": [[each] for each in lanes],
+        "parent_ids": [[each] for each in lanes],
         "lanes": [[{"namespace_id": each}] for each in lanes],
         "watermarks": [[{"namespace_id": topic.lane, "parent_id": topic.id, "seq": 1}]],
         "horizon": [{"parent_ids": [each]} for each in lanes] + [{"patterns": [topic.name]}],
