@@ -134,7 +134,6 @@ class RelayInput:
             barred=erased(folder),
             again=folder.mixed,
             numbered=True,
-            several=len(self._checked.relays) > 1,
             rules=rules,
             relays=self._checked,
         )

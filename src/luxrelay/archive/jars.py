@@ -1,11 +1,11 @@
-"""Finds and downloads the jars that Spark needs.
+"""Finds and downloads the jars that the installed PySpark needs.
 
 `python -m luxrelay.archive.jars` fills the folder once, by Maven when it is installed, else by
 the Ivy that Spark carries; a second run finds everything in place and returns at once.
 
 Only jars of the group ``io.delta`` are taken: Spark brings everything else they need, and its own
 resolver fails on the whole when one foreign jar of a half-filled local repository is missing.
-With ``--s3`` the folder ``s3`` beside them gets Hadoop's S3A with the few modules of the AWS SDK
+With ``--s3`` a folder beside them gets Hadoop's S3A with the few modules of the AWS SDK
 that it calls: 16 MB, where the SDK's bundle has 654 MiB.
 """
 
@@ -27,29 +27,19 @@ from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError
 
 DELTA_VERSION: Final = "4.4.0"
-"""The release of delta-spark that the extra ``archive`` pins."""
-ARTIFACT: Final = "delta-spark_4.2_2.13"
-"""Built for Spark 4.2 and Scala 2.13."""
-COORDINATE: Final = f"io.delta:{ARTIFACT}:{DELTA_VERSION}"
+"""The release of Delta, which has one build for each minor version of Spark."""
 EXCLUDES: Final = "org.*:*,com.*:*,io.unitycatalog:*"
 """Ivy's exclusions, as globs: everything outside the group io.delta."""
-JAR_NAMES: Final = tuple(
-    f"{artifact}-{DELTA_VERSION}.jar"
-    for artifact in (
-        "delta-kernel-api",
-        "delta-kernel-defaults",
-        "delta-kernel-unitycatalog",
-        ARTIFACT,
-        "delta-storage",
-    )
-)
 FOLDER_VARIABLE: Final = "LUXRELAY_JARS"
 FETCH_S: Final = 600
 """Longest that Maven may take, seconds."""
 _LOG_TAIL: Final = 400
 _AWS: Final = ("s3-transfer-manager", "sts", "kms", "apache-client", "netty-nio-client")
-S3_JAR: Final = "hadoop-aws-3.5.0.jar"
-"""The S3 connector for the Hadoop version that Spark 4.2 ships."""
+_S3_EXCLUDES: Final = (
+    "software.amazon.awssdk:bundle,software.amazon.awssdk:apache5-client,"
+    "org.wildfly.openssl:wildfly-openssl,io.netty:*,org.slf4j:*,org.apache.httpcomponents:*,"
+    "commons-*:*"
+)
 
 
 class _Packages(NamedTuple):
@@ -62,14 +52,58 @@ class _Packages(NamedTuple):
     """What is not resolved, as Ivy's globs; Maven heeds those without a star."""
 
 
-_DELTA: Final = _Packages((COORDINATE,), "io.delta", EXCLUDES)
-_S3: Final = _Packages(
-    ("org.apache.hadoop:hadoop-aws:3.5.0", *(f"software.amazon.awssdk:{x}:2.59.7" for x in _AWS)),
-    "org.apache.hadoop,software.amazon,org.reactivestreams",
-    "software.amazon.awssdk:bundle,software.amazon.awssdk:apache5-client,"
-    "org.wildfly.openssl:wildfly-openssl,io.netty:*,org.slf4j:*,org.apache.httpcomponents:*,"
-    "commons-*:*",
-)
+class JarSet(NamedTuple):
+    """The jars that fit one minor version of Spark; those of several may share a folder."""
+
+    artifact: str
+    """Delta's build for that version."""
+    hadoop: str
+    """The Hadoop version that it ships, which the S3 connector must match."""
+    s3_folder: str
+
+    @property
+    def coordinate(self) -> str:
+        """The Maven coordinate of Delta."""
+        return f"io.delta:{self.artifact}:{DELTA_VERSION}"
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The file names of Delta's jars."""
+        kernel = "delta-kernel-api", "delta-kernel-defaults", "delta-kernel-unitycatalog"
+        return tuple(f"{x}-{DELTA_VERSION}.jar" for x in (*kernel, self.artifact, "delta-storage"))
+
+    @property
+    def s3_name(self) -> str:
+        """The file name of the S3 connector."""
+        return f"hadoop-aws-{self.hadoop}.jar"
+
+
+_JAR_SETS: Final = {
+    "4.0": JarSet("delta-spark_4.0_2.13", "3.4.1", "s3-4.0"),
+    "4.1": JarSet("delta-spark_4.1_2.13", "3.4.2", "s3-4.1"),
+    "4.2": JarSet("delta-spark_4.2_2.13", "3.5.0", "s3"),
+}
+
+
+def jar_set() -> JarSet:
+    """Return the jars for the installed PySpark; without one, those for the newest.
+
+    Raises:
+        ArchiveError: Delta has no build for this PySpark.
+
+    """
+    try:
+        from pyspark.version import __version__ as version  # noqa: PLC0415  # heavy
+    except ImportError:
+        return _JAR_SETS[max(_JAR_SETS)]
+    if found := _JAR_SETS.get(".".join(version.split(".")[:2])):
+        return found
+    raise ArchiveError(
+        f"Delta {DELTA_VERSION} runs on PySpark {min(_JAR_SETS)} to {max(_JAR_SETS)},"
+        f" and this is {version}",
+        where=sys.prefix,
+        hint=f"install 'pyspark=={max(_JAR_SETS)}.*' in the archive's environment",
+    )
 
 
 def jar_folders(environ: Mapping[str, str] | None = None) -> list[Path]:
@@ -83,7 +117,7 @@ def jar_folders(environ: Mapping[str, str] | None = None) -> list[Path]:
 def find_jars(folders: Sequence[Path]) -> list[Path]:
     """Return the jars of the first folder that has all of them; an empty list without one."""
     for folder in folders:
-        jars = [folder / name for name in JAR_NAMES]
+        jars = [folder / name for name in jar_set().names]
         if all(jar.is_file() and jar.stat().st_size for jar in jars):
             return jars
     return []
@@ -103,24 +137,36 @@ def fill_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> 
     """
     if present := find_jars([folder]):
         return present
-    with _fetched(_DELTA, JAR_NAMES, folder, maven, ivy=ivy) as work:
+    wanted = jar_set()
+    packages = _Packages((wanted.coordinate,), "io.delta", EXCLUDES)
+    with _fetched(packages, wanted.names, folder, maven, ivy=ivy) as work:
         # One rename a jar: a reader sees a whole jar or none.
-        return [(work / name).replace(folder / name) for name in JAR_NAMES]
+        return [(work / name).replace(folder / name) for name in wanted.names]
 
 
 def find_s3_jars(folders: Sequence[Path]) -> list[Path]:
     """Return the jars for ``s3://`` of the first folder that has them; an empty list without."""
-    whole = (folder / "s3" for folder in folders if (folder / "s3" / S3_JAR).is_file())
+    wanted = jar_set()
+    inner = (folder / wanted.s3_folder for folder in folders)
+    whole = (folder for folder in inner if (folder / wanted.s3_name).is_file())
     return next((sorted(folder.glob("*.jar")) for folder in whole), [])
 
 
 def fill_s3_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> list[Path]:
     """Return the jars for ``s3://`` below ``folder``; arguments and errors of `fill_folder`."""
     if not find_s3_jars([folder]):
-        with _fetched(_S3, [S3_JAR], folder / "s3", maven, ivy=ivy) as work:
+        wanted = jar_set()
+        sdk = (f"software.amazon.awssdk:{module}:2.59.7" for module in _AWS)
+        packages = _Packages(
+            (f"org.apache.hadoop:hadoop-aws:{wanted.hadoop}", *sdk),
+            "org.apache.hadoop,software.amazon,org.reactivestreams",
+            _S3_EXCLUDES,
+        )
+        inner = folder / wanted.s3_folder
+        with _fetched(packages, [wanted.s3_name], inner, maven, ivy=ivy) as work:
             # The one that is looked for comes last.
-            for jar in sorted(work.glob("*.jar"), key=lambda jar: jar.name == S3_JAR):
-                jar.replace(folder / "s3" / jar.name)
+            for jar in sorted(work.glob("*.jar"), key=lambda jar: jar.name == wanted.s3_name):
+                jar.replace(inner / jar.name)
     return find_s3_jars([folder])
 
 

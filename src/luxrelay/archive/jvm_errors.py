@@ -28,6 +28,10 @@ _HINTS: Final = (
         "a constraint or property of the table forbids it; change that, then run it again",
     ),
     (
+        "DELTA_CONFIGURE_SPARK_SESSION|find the data source: delta",
+        "start Spark with Delta's jars, its extension and its catalog",
+    ),
+    (
         r"S3A(FileSystem)? not found",
         "Spark needs hadoop-aws for s3://: python -m luxrelay.archive.jars --s3",
     ),

@@ -29,8 +29,9 @@ from urllib.parse import urlsplit
 from luxrelay.archive._error_text import keep_texts
 from luxrelay.archive._locale import jvm_locale
 from luxrelay.archive._secrets import without_secrets
+from luxrelay.archive._settings import BOUNDS
 from luxrelay.archive._spark_home import unzipped_home
-from luxrelay.archive.jars import COORDINATE, EXCLUDES, find_jars, find_s3_jars, jar_folders
+from luxrelay.archive.jars import EXCLUDES, find_jars, find_s3_jars, jar_folders, jar_set
 from luxrelay.archive.java import find_java
 from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
@@ -53,8 +54,6 @@ _QUICK_JVM: Final = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 _LONG_JVM: Final = "-XX:+UseParallelGC"
 _ROOMY_JVM: Final = "-XX:ReservedCodeCacheSize=240m -XX:MetaspaceSize=256m"
 """A larger code cache: with one compiler Java reserves 48 MiB, and keeps recompiling Spark."""
-ARROW_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Bytes of one batch that Spark hands to Python."""
 CONNECT: Final = "sc://"
 """How the address of a Spark Connect server begins."""
 _DELTA: Final = "io.delta.sql.DeltaSparkSessionExtension"
@@ -124,7 +123,7 @@ class ArchiveSession:
         _require_pyspark()
         self._submitted = _SUBMITTED in os.environ and not self.config.remote
         if not self.config.remote and not self._submitted:
-            find_java()
+            _require_own_spark()
         self._work: Path | None = Path(tempfile.mkdtemp(prefix="luxrelay-spark-"))
         self._python = os.environ.get("PYSPARK_PYTHON")
         self._connect_mode = os.environ.get(_CONNECT_MODE)
@@ -211,11 +210,7 @@ class ArchiveSession:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        try:
-            if self._gateway is not None and self._work is not None:
-                keep_texts(error)
-        finally:
-            self.close()
+        self.close()
 
     def _submit(self) -> SparkSession:
         """Return the session of a job of spark-submit, when it has what an archive needs."""
@@ -384,13 +379,7 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
     return [
         ("spark.sql.session.timeZone", "UTC"),
         ("spark.sql.shuffle.partitions", str(config.tasks)),
-        # The default of 50 tasks to read a table's log costs more than the log of a small table.
-        ("spark.databricks.delta.snapshotPartitions", "1"),
-        # What Python is handed at once is bounded by rows and by bytes: payloads reach 2 MiB.
-        ("spark.sql.execution.arrow.maxRecordsPerBatch", "8192"),
-        ("spark.sql.execution.arrow.maxBytesPerBatch", str(ARROW_BYTES_MAX)),
-        # Parquet's reader counts only rows, and its 4,096 large payloads overflow the heap.
-        ("spark.sql.parquet.columnarReaderBatchSize", "128"),
+        *BOUNDS.items(),
     ]
 
 
@@ -442,7 +431,7 @@ def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
 def jar_settings(jars: Sequence[Path], *, local: bool) -> list[tuple[str, str]]:
     """Return how Spark gets at the Delta jars: from files, else by its own resolver."""
     if not jars:
-        return [("spark.jars.packages", COORDINATE), ("spark.jars.excludes", EXCLUDES)]
+        return [("spark.jars.packages", jar_set().coordinate), ("spark.jars.excludes", EXCLUDES)]
     if local:
         return [("spark.driver.extraClassPath", os.pathsep.join(map(str, jars)))]
     return [("spark.jars", ",".join(map(str, jars)))]
@@ -450,14 +439,19 @@ def jar_settings(jars: Sequence[Path], *, local: bool) -> list[tuple[str, str]]:
 
 def _require_pyspark() -> None:
     try:
-        import delta  # noqa: F401, PLC0415  # asked whether they are there
-        import pyarrow as pa  # noqa: F401, PLC0415
-        import pyspark  # noqa: PLC0415
+        import pyarrow as pa  # noqa: F401, PLC0415  # asked whether they are there
+        import pyspark  # noqa: F401, PLC0415
     except ImportError as error:
         raise ArchiveError(
             f"Python package {error.name} is not installed", where=sys.prefix, hint=_INSTALL
         ) from None
     _require_version()
+
+
+def _require_own_spark() -> None:
+    """Raise unless the Spark that would be started is that of PySpark, and Java is there."""
+    import pyspark  # noqa: PLC0415  # heavy; its absence was reported
+
     home = os.environ.get("SPARK_HOME", "")
     if home and not list(Path(home, "jars").glob(f"spark-core_*-{pyspark.__version__}.jar")):
         raise ArchiveError(
@@ -465,17 +459,18 @@ def _require_pyspark() -> None:
             where=home,
             hint="unset SPARK_HOME; pyspark brings its own Spark",
         )
+    find_java()
 
 
 def _require_version() -> None:
-    from luxrelay.archive.source._pyspark import READ_LIMITS, require_pyspark  # noqa: PLC0415  # heavy
+    from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
 
-    hint = f"{_INSTALL} in an environment of its own; the format luxrelay works from PySpark 4.0 on"
-    require_pyspark(READ_LIMITS, "the archive's pipeline", hint)
+    require_pyspark(SOURCES, "the archive", f"{_INSTALL} in an environment of its own")
 
 
 def _stop(context: SparkContext) -> None:
     """Stop a context whose JVM may have died; PySpark then cleans up at the second call."""
+    keep_texts()
     with suppress(ConnectionError):
         context.stop()
     context.stop()

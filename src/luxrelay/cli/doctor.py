@@ -205,7 +205,11 @@ def _java_and_jars() -> Iterator[Finding]:
         yield Finding("java", "ok", f"{java.major} at {java.path}")
     except ArchiveError as error:
         yield Finding("java", "fail", error.what, error.hint)
-    jars = find_jars(jar_folders())
+    try:
+        jars = find_jars(jar_folders())
+    except ArchiveError as error:  # the source and the sink need no Delta
+        yield Finding("delta jars", "note", error.what, error.hint)
+        return
     if jars:
         yield Finding("delta jars", "ok", str(jars[0].parent))
     else:

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.jars import ARTIFACT, DELTA_VERSION, JAR_NAMES, find_jars, jar_folders
+from luxrelay.archive.jars import DELTA_VERSION, find_jars, jar_folders, jar_set
 
+ARTIFACT, JAR_NAMES = jar_set().artifact, jar_set().names
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 POM = """<project><modelVersion>4.0.0</modelVersion>
 <groupId>{group}</groupId><artifactId>{artifact}</artifactId><version>{version}</version>

@@ -92,7 +92,7 @@ def test_rows_go_to_their_tables_once(
     spark: ArchiveSession, folder: ArchiveFolder, monkeypatch: pytest.MonkeyPatch, *, again: bool
 ) -> None:
     """The batch runs again, before and after a drain that is cut off (21-52)."""
-    tables = BatchTables(folder=folder, again=again, several=True)
+    tables = BatchTables(folder=folder, again=again)
     run = Run(spark.spark, folder, "ingest", NOW)
     _write(spark, tables, ROWS)
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from pathlib import Path
 
@@ -10,15 +9,16 @@ import pytest
 
 from luxrelay.archive.jars import (
     DELTA_VERSION,
-    JAR_NAMES,
     fill_folder,
     find_jars,
+    find_s3_jars,
     jar_folders,
+    jar_set,
     main,
 )
 from luxrelay.errors import ArchiveError
 
-ROOT = Path(__file__).resolve().parents[3]
+JAR_NAMES = jar_set().names
 
 
 def _put_jars(folder: Path) -> None:
@@ -114,10 +114,17 @@ def test_command_reports(
     assert "cannot be fetched" in capsys.readouterr().err
 
 
-def test_version_is_the_pinned_one() -> None:
-    """Python package and jars are of one release."""
-    pins = re.findall(
-        r'"delta-spark==([0-9.]+)"', (ROOT / "packaging/node/pyproject.toml").read_text()
-    )
+def test_jars_follow_the_installed_pyspark(tmp_path, monkeypatch):
+    """Those of another version in the same folder are not taken."""
+    _put_jars(tmp_path)
+    (tmp_path / "s3").mkdir()
+    (tmp_path / "s3" / jar_set().s3_name).write_bytes(b"PK")
 
-    assert pins == [DELTA_VERSION]
+    monkeypatch.setattr("pyspark.version.__version__", "4.1.3")
+    assert find_jars([tmp_path]) == find_s3_jars([tmp_path]) == []
+    (tmp_path / f"delta-spark_4.1_2.13-{DELTA_VERSION}.jar").write_bytes(b"PK")
+    assert [x.name[:15] for x in find_jars([tmp_path]) if "spark" in x.name] == ["delta-spark_4.1"]
+
+    monkeypatch.setattr("pyspark.version.__version__", "4.3.0")
+    with pytest.raises(ArchiveError, match=r"PySpark 4\.0 to 4\.2, and this is 4\.3\.0"):
+        find_jars([tmp_path])

@@ -34,7 +34,7 @@ def test_settings_keep_spark_at_home(tmp_path: Path) -> None:
     assert settings["spark.driver.bindAddress"] == settings["spark.driver.host"] == "127.0.0.1"
     assert settings["spark.ui.enabled"] == "false"
     assert settings["spark.sql.session.timeZone"] == "UTC"
-    assert settings["spark.sql.execution.arrow.maxBytesPerBatch"] == str(module.ARROW_BYTES_MAX)
+    assert settings["spark.sql.execution.arrow.maxBytesPerBatch"] == str(32 * 1024 * 1024)
     payloads_mb = 2 * int(settings["spark.sql.parquet.columnarReaderBatchSize"])
     assert payloads_mb <= SessionConfig().driver_memory_mb / 4
     assert settings["spark.sql.shuffle.partitions"] == "3"
@@ -70,7 +70,7 @@ def test_jars_from_files_or_by_spark() -> None:
     assert "org.*:*" in fallback["spark.jars.excludes"]
 
 
-@pytest.mark.parametrize("package", ["pyspark", "delta", "pyarrow"])
+@pytest.mark.parametrize("package", ["pyspark", "pyarrow"])
 def test_missing_package(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error names the package and the command that installs it."""
     monkeypatch.setitem(sys.modules, package, None)

@@ -387,17 +387,25 @@ def _check_blobs(blobs: pa.Array, sizes: Indices, heads: _Heads, rows: Indices) 
 
 def _hash_to_another(blobs: pa.Array, heads: _Heads, rows: Indices) -> Mask:
     """Return which payloads do not match; equal ones of one header are hashed once."""
+    if not len(rows):
+        return np.zeros(0, np.bool_)
     places, own = heads.places[rows], np.arange(len(rows))
     hashed = own.copy()
+    # Payloads are compared and hashed where they lie: copying them would cost as much again.
+    blobs = _as(blobs, pa.binary())
+    _, offsets, data = blobs.buffers()
+    ends = np.frombuffer(offsets, np.int32, len(blobs) + 1, 4 * blobs.offset)
+    parts = [*map(slice, ends[rows].tolist(), ends[rows + 1].tolist())]
     if not heads.alone:
         _, first, again = np.unique(places, return_index=True, return_inverse=True)
         copies = np.flatnonzero(first[again] != own)
         before = first[again][copies]
-        same = pc.equal(_at(blobs, rows[copies]), _at(blobs, rows[before]))
-        hashed[copies] = np.where(_bools(same), before, copies)
+        pairs = zip(copies.tolist(), before.tolist(), strict=True)
+        same = [data[parts[copy]].equals(data[parts[other]]) for copy, other in pairs]
+        hashed[copies] = np.where(same, before, copies)
     needed = np.flatnonzero(hashed == own)
-    sha3 = hashlib.sha3_256
-    made = [sha3(blob).digest() for blob in _values(_at(blobs, rows[needed]))]
+    sha3, view = hashlib.sha3_256, memoryview(data)
+    made = [sha3(view[parts[each]]).digest() for each in needed.tolist()]
     found = np.frombuffer(b"".join(made), np.uint64).reshape(-1, _HASH_WORDS)
     stated = _numbers(heads.decoded.column("blob_commitment"), np.uint64, _HASH_WORDS)
     other = np.zeros(len(rows), np.bool_)

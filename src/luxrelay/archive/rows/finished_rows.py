@@ -39,7 +39,7 @@ def admitted(checked: pa.RecordBatch, barred: Sequence[bytes], now_ms: int) -> p
         erased, end = pa.array(barred, pa.binary()), c.OFFSET_NAMESPACE + c.NAMESPACE_BYTES
         named = pc.binary_slice(checked["header"], c.OFFSET_NAMESPACE, end)
         gone = pc.or_(pc.is_in(checked["namespace_id"], erased), pc.is_in(named, erased))
-        checked = checked.filter(pc.invert(gone))
+        checked = only(checked, pc.invert(gone))
     # A time at the end of its type would have no day, and keep a message for ever.
     bounded = pc.min_element_wise(checked["received_at"], now_ms + AHEAD_MAX_MS, skip_nulls=False)
     checked = checked.set_column(checked.schema.names.index("received_at"), "received_at", bounded)
@@ -47,15 +47,47 @@ def admitted(checked: pa.RecordBatch, barred: Sequence[bytes], now_ms: int) -> p
 
 
 def messages_of(good: pa.RecordBatch) -> pa.RecordBatch:
-    """Return a row of ``messages`` for each valid one; copies of several relays stay apart."""
-    count = len(good)
-    made = {
+    """Return a row of ``messages`` for each content id among valid rows."""
+    ids = good["content_id"].dictionary_encode()
+    count = len(ids.dictionary)
+    if count < len(good):
+        good, made = _joined(good, ids.indices.to_numpy())
+    else:
+        relays = pa.ListArray.from_arrays(np.arange(count + 1, dtype=np.int32), good["relay"])
+        made = {"relays": relays, "received_at": good["received_at"]}
+    made |= {
         "finality": pa.repeat(int(FinalityState.PENDING), count),  # relays' claims stand in raw
-        "latency_ms": pc.subtract(good["received_at"], good["timestamp"]),
-        "copies": pa.repeat(1, count),
-        "relays": pa.ListArray.from_arrays(np.arange(count + 1, dtype=np.int32), good["relay"]),
+        "latency_ms": pc.subtract(made["received_at"], good["timestamp"]),
+        "copies": pc.list_value_length(made["relays"]),
     }
     return _shaped(good, MESSAGES, made)
+
+
+def _joined(good: pa.RecordBatch, ids: np.ndarray) -> tuple[pa.RecordBatch, dict[str, pa.Array]]:
+    """Return the copy to keep of each message, and the columns that all its copies make up.
+
+    Copies may differ in unsigned bytes, and a relay may hold the header alone. So a copy with its
+    payload is preferred, then one with its sidecar, then the earliest. `_copies` does the same in
+    Spark. ``ids`` numbers the messages from 0.
+    """
+    order = {"id": ids, "bare": good["blob"].is_null(), "no_sidecar": good["sidecar"].is_null()}
+    order |= {name: good[name] for name in ("received_at", "digest")}
+    ranked = pc.sort_indices(pa.table(order), [(name, "ascending") for name in order]).to_numpy()
+    best = ranked[np.flatnonzero(np.diff(ids[ranked], prepend=-1))]
+    copies = pa.table({"id": ids} | {x: good[x] for x in ("relay", "received_at", "expires_at")})
+    ends = [("received_at", "min"), ("expires_at", "max")]
+    times = copies.group_by("id", use_threads=False).aggregate(ends).sort_by("id")
+    served = copies.group_by(["id", "relay"], use_threads=False).aggregate([])
+    served = served.sort_by([("id", "ascending"), ("relay", "ascending")])
+    starts = np.searchsorted(served["id"].to_numpy(), np.arange(len(best) + 1)).astype(np.int32)
+    made = {name: times[f"{name}_{how}"].combine_chunks() for name, how in ends}
+    made["relays"] = pa.ListArray.from_arrays(starts, served["relay"].combine_chunks())
+    return good.take(best), made
+
+
+def only(rows: pa.RecordBatch, wanted: pa.Array) -> pa.RecordBatch:
+    """Return some rows; if all are wanted, without copying their payloads."""
+    return rows if wanted.true_count == len(rows) else rows.filter(wanted)
 
 
 def served_of(checked: pa.RecordBatch) -> pa.RecordBatch:

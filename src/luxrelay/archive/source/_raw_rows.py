@@ -27,6 +27,14 @@ BATCH_BYTES: Final = 8 * 1024 * 1024
 _SCHEMA: Final = RAW.arrow()
 _STATES: Final = frozenset(map(int, FinalityState))
 
+Answer = tuple[str, bytes, Served]
+"""A relay, a namespace, and messages that the relay has served of it."""
+
+
+def size_of(message: WireMessage) -> int:
+    """Return the bytes of a message's row."""
+    return len(message.header) + len(message.blob) + len(message.sidecar)
+
 
 def raw_rows(served: Iterable[tuple[str, bytes, WireMessage]]) -> Iterator[pa.RecordBatch]:
     """Yield raw batches of messages, each given with its relay and its parent."""
@@ -54,20 +62,25 @@ class RawRows:
 
     def add(self, relay: str, namespace: bytes, served: Served) -> Iterator[pa.RecordBatch]:
         """Add served messages; yield each batch that is full."""
-        parent = self._parents.get(namespace, namespace)
         messages, seqs = served
-        sizes = [len(each.header) + len(each.blob) + len(each.sidecar) for each in messages]
-        first = 0
+        sizes, first = [*map(size_of, messages)], 0
         while first < len(messages):
             last = self._room(first, sizes)
-            self._runs.append((relay, namespace, parent, last - first))
-            self._messages += messages[first:last]
-            self._seqs += seqs[first:last]
-            self._rows += last - first
-            self._bytes += sum(sizes[first:last])
+            part = messages[first:last], seqs[first:last]
+            yield from self.add_together([(relay, namespace, part)])
             first = last
-            if self._rows >= BATCH_ROWS or self._bytes >= BATCH_BYTES:
-                yield from self.rest()
+
+    def add_together(self, answers: Iterable[Answer]) -> Iterator[pa.RecordBatch]:
+        """Add messages to one batch, however many they are; yield it if it is full."""
+        for relay, namespace, (messages, seqs) in answers:
+            parent = self._parents.get(namespace, namespace)
+            self._runs.append((relay, namespace, parent, len(messages)))
+            self._messages += messages
+            self._seqs += seqs
+            self._rows += len(messages)
+            self._bytes += sum(map(size_of, messages))
+        if self._rows >= BATCH_ROWS or self._bytes >= BATCH_BYTES:
+            yield from self.rest()
 
     def _room(self, first: int, sizes: Sequence[int]) -> int:
         """Return up to where this batch takes messages: the one that fills it is its last."""

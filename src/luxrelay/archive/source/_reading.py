@@ -10,7 +10,7 @@ With several relays, a message that the plan has seen is given up at once only i
 it as deleted (`_agreement`). Otherwise the task takes the planner's copy, or asks again for
 ``holePatienceMs``: the relay that has shown it may lie, and the others may be about to get it.
 
-Short ranges of many namespaces are asked for together, up to ``LANES_MAX`` in one call. What is
+Short ranges of many namespaces are asked for together, in one call (`_groups`). What is
 past its time at a relay and waits for the archive is asked for as well.
 
 Source: LP-6421 §2.2.
@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from itertools import compress
@@ -32,6 +32,7 @@ import pyarrow as pa
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import erased_by_any, gone_upto
 from luxrelay.archive.source._client import warn_of_fault
+from luxrelay.archive.source._groups import groups, whole_groups
 from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._other_copies import Ranges, lanes_of, list_headers
 from luxrelay.archive.source._outage import Outage
@@ -68,8 +69,6 @@ from luxrelay.sync.messages import SLOT, SyncPage, SyncStatus, WireMessage
 
 CHUNK_SEQUENCES: Final = 500
 """Sequences asked of each relay in turn, so that the copies of a message stand close together."""
-LANES_MAX: Final = 200
-"""Namespaces asked for in one call."""
 _PAUSE_S: Final = 0.25
 
 
@@ -133,9 +132,13 @@ def read_spans(
     lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {})
     with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
         has_copies = len(options.relays) > 1 and options.rows == "raw"
-        for group in _groups(spans, CHUNK_SEQUENCES if has_copies else CHUNK_ALONE):
-            for relay, namespace, part in readers.read(group):
-                yield from rows.add(relay, namespace, part)
+        if has_copies and options.deliver == "tasks":  # `ingest` joins them within an Arrow batch
+            for answers in whole_groups(spans, readers.read):
+                yield from rows.add_together(answers)
+        else:
+            for group in groups(spans, CHUNK_SEQUENCES if has_copies else CHUNK_ALONE):
+                for answer in readers.read(group):
+                    yield from rows.add(*answer)
         if options.fault_rows:
             for relay in readers.missed:
                 yield from rows.add_unread(relay, spans[0])
@@ -148,27 +151,6 @@ def read_spans(
                     what,
                     described(joined(lacking), topics),
                 )
-
-
-def _groups(spans: Iterable[Span], most: int) -> Iterator[list[Span]]:
-    """Yield what is asked for together: few sequences, each namespace once."""
-    group: list[Span] = []
-    room = most
-    for span in spans:
-        for chunk in _chunks(span, most):
-            known = any(each.namespace == chunk.namespace for each in group[-1:])
-            if group and (chunk.size > room or known or len(group) == LANES_MAX):
-                yield group
-                group, room = [], most
-            group.append(chunk)
-            room -= chunk.size
-    if group:
-        yield group
-
-
-def _chunks(span: Span, most: int) -> Iterator[Span]:
-    for first in range(span.first, span.last + 1, most):
-        yield Span(span.namespace, first, min(span.last, first + most - 1))
 
 
 @dataclass(slots=True)

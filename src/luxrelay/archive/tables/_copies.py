@@ -15,12 +15,13 @@ from luxrelay.archive.tables.folder import ArchiveFolder
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
+_SERVED_BY: Final = "array_distinct(flatten(collect_list(relays)))"
 _JOINED: Final = {
     "received_at": "min(received_at)",
     "latency_ms": "min(latency_ms)",
     "expires_at": "max(expires_at)",
-    "relays": "array_sort(collect_set(relays[0]))",
-    "copies": "size(collect_set(relays[0]))",
+    "relays": f"array_sort({_SERVED_BY})",
+    "copies": f"size({_SERVED_BY})",
 }
 _RELAYS: Final = "array_sort(array_union(t.relays, s.relays))"
 _KNOWN: Final = {
@@ -41,8 +42,8 @@ _BRINGS_MORE: Final = f"size(array_except(s.relays, t.relays)) > 0 OR {_FILLS}"
 def without_copies(rows: DataFrame) -> DataFrame:
     """Return one row for each content id: its earliest copy, and the relays that had one.
 
-    Copies may differ in unsigned bytes; the first valid one stays. One with its payload, then one
-    with its sidecar, is preferred, because a relay may hold the header alone.
+    Each task has joined its own copies by the same rule (`finished_rows`), but segment files
+    may overlap.
     """
     from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
 

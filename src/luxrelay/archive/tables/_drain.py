@@ -10,22 +10,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
+from luxrelay.archive._settings import WRITING, configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import MESSAGES, PASSED, REJECTS, SERVED, Table
 from luxrelay.archive.source.offsets import beside
 from luxrelay.archive.tables._account import has_account, recount
 from luxrelay.archive.tables._entries import enter_batches
 from luxrelay.archive.tables._staging import STAGED, Note, notes_in, stage_of, staged
-from luxrelay.archive.tables.commits import (
-    WRITING,
-    Run,
-    Txn,
-    append,
-    change_rows,
-    configured,
-    inserting,
-    merge,
-)
+from luxrelay.archive.tables.commits import Run, Txn, append, change_rows, inserting, merge
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, passed_spans

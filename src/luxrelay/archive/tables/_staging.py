@@ -29,6 +29,7 @@ from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.finished_rows import (
     admitted,
     messages_of,
+    only,
     rejects_of,
     runs_of,
     served_of,
@@ -48,7 +49,7 @@ STAGED: Final = "_staged"
 FILE_BYTES: Final = 32 * 1024 * 1024
 """Rows of one table that a task holds before it writes them."""
 COPIES_WITHIN: Final = 200_000
-"""Messages that a task remembers at least; the copies of one stand far closer together."""
+"""Messages that a task remembers at least; a relay that repeats one does so far sooner."""
 WARNINGS_MAX: Final = 20
 """Warnings that a task passes on."""
 _SPANS: Final = ("planned", "valid", "rejected", "whole", "bare", "passed")
@@ -149,8 +150,7 @@ class StagingTask:
     barred: tuple[bytes, ...]
     now_ms: int
     merged: bool
-    copies: bool
-    """Spark joins the copies of a message; else the first one stands."""
+    """The rows go into a merge, before which Spark joins what is left of their copies."""
     replayed: bool = False
     """``messages`` has this batch, and takes nothing of what is read now."""
 
@@ -221,17 +221,17 @@ class _Stage:
         served = checked["namespace_id"], checked["served_seq"]
         note.rejected += runs_of(*served, pc.greater(code, 0))
         note.passed += runs_of(*served, pc.is_in(code, pa.array(PASSED_CODES, code.type)))
-        good = checked.filter(pc.equal(code, 0))
+        good = messages_of(only(checked, pc.equal(code, 0)))
         new = self._new(good["content_id"].to_pylist())
         note.messages += len(new)
-        if not self._task.copies and len(new) < good.num_rows:
+        if not self._task.merged and len(new) < good.num_rows:
             good = good.take(pa.array(new, pa.int64()))
         note.valid += runs_of(good["namespace_id"], good["seq"])
         for name, *times in times_of(good):
             note.times[name.hex()] = joined_times(times, note.times.get(name.hex(), times))
         if not self._task.replayed:
             note.whole += runs_of(good["namespace_id"], good["seq"], good["blob"].is_valid())
-        return messages_of(good)
+        return good
 
     def _new(self, ids: list[bytes]) -> list[int]:
         """Return the indexes of the messages that have not been seen yet."""

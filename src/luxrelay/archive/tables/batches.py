@@ -28,6 +28,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive._policies import current_rules, require_versions
+from luxrelay.archive._settings import WRITING, bounded, configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.decode import checker
@@ -39,7 +40,7 @@ from luxrelay.archive.source.task_source import Check, delivers_tasks
 from luxrelay.archive.tables._checkpoint import may_repeat
 from luxrelay.archive.tables._copies import merge_messages, without_copies
 from luxrelay.archive.tables._staging import Note, StagingTask, notes_in, stage_of
-from luxrelay.archive.tables.commits import WRITING, Txn, append, configured, spark_errors
+from luxrelay.archive.tables.commits import Txn, append, spark_errors
 from luxrelay.archive.tables.delta import erased_senders, erasures, txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import names_in, remove_folder
@@ -122,8 +123,6 @@ class BatchWriter:
     """Set by us, between two batches, when it is to end."""
     again: bool = False
     """The rows may have been read before: merge them instead of appending."""
-    several: bool = False
-    """See `BatchTables`."""
     numbered: bool = False
     """See `BatchTables`."""
     rules: ArchiveRules = field(default_factory=ArchiveRules)
@@ -141,7 +140,6 @@ class BatchWriter:
             ),
             barred=tuple(self.barred),
             again=self.again,
-            several=self.several,
             numbered=self.numbered,
             relays=self.relays,
         )
@@ -183,8 +181,6 @@ class BatchTables:
     """Namespaces that were erased: nothing of them is taken up."""
     again: bool = False
     """The rows may have been read before: merge them instead of appending."""
-    several: bool = False
-    """Several relays are read, so Spark joins the copies of a message."""
     numbered: bool = False
     """Batches are those of the archive's checkpoint: ``messages`` records the number of each."""
     relays: SourceOptions | None = None
@@ -200,7 +196,8 @@ class BatchTables:
         """Write one micro-batch; again with the same number does nothing.
 
         Args:
-            raw: Rows of ``schema.RAW``, or tasks that read such rows (`task_source`).
+            raw: Rows of ``schema.RAW``, or tasks that read such rows (`task_source`). Unless they
+                are merged, all copies of a message must be in one Arrow batch.
             batch: Its number in the checkpoint.
 
         Raises:
@@ -213,6 +210,7 @@ class BatchTables:
             with (
                 step(f"writing batch {batch}"),
                 spark_errors("a batch"),
+                bounded(raw.sparkSession),
                 configured(raw.sparkSession, WRITING),
             ):
                 # The batch's range is fixed by now, so its relays have every version that it needs.
@@ -260,7 +258,6 @@ class BatchTables:
             barred=self.barred,
             now_ms=time.time_ns() // 1_000_000,
             merged=merges,
-            copies=merges or self.several,
         )
         place = stage_of(self.folder, txn)
         with reaching(place, "written to"):
@@ -289,7 +286,7 @@ class BatchTables:
 
 def _messages(raw: DataFrame, task: StagingTask) -> DataFrame:
     rows = raw.mapInArrow(task, MESSAGES.plain_ddl())
-    return without_copies(rows) if task.copies else rows
+    return without_copies(rows) if task.merged else rows
 
 
 def _bad_copies(groups: Sequence[tuple[str, int, int]]) -> list[str]:

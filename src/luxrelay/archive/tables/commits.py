@@ -28,6 +28,7 @@ import pyarrow as pa
 
 from luxrelay import __version__
 from luxrelay.archive._locale import require_nameable
+from luxrelay.archive._settings import FEW_ROWS, bounded, configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.schema import ACCOUNT, DERIVED, RUNS, TABLES, Row, Table
@@ -48,35 +49,6 @@ if TYPE_CHECKING:
 
 _METADATA: Final = "spark.databricks.delta.commitInfo.userMetadata"
 _TXN: Final = ("spark.databricks.delta.write.txnAppId", "spark.databricks.delta.write.txnVersion")
-_FEW_ROWS: Final = {
-    "spark.sql.codegen.wholeStage": "false",
-    "spark.sql.codegen.factoryMode": "NO_CODEGEN",
-    "spark.sql.adaptive.enabled": "false",
-    "spark.sql.shuffle.partitions": "1",
-    "spark.databricks.delta.stats.skipping": "false",  # partitions are still left out
-    "spark.databricks.delta.merge.materializeSource": "none",
-    "spark.databricks.delta.merge.repartitionBeforeWrite.enabled": "false",
-}
-"""Spark settings for the driver's few rows: code generation and replanning would not pay."""
-_UNIQUE: Final = (
-    "header", "blob", "blob_commitment", "signature", "header_hash", "digest", "message_id",
-    "content_id", "sidecar",
-)  # fmt: skip
-"""Columns whose values hardly repeat: neither a dictionary nor bounds of them are of any use."""
-_TIMES: Final = ("timestamp", "received_at", "expires_at")
-WRITING: Final = {
-    # A batch that is merged is kept for seconds, and is mostly hashes.
-    "spark.sql.inMemoryColumnarStorage.compressed": "false",
-    # Parquet looks at its size after 100 rows, which may be 200 MiB.
-    "parquet.page.size.row.check.min": "4",
-    "parquet.block.size": str(32 * 1024 * 1024),
-    **{f"parquet.enable.dictionary#{name}": "false" for name in (*_UNIQUE, *_TIMES)},
-    **{f"parquet.column.statistics.enabled#{name}": "false" for name in _UNIQUE},
-    "parquet.size.statistics.enabled": "false",
-    # A batch has few days: a file for each saves sorting its rows by day.
-    "spark.sql.maxConcurrentOutputFileWriters": "3",
-}
-"""Spark settings for writing the rows of batches."""
 
 
 class Txn(NamedTuple):
@@ -132,7 +104,7 @@ class Run:
                 committer.commit(there, add, _metadata(self.folder), self.derived)
             return
         own = f"run_id = '{self.folder.run_id}'" if self._announced else None
-        with configured(self.spark, _FEW_ROWS):
+        with configured(self.spark, FEW_ROWS):
             append(self.spark.createDataFrame(rows), self.folder, RUNS, self.derived, replacing=own)
 
 
@@ -172,7 +144,7 @@ def _recording(
 ) -> Iterator[Run]:
     """As `running`, with the lock already held; ``since`` has versions from before its batches."""
     began, now = time.monotonic(), time.time_ns() // 1_000_000 if now_ms is None else now_ms
-    with spark_errors(kind), step(f"running {kind}"):
+    with spark_errors(kind), step(f"running {kind}"), bounded(spark):
         before = prepare_tables(folder) | dict(since or {})
         run = Run(spark, folder, kind, now)
         with _described(spark, f"luxrelay {kind} {folder.path}, run {folder.run_id}"):
@@ -193,22 +165,6 @@ def spark_errors(what: str) -> Iterator[None]:
         yield
     except (PySparkException, Py4JError, ConnectionError) as error:  # the last of a dead JVM
         raise failure(error, what) from None
-
-
-@contextmanager
-def configured(spark: SparkSession, settings: Mapping[str, str]) -> Iterator[None]:
-    """Apply settings to a session for the block only, because it may be the application's."""
-    kept = {name: spark.conf.get(name, None) for name in settings}
-    for name, value in settings.items():
-        spark.conf.set(name, value)
-    try:
-        yield
-    finally:
-        for name, before in kept.items():
-            if before is None:
-                spark.conf.unset(name)
-            else:
-                spark.conf.set(name, before)
 
 
 @contextmanager
@@ -347,7 +303,7 @@ def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[R
         (True, False): f"WHEN MATCHED AND NOT s.gone THEN UPDATE SET {values}",
         (False, False): f"WHEN NOT MATCHED AND NOT s.gone THEN {inserting(table)}",
     }
-    with configured(run.spark, _FEW_ROWS):
+    with configured(run.spark, FEW_ROWS):
         if only_new:
             append(source, run.folder, table)
         else:

@@ -11,9 +11,10 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from luxrelay.archive._settings import configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import Table
-from luxrelay.archive.tables.commits import Run, configured, execute, table_name
+from luxrelay.archive.tables.commits import Run, execute, table_name
 from luxrelay.archive.tables.delta import open_table
 from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.root import files_below, spark_pattern

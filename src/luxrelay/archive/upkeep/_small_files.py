@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from luxrelay.archive._settings import configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import TABLES
 from luxrelay.archive.tables._finality import reconcile_states
-from luxrelay.archive.tables.commits import Run, configured, execute, on_days, table_name
+from luxrelay.archive.tables.commits import Run, execute, on_days, table_name
 from luxrelay.archive.tables.delta import file_counts
 from luxrelay.archive.upkeep._old_files import vacuum
 from luxrelay.archive.upkeep.maintenance import FILE_BYTES, VACUUM_HOURS

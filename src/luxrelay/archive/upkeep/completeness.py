@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import pyarrow.compute as pc
 
 from luxrelay.archive._policies import current_rules
+from luxrelay.archive._settings import bounded
 from luxrelay.archive.rows.gaps import GapRow, above
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS
@@ -235,7 +236,7 @@ def audit(
         what = "a loss can be accepted only when every relay has said that it lacks the messages"
         raise ArchiveArgumentError(what, where=", ".join(unreachable), hint="name the live relays")
     _drain_if_staged(session, folder)
-    with spark_errors("audit"):
+    with spark_errors("audit"), bounded(session.spark):
         found = counted(session.spark, folder)
         by_relays = _by_relays(session.spark, folder)
         rejected = _rejected(session.spark, folder)

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow.compute as pc
 
+from luxrelay.archive._settings import configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
 from luxrelay.archive.rows.finished_rows import NAMED
@@ -63,7 +64,6 @@ from luxrelay.archive.tables._finality import reconcile_states
 from luxrelay.archive.tables.commits import (
     Run,
     change_rows,
-    configured,
     execute,
     inserting,
     merge,

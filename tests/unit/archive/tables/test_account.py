@@ -48,7 +48,7 @@ def missing(run):
 
 def stage(run, *batches, **changed):
     """Return the rows that a task hands to ``messages``."""
-    fields = {"tasks": False, "barred": (), "now_ms": 7, "merged": False, "copies": False}
+    fields = {"tasks": False, "barred": (), "now_ms": 7, "merged": False}
     task = StagingTask(
         folder=run.folder, txn=TXN, check=checker(ArchiveRules()), **fields | changed
     )
