@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from luxrelay.archive._handoff import HandoffReport, announce, hand_off
 from luxrelay.archive._resume import resume
@@ -39,6 +39,9 @@ from luxrelay.archive.tables.root import Location, require_local
 from luxrelay.archive.upkeep.refetching import Retried, retry
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 
+BYTES_PER_BATCH: Final = 1024**3
+"""A batch is streamed, so this bounds the work that a failure repeats, and not memory."""
+
 
 @dataclass(slots=True, kw_only=True)
 class RelayInput:
@@ -64,6 +67,7 @@ class RelayInput:
     outage_timeout_ms: int
     tls: Mapping[str, str]
     handoff: bool
+    bytes_per_batch: int = BYTES_PER_BATCH
     patterns: Sequence[str] = ()
     network: str | None = None
     """That of `ArchiveRules`."""
@@ -92,6 +96,7 @@ class RelayInput:
             "startingOffsets": self.starting,
             "failOnDataLoss": str(self.fail_on_data_loss).lower(),
             "maxRowsPerTrigger": str(self.rows_per_batch),
+            "maxBytesPerTrigger": str(self.bytes_per_batch),
             "numPartitions": str(self.tasks),
             "holePatienceMs": str(self.hole_patience_ms),
             "outageTimeoutMs": str(self.outage_timeout_ms),

@@ -1,6 +1,8 @@
-"""The source of a standing ingest: it drains a backlog, then pauses before it reads again.
+"""The source of an ingest where Spark's triggers do not fit.
 
-Spark's own trigger interval would read one bounded batch per interval, and so fall behind.
+A standing ingest drains a backlog, then pauses before it reads again. Spark's own trigger interval
+would read one bounded batch per interval, and so fall behind. Before PySpark 4.2, a single run
+needs this source too: there, ``availableNow`` ends after one batch.
 """
 
 from __future__ import annotations
@@ -11,19 +13,30 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pyspark.sql.datasource import DataSource, DataSourceStreamReader, InputPartition
 
-from luxrelay.archive.source.data_source import LuxRelaySource
-from luxrelay.archive.source.segments import SegmentSource
+from luxrelay.archive.source._older_stream import OlderStreamReader
+from luxrelay.archive.source._pyspark import READ_LIMITS, has_pyspark
+from luxrelay.archive.source._stream_reader import RelayStreamReader
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.segments import SegmentOptions, SegmentSource, SegmentStreamReader
 from luxrelay.archive.source.task_source import TASKS_DDL
 
 if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
     from pyspark.sql.streaming.datasource import ReadLimit
+    from pyspark.sql.streaming.readwriter import DataStreamReader
     from pyspark.sql.types import StructType
 
 TRIGGER_S: Final = 1
 """How often Spark asks a paced source."""
-_SOURCES: Final = {each.name(): each for each in (LuxRelaySource, SegmentSource)}
 
 Offset = dict[str, Any]
+_Reader = RelayStreamReader | SegmentStreamReader
+
+
+def paced(spark: SparkSession, source: str, every_s: float = 0) -> DataStreamReader:
+    """Return a reader of a format that pauses for ``every_s``; with 0, one that reads once."""
+    spark.dataSource.register(PacedSource)
+    return spark.readStream.format(PacedSource.name()).options(source=source, every=every_s)
 
 
 class PacedSource(DataSource):
@@ -41,33 +54,22 @@ class PacedSource(DataSource):
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802  # PySpark's
         """Return the other source's reader, paced."""
         options = {key.lower(): value for key, value in self.options.items()}
-        kind, every_s = _SOURCES[options.pop("source")], float(options.pop("every"))
-        return PacedReader(kind(options).streamReader(schema), every_s)
+        del schema
+        source, every_s = options.pop("source"), float(options.pop("every"))
+        inner: _Reader
+        if source == SegmentSource.name():
+            inner = SegmentStreamReader(SegmentOptions.parse(options))
+        else:
+            inner = RelayStreamReader(SourceOptions.parse(options))
+        reader = PacedReader(inner, every_s) if every_s else OnceReader(inner)
+        return reader if has_pyspark(READ_LIMITS) else OlderStreamReader(reader)
 
 
-class PacedReader(DataSourceStreamReader):
-    """Asks ``inner`` for new offsets once in ``every_s`` seconds, and at once while it has more."""
+class _WrappedReader(DataSourceStreamReader):
+    """Leaves everything to another reader, except when to ask it for the end of a batch."""
 
-    def __init__(
-        self,
-        inner: DataSourceStreamReader,
-        every_s: float,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._inner, self._every_s, self._clock = inner, every_s, clock
-        self._next = float("-inf")
-
-    def latestOffset(self, start: Offset, limit: ReadLimit) -> Offset:  # noqa: N802  # PySpark's
-        """Return the end of the next micro-batch; ``start`` during a pause."""
-        now = self._clock()
-        if now < self._next:
-            return start
-        end = self._inner.latestOffset(start, limit)
-        reach = self._inner.reportLatestOffset()
-        if end == start or (reach and all(end.get(key, 0) >= reach[key] for key in reach)):
-            # Half a trigger early, or its jitter would skip every other read.
-            self._next = now + self._every_s - TRIGGER_S / 2
-        return end
+    def __init__(self, inner: _Reader) -> None:
+        self._inner = inner
 
     def initialOffset(self) -> Offset:  # noqa: N802  # PySpark's
         """Delegate to the wrapped reader."""
@@ -84,3 +86,55 @@ class PacedReader(DataSourceStreamReader):
     def read(self, partition: InputPartition) -> Iterator[Any]:
         """Delegate to the wrapped reader."""
         return self._inner.read(partition)
+
+
+class OnceReader(_WrappedReader):
+    """Reads what is there at its start, in bounded batches, and then nothing more."""
+
+    def __init__(self, inner: _Reader) -> None:
+        super().__init__(inner)
+        self._has_begun = self._has_ended = False
+
+    def initialOffset(self) -> Offset:  # noqa: N802  # PySpark's
+        """Return where the first run begins."""
+        self._begin()
+        return self._inner.initialOffset()
+
+    def latestOffset(self, start: Offset, limit: ReadLimit) -> Offset:  # noqa: N802  # PySpark's
+        """Return the end of the next micro-batch; ``start`` once all is read."""
+        self._begin()
+        # Spark goes on asking until the driver stops it, and no batch must begin meanwhile.
+        end = start if self._has_ended else self._inner.latestOffset(start, limit)
+        self._has_ended = end == start
+        return end
+
+    def _begin(self) -> None:
+        if not self._has_begun:
+            self._inner.prepareForTriggerAvailableNow()
+            self._has_begun = True
+
+
+class PacedReader(_WrappedReader):
+    """Asks ``inner`` for new offsets once in ``every_s`` seconds, and at once while it has more."""
+
+    def __init__(
+        self,
+        inner: _Reader,
+        every_s: float,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        super().__init__(inner)
+        self._every_s, self._clock = every_s, clock
+        self._next = float("-inf")
+
+    def latestOffset(self, start: Offset, limit: ReadLimit) -> Offset:  # noqa: N802  # PySpark's
+        """Return the end of the next micro-batch; ``start`` during a pause."""
+        now = self._clock()
+        if now < self._next:
+            return start
+        end = self._inner.latestOffset(start, limit)
+        reach = self._inner.reportLatestOffset()
+        if end == start or (reach and all(end.get(key, 0) >= reach[key] for key in reach)):
+            # Half a trigger early, or its jitter would skip every other read.
+            self._next = now + self._every_s - TRIGGER_S / 2
+        return end

@@ -198,12 +198,9 @@ class _Query:
         stack.callback(self._stop_query)
 
     def _start(self, options: dict[str, str], write: _BatchInTurn) -> StreamingQuery:
-        from luxrelay.archive._paced import TRIGGER_S, PacedSource  # noqa: PLC0415  # PySpark
+        from luxrelay.archive._paced import TRIGGER_S, paced  # noqa: PLC0415  # PySpark
 
-        self._spark.dataSource.register(PacedSource)
-        reader = self._spark.readStream.format(PacedSource.name()).options(
-            **options, source=self._source.format, every=self._config.every_s
-        )
+        reader = paced(self._spark, self._source.format, self._config.every_s).options(**options)
         writer = _writing_to(reader, self._checkpoint, write)
         return writer.trigger(processingTime=f"{TRIGGER_S} seconds").start()
 

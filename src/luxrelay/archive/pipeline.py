@@ -1,7 +1,7 @@
 """`ingest`: copies messages from relays to the tables of the archive, exactly once.
 
 One streaming query with ``Trigger.AvailableNow`` reads up to the heads as of its start
-(`data_source`). Each micro-batch, of at most ``rows_per_batch`` rows, passes once through Python on
+(`data_source`). Each micro-batch, which is bounded in rows and bytes, passes once through Python on
 the executors, which parse, hash and verify (`decode`), and Spark writes it (`batches`). After the
 last one the other tables get their rows (`_drain`), gaps are asked for again (`refetching`), and
 the derived tables are updated (`derived`).
@@ -19,13 +19,15 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive._batch_reports import BatchReports, ReportingTables
 from luxrelay.archive._handoff import HandoffReport
-from luxrelay.archive._inputs import Input, RelayInput, SegmentInput
+from luxrelay.archive._inputs import BYTES_PER_BATCH, Input, RelayInput, SegmentInput
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.rules import ArchiveRules
@@ -42,7 +44,7 @@ from luxrelay.archive.upkeep.statements import Statements, settle_finality
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
+    from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.streaming.readwriter import DataStreamReader, DataStreamWriter
 
 
@@ -132,6 +134,7 @@ def ingest(
     hole_patience_ms: int = 60_000,
     outage_timeout_ms: int = 0,
     pattern: str | Sequence[str] = (),
+    bytes_per_batch: int = BYTES_PER_BATCH,
 ) -> IngestReport:
     """Read everything the relays hold and the archive has not read; return what was done.
 
@@ -165,6 +168,8 @@ def ingest(
             week. ``stop`` does not end that wait.
         pattern: In place of ``namespaces``: archive the topics whose names match, such as
             ``/fleet/**``, also those that appear later. Their names go into the table ``topics``.
+        bytes_per_batch: Bytes of one micro-batch, with each message counted once. A batch has at
+            least one message, however large.
         derived: Bring the derived tables up to date at the end; without, `derive` does it later.
 
     Raises:
@@ -182,6 +187,7 @@ def ingest(
         starting=starting,
         fail_on_data_loss=fail_on_data_loss,
         rows_per_batch=rows_per_batch,
+        bytes_per_batch=bytes_per_batch,
         tasks=session.config.tasks,
         hole_patience_ms=hole_patience_ms,
         outage_timeout_ms=outage_timeout_ms,
@@ -249,7 +255,7 @@ def _once(
         options = source.begin(run)
         writer = source.writer(run.folder, rules or ArchiveRules())
         writer.progress, writer.stop = progress, stop
-        stream = session.spark.readStream.format(source.format).options(**options)
+        stream = _reader(session.spark, source.format).options(**options)
         with step(f"looking for new messages in the {source.stream}"):
             _run(stream, source.checkpoint(run.folder), writer)
         report = _finish(run, source, writer, statements, derived=derived)
@@ -317,6 +323,19 @@ def _finish(
     )
 
 
+def _has_available_now() -> bool:
+    """Return whether Spark itself runs a Python source's bounded batches up to a fixed end."""
+    from luxrelay.archive.source._pyspark import READ_LIMITS, has_pyspark  # noqa: PLC0415  # heavy
+
+    return has_pyspark(READ_LIMITS)
+
+
+def _reader(spark: SparkSession, source: str) -> DataStreamReader:
+    from luxrelay.archive._paced import paced  # noqa: PLC0415  # imports PySpark
+
+    return spark.readStream.format(source) if _has_available_now() else paced(spark, source)
+
+
 def _run(reader: DataStreamReader, checkpoint: Location, writer: BatchWriter) -> None:
     from pyspark.sql.utils import is_remote  # noqa: PLC0415  # heavy; a session is here
 
@@ -381,15 +400,29 @@ def _stream(
 ) -> None:
     from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
 
-    query = None
+    query, waiter = None, ThreadPoolExecutor(1, "luxrelay-query")
     try:
-        query = _writing_to(reader, checkpoint, write).trigger(availableNow=True).start()
-        while not query.awaitTermination(_POLL_S):
+        writer = _writing_to(reader, checkpoint, write)
+        if _has_available_now():
+            query = writer.trigger(availableNow=True).start()
+            has_ended = partial(query.awaitTermination, _POLL_S)
+        else:
+            query = writer.start()
+            has_ended = partial(_is_done, waiter.submit(query.processAllAvailable))
+        while not has_ended():
             if stopped():
                 break  # what of a batch has begun since is read and written by the next run
     except PySparkException as error:
         if not stopped():
             raise failure(error, "ingest") from None
     finally:
+        waiter.shutdown(wait=False)  # its call returns when the query stops
         if query is not None and query.isActive:
             query.stop()
+
+
+def _is_done(call: Future[None]) -> bool:
+    """Wait a moment for a call that has no timeout of its own; raise what it has raised."""
+    if is_done := bool(wait([call], _POLL_S).done):
+        call.result()
+    return is_done

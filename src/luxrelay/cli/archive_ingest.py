@@ -103,6 +103,13 @@ def register_ingest(actions: SubParsers) -> None:
         metavar="N",
         help="rows per micro-batch (default %(default)s)",
     )
+    ingest.add_argument(
+        "--bytes-per-batch",
+        type=whole_number(1, 1024**4),
+        default=1024**3,
+        metavar="N",
+        help="bytes per micro-batch, with each message counted once (default %(default)s)",
+    )
     add_rules(ingest)
     add_finality(ingest)
     add_tls(ingest)
@@ -273,6 +280,7 @@ def _input_of(arguments: argparse.Namespace, network: str | None = None) -> Inpu
         starting=arguments.starting,
         fail_on_data_loss=not arguments.allow_loss,
         rows_per_batch=arguments.rows_per_batch,
+        bytes_per_batch=arguments.bytes_per_batch,
         tasks=arguments.tasks,
         hole_patience_ms=arguments.hole_patience_ms,
         outage_timeout_ms=arguments.outage_timeout_ms,

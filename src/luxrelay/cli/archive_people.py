@@ -72,6 +72,11 @@ def register_people(actions: SubParsers) -> None:
         help="with --orders: a key of node.erase_keys; repeatable",
     )
     erase.add_argument("--dry-run", action="store_true", help="only count what would be deleted")
+    erase.add_argument(
+        "--only-writer",
+        action="store_true",
+        help="no other program is writing to the tables: also delete recent uncommitted files",
+    )
     erase.add_argument("--yes", action="store_true", help="confirm permanent deletion")
     erase.add_argument("--json", action="store_true", help="print JSON")
 
@@ -121,6 +126,7 @@ def _erase(arguments: argparse.Namespace) -> int:
             dry_run=arguments.dry_run,
             orders=arguments.orders,
             signers=signers,
+            only_writer=arguments.only_writer,
         )
     more = {"senders": len(senders), "dryRun": arguments.dry_run, "runId": done.run_id}
     show(arguments, removed(done) | more)

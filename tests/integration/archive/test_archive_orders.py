@@ -1,5 +1,6 @@
 """The archive and the Spark source obey the relays' erasure orders."""
 
+import shutil
 from random import Random
 from unittest.mock import Mock
 
@@ -120,13 +121,15 @@ class Ordered:
             relay.publish([PURGED], 1, payload=SECRET)
             ingest(spark, relays=[relay.address], out=self.out)
 
-    def erase(self, topic):
+    def erase(self, topic, **more):
         """Add an order for a topic; return the messages and the files that were deleted."""
         order = Order(OrderScope.TOPIC, topic_namespace(topic), SIGNED_MS).signed(OPERATOR)
         with self.file.open("ab") as file:
             file.write(order.encode() + b"\n")
         before = {x for x in self.out.rglob("*.parquet") if x.parent.name != "_delta_log"}
-        done = erase(self.spark, out=self.out, orders=self.file, signers=[OPERATOR.public_field])
+        done = erase(
+            self.spark, out=self.out, orders=self.file, signers=[OPERATOR.public_field], **more
+        )
         return done.messages, [each for each in before if not each.exists()]
 
     def has_secret(self):
@@ -185,6 +188,24 @@ def test_the_next_erasure_removes_the_files_of_one_that_was_cut_off(ordered, mon
 
     ordered.spark.spark.sql(f"UPDATE delta.`{ordered.out}/messages` SET copies = 2")  # noqa: S608
     assert ordered.erase(PURGED) == (0, [])
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+def test_an_erasure_that_leaves_another_writers_file_is_not_confirmed(ordered):
+    """Neither is the next one, although it finds no row in the table."""
+    for file in [*ordered.out.glob("messages/date=*/*.parquet")]:
+        shutil.copy(file, file.with_name(f"theirs-{file.name}"))
+
+    for _ in range(2):
+        with pytest.raises(ArchiveError, match=r"not confirmed.*theirs-"):
+            ordered.erase(PURGED)
+    assert ordered.has_secret()
+    assert ArchiveReader(ordered.out).rows(["blob"])["blob"].to_pylist() == [b"hello"]
+
+    ordered.erase(PURGED, only_writer=True)
+    assert not ordered.has_secret()
 
 
 @pytest.mark.spark

@@ -15,14 +15,20 @@ from luxrelay.archive import ArchiveSession
 try:
     with ArchiveSession() as session:
         try:
+            session.spark.sql("SELECT * FROM nowhere")
+        except AnalysisException as error:
+            stored = [error]
+        try:
             session.spark.read.format("absent").load()
         except Py4JJavaError as first:
             try:
                 session.spark.sql("SELECT absent")
             except AnalysisException as second:
                 raise second from first
+        finally:
+            session.close()
 except AnalysisException as error:
-    print(error, error.__cause__)
+    print(error, error.__cause__, *stored)
     raise
 """
 
@@ -40,4 +46,5 @@ def test_an_error_and_its_cause_are_printed_after_the_jvm_has_ended(tmp_path):
     for output in (done.stdout, done.stderr):
         assert "UNRESOLVED_COLUMN" in output, done.stderr
         assert "DATA_SOURCE_NOT_FOUND" in output
+    assert "TABLE_OR_VIEW_NOT_FOUND" in done.stdout
     assert "str() failed" not in done.stderr

@@ -26,12 +26,13 @@ from pyspark.sql.types import StructType
 from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.schema import RAW, Table
+from luxrelay.archive.source._older_stream import OlderStreamReader
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
     ReadLimit,
     ReadMaxFiles,
     SupportsTriggerAvailableNow,
-    require_pyspark,
+    has_pyspark,
 )
 from luxrelay.archive.source.options import DELIVERIES, Delivery
 from luxrelay.archive.source.segment_files import (
@@ -162,8 +163,8 @@ class SegmentSource(DataSource):
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802  # PySpark's
         """Return a stream reader that resumes from its checkpoint."""
         del schema
-        require_pyspark(READ_LIMITS, "a stream of segment files", "read them as a batch")
-        return SegmentStreamReader(self._checked)
+        reader = SegmentStreamReader(self._checked)
+        return reader if has_pyspark(READ_LIMITS) else OlderStreamReader(reader, limits_first=False)
 
 
 class SegmentReader(DataSourceReader):
@@ -205,6 +206,9 @@ class SegmentStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if isinstance(limit, ReadMaxFiles):
             new = new[: limit.max_files]
         return {"segment": new[-1]} if new else start
+
+    def reportLatestOffset(self) -> None:  # noqa: N802  # PySpark's name
+        """Report nothing; before PySpark 4.2 the base class lacks this method."""
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
         """Fix the end of this run at the files of now."""

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
@@ -169,6 +170,21 @@ def files_below(folder: Location) -> Iterator[str]:
         for page in store.list(folder.key):
             paths = (each["path"].removeprefix(folder.key).lstrip("/") for each in page)
             yield from filter(None, paths)
+
+
+def modified_below(folder: Location) -> dict[str, float]:
+    """Return the paths of `files_below`, each with its last change by the storage's own clock."""
+    times = {}
+    if isinstance(folder, Path):
+        for path in files_below(folder):
+            with suppress(FileNotFoundError):  # another program's temporary file
+                times[path] = (folder / path).lstat().st_mtime
+        return times
+    with _bucket(folder) as store:
+        for each in chain.from_iterable(store.list(folder.key)):
+            if path := each["path"].removeprefix(folder.key).lstrip("/"):
+                times[path] = each["last_modified"].timestamp()
+    return times
 
 
 def write_whole(file: Location, content: str | bytes) -> None:

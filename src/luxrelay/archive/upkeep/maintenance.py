@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -84,9 +84,9 @@ from luxrelay.archive.tables.delta import (
 )
 from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
-from luxrelay.archive.tables.root import Root
+from luxrelay.archive.tables.root import Location, Root
 from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
-from luxrelay.archive.upkeep._old_files import drop_marked, old_rows, purge, vacuum
+from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policy import RetentionClass
@@ -292,6 +292,7 @@ def erase(
     now_ms: int | None = None,
     orders: Path | None = None,
     signers: Collection[bytes] = (),
+    only_writer: bool = False,
 ) -> RetainReport:
     """Delete messages from every table and from the disk, and never archive them again.
 
@@ -309,10 +310,13 @@ def erase(
         now_ms: The time, Unix milliseconds; the clock's when not given.
         orders: A relay's file of erasure orders. Each covers messages up to its own time.
         signers: The key fields of which one must have signed each order.
+        only_writer: No other program is writing to the tables. Files of the last day that no
+            commit names are then deleted too, as what a killed writer has left.
 
     Raises:
         ArchiveArgumentError: a value is out of range.
-        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+        ArchiveError: ``archive.foreign``, ``archive.failed``, or ``archive.busy``: also when the
+            rows are deleted, but a file was left because another writer may be about to commit it.
     """
     named = [] if namespace_id is None else [namespace_id]
     given = [] if orders is None else signed_orders(orders, signers)
@@ -340,7 +344,9 @@ def erase(
             run.details |= {"after_unfinished": unfinished} if unfinished else {}
             run.announce()  # first: after a crash the rows are not to be counted
             erasure.bar()
-            erasure.delete(purging=on_disk or bool(unfinished))
+            erasure.delete()
+            if on_disk or unfinished:
+                erasure.remove_files(only_writer=only_writer)
     run_id = "" if dry_run else run.folder.run_id
     return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)
 
@@ -445,8 +451,8 @@ class _Erasure:
             known = all_rows(run.folder, PASSED)
             change_rows(run, PASSED, known, [*map(asdict, ranges), *known])
 
-    def delete(self, *, purging: bool) -> None:
-        """Delete the rows, and with ``purging`` the old files of every table."""
+    def delete(self) -> None:
+        """Delete the rows."""
         run = self._run
         if (served := self._single.served()) is not None:
             keys = served.select(*SERVED.key).distinct()
@@ -459,14 +465,28 @@ class _Erasure:
             change_rows(run, table, (row for row in rows if row["namespace_id"] in self._gone), ())
         settle_account(run)
         refresh(run)
-        if not purging:
-            return
-        for table in TABLES:
-            purge(run, table)
+
+    def remove_files(self, *, only_writer: bool) -> None:
+        """Remove the old files of every table, and then the senders' names."""
+        run = self._run
+        _require_none([x for table in TABLES for x in purge(run, table, only_writer=only_writer)])
         # Last, so that a command that was cut off can be given again by the same name.
         people = all_rows(run.folder, PEOPLE)
         change_rows(run, PEOPLE, (x for x in people if x["sender_address"] in self._senders), ())
-        purge(run, PEOPLE)
+        _require_none(purge(run, PEOPLE, only_writer=only_writer))
+
+
+def _require_none(left: Sequence[Location]) -> None:
+    """Raise if files were left; the receipt then has no end, so the next erasure looks again."""
+    if left:
+        raise ArchiveError(
+            f"the erasure is not confirmed: its rows are deleted, but may still be in {len(left):,}"
+            " uncommitted file(s), which another Delta writer may be about to commit",
+            where=str(left[0]),
+            hint="run it again when that writer has ended; if it has failed or was killed,"
+            f" add --only-writer, or wait {COMMIT_HOURS} hours",
+            code="archive.busy",
+        )
 
 
 def past_condition(config: RetentionConfig, now_ms: int) -> str:
