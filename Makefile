@@ -50,6 +50,7 @@ INTEGRATION := tests/history tests/integration tests/chaos
 MODEL_TEST := tests/model/test_model.py::test_subscribers_hear_of_displaced_messages
 SERVER_TESTS := tests/integration/client/test_web_servers.py
 VERSION_TESTS := tests/integration/archive/test_spark_versions.py
+ARCHIVE_VERSION_TESTS := tests/integration/archive/test_archive_versions.py
 CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/manual/test_docs_commands.py
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
 FAULT_TESTS := tests/chaos $(addprefix tests/integration/archive/test_archive_,faults.py restart.py mixed.py checkpoint.py)
@@ -247,14 +248,18 @@ archive-faults: setup s3  ## the archive with killed drivers, and relays that fa
 
 .PHONY: archive-whole
 archive-whole: setup s3  ## 20,000 messages against an independent check, and every other long test with Spark
-	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(VERSION_TESTS))
+	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS))
 
 .PHONY: spark-versions
 spark-versions: $(STAMPS)/packages $(STAMPS)/pyspark-4.0 $(STAMPS)/pyspark-4.1  ## source and sink in a plain session of PySpark 4.0, 4.1 and 4.2; the example, killed and restarted
 	$(LONG) $(VERSION_TESTS)
 
+.PHONY: archive-versions
+archive-versions: setup s3 $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2)  ## the archive in a given session of PySpark 4.0, 4.1 and 4.2, in a folder and on S3
+	$(LONG) $(ARCHIVE_VERSION_TESTS)
+
 .PHONY: archive long
-archive: archive-whole archive-upkeep archive-faults cluster spark-versions  ## all five: the long tests with Spark
+archive: archive-whole archive-upkeep archive-faults cluster spark-versions archive-versions  ## all six: the long tests with Spark
 long: archive integration-long
 
 .PHONY: operations

@@ -47,6 +47,7 @@ PARTS = {
     "archive": ("spark.archive",),
     "channel": ("protocols.channel", "protocols.channel_relays"),
     "spark-reads": ("spark.spark_reads",),
+    "pipeline": ("spark.pipeline",),
     "archive-spark": ("spark.archive_spark",),
     "archive-growth": ("spark.archive_growth",),
     "archive-stream": ("spark.archive_stream",),
@@ -54,7 +55,7 @@ PARTS = {
 """Each part's programs, as modules of this package, with their arguments."""
 ON_REQUEST = {
     "archive-spark", "archive-growth", "archive-stream", "large-store", "packs", "spark-reads",
-    "whole",
+    "pipeline", "whole",
 }  # fmt: skip
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 TIMEOUT_S = 5_400

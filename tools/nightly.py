@@ -304,6 +304,10 @@ PARTS: dict[str, Part] = {
         "the Spark source and sink work on PySpark 4.0, 4.1 and 4.2; fetches the older two",
         "spark-versions",
     ),
+    "archive-versions": Part(
+        "the archive works on the newest patches of PySpark 4.0, 4.1 and 4.2; fetches them",
+        "archive-versions",
+    ),
     "archive-whole": Part(
         "the archive agrees with an independent check, and the other long Spark tests pass",
         "archive-whole",

@@ -55,14 +55,19 @@ class Job:
     rounds: int
     spark: Any = None
 
+    @property
+    def syncs(self) -> list[str]:
+        """The relays' sync ports."""
+        runtimes = map(read_runtime, sorted(self.folder.glob("relay-*/data")))
+        return [each.sync for each in runtimes if each]
+
     def count(self, step: Step) -> int:
         """Return the records of a step."""
         return math.ceil(self.scale * step.records)
 
     def rows(self, step: Step, listed: int = 3) -> Any:
         """Return the records of a step as the source reads them from some of the relays."""
-        runtimes = filter(None, map(read_runtime, sorted(self.folder.glob("relay-*/data"))))
-        relays = ",".join([each.sync for each in runtimes][:listed])
+        relays = ",".join(self.syncs[:listed])
         source = self.spark.read.format("luxrelay").options(relays=relays, rows="records")
         return source.option("topics", f"/bench/1/{step.topic}").load()
 

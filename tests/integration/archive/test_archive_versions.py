@@ -1,0 +1,31 @@
+"""The archive in a session that it is given, on the newest patch of each supported PySpark."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.mark.parametrize("storage", ["folder", "s3"])
+@pytest.mark.parametrize("version", ["4.0", "4.1", "4.2"])
+def test_ingest_service_and_upkeep(version, storage, tmp_path, request):
+    """Each version has jars of its own, for Delta and for S3."""
+    pyspark = ROOT / ".make" / f"pyspark-{version}"
+    assert pyspark.is_dir(), "make archive-versions installs it"
+    out = request.getfixturevalue("s3").root() if storage == "s3" else tmp_path / "archive"
+    variables = os.environ | {
+        "PYTHONPATH": str(pyspark),
+        "PYSPARK_PYTHON": sys.executable,
+        "SPARK_LOCAL_IP": "127.0.0.1",
+        "SPARK_SUBMIT_OPTS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:ReservedCodeCacheSize=240m",
+    }
+    jars = "-m", "luxrelay.archive.jars", "--s3"
+
+    for arguments in (jars, (ROOT / "tests/support/own_archive_job.py", version, out)):
+        command = [sys.executable, *arguments]
+        subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=1_800)
