@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
+QUICK_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:ReservedCodeCacheSize=240m"
 ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -20,9 +21,10 @@ def test_ingest_service_and_upkeep(version, storage, tmp_path, request):
     out = request.getfixturevalue("s3").root() if storage == "s3" else tmp_path / "archive"
     variables = os.environ | {
         "PYTHONPATH": str(pyspark),
+        "LUXRELAY_JARS": str(pyspark / "jars"),
         "PYSPARK_PYTHON": sys.executable,
         "SPARK_LOCAL_IP": "127.0.0.1",
-        "SPARK_SUBMIT_OPTS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:ReservedCodeCacheSize=240m",
+        "SPARK_SUBMIT_OPTS": QUICK_JVM,
     }
     jars = "-m", "luxrelay.archive.jars", "--s3"
 

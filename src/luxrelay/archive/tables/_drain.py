@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+import pyarrow.parquet as pq
 
 from luxrelay.archive._settings import WRITING, configured
 from luxrelay.archive._steps import step
@@ -17,14 +20,25 @@ from luxrelay.archive.source.offsets import beside
 from luxrelay.archive.tables._account import has_account, recount
 from luxrelay.archive.tables._entries import enter_batches
 from luxrelay.archive.tables._staging import STAGED, Note, notes_in, stage_of, staged
-from luxrelay.archive.tables.commits import Run, Txn, append, change_rows, inserting, merge
+from luxrelay.archive.tables.commits import (
+    Run,
+    Txn,
+    append,
+    append_directly,
+    change_rows,
+    inserting,
+    merge,
+)
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, passed_spans
-from luxrelay.archive.tables.root import names_in, remove_folder, spark_pattern
+from luxrelay.archive.tables.root import Location, names_in, remove_folder, spark_pattern
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
+
+DRIVER_BYTES: Final = 64 * 1024 * 1024
+"""Rows of ``raw`` that the driver commits itself, in less time than Spark takes to plan that."""
 
 
 def drain(run: Run) -> None:
@@ -61,11 +75,11 @@ def _has(versions: Mapping[str, int | None], txn: Txn) -> bool:
 
 def _files(
     run: Run, table: Table, notes: Mapping[Txn, list[Note]], *, merged: bool
-) -> dict[Txn, list[str]]:
-    """Return the staged files of a table as Spark names them, for batches that have any."""
+) -> dict[Txn, list[Location]]:
+    """Return the staged files of a table, for batches that have any."""
     files = {
         txn: [
-            spark_pattern(stage_of(run.folder, txn) / name)
+            stage_of(run.folder, txn) / name
             for note in some
             if note.merged == merged
             for name in note.files.get(table.name, ())
@@ -75,8 +89,8 @@ def _files(
     return {txn: paths for txn, paths in files.items() if paths}
 
 
-def _rows(run: Run, table: Table, files: Iterable[list[str]]) -> DataFrame:
-    paths = [path for some in files for path in some]
+def _rows(run: Run, table: Table, files: Iterable[list[Location]]) -> DataFrame:
+    paths = [spark_pattern(path) for some in files for path in some]
     return run.spark.read.schema(table.plain_ddl()).parquet(*paths)
 
 
@@ -85,7 +99,23 @@ def _append_staged(run: Run, table: Table, notes: Mapping[Txn, list[Note]]) -> N
     for app in sorted({txn.app_id for txn in files}):
         written = {app: txn_version(run.folder, table, app)}
         if new := [txn for txn in files if txn.app_id == app and not _has(written, txn)]:
-            append(_rows(run, table, map(files.__getitem__, new)), run.folder, table, max(new))
+            paths = [path for txn in new for path in files[txn]]
+            rows = _few_rows(paths) if table is SERVED else None
+            if rows is None or not append_directly(run.folder, table, rows, max(new)):
+                append(_rows(run, table, [paths]), run.folder, table, max(new))
+
+
+def _few_rows(paths: Iterable[Location]) -> pa.Table | None:
+    """Return the rows of some staged files; None if they are left to Spark."""
+    parts, room = [], DRIVER_BYTES
+    for path in paths:
+        try:
+            parts.append(pq.ParquetFile(pa.BufferReader(path.read_bytes())).read(use_threads=False))
+        except (OSError, pa.ArrowException):  # Spark tries again, and its error names the file
+            return None
+        if (room := room - parts[-1].nbytes) < 0:
+            return None
+    return pa.concat_tables(parts)
 
 
 def _merge_staged(run: Run, table: Table, notes: Mapping[Txn, list[Note]]) -> None:

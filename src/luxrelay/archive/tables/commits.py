@@ -97,11 +97,7 @@ class Run:
             "details": json.dumps(self.details),
         }
         rows = pa.Table.from_pylist([row], schema=RUNS.arrow())
-        if not self._announced and is_as_made(there := open_table(self.folder, RUNS), RUNS):
-            self.folder.require_lease()
-            with changing(self.folder, RUNS) as committer:
-                add = partial(_append_rows, there, rows)
-                committer.commit(there, add, _metadata(self.folder), self.derived)
+        if not self._announced and append_directly(self.folder, RUNS, rows, self.derived):
             return
         own = f"run_id = '{self.folder.run_id}'" if self._announced else None
         with configured(self.spark, FEW_ROWS):
@@ -221,6 +217,16 @@ def append(
     write = rows.write.format("delta").options(**options)
     folder.require_lease()
     write.save(spark_path(folder.table(table)), mode="overwrite" if replacing else "append")
+
+
+def append_directly(folder: ArchiveFolder, table: Table, rows: pa.Table, txn: Txn | None) -> bool:
+    """Add the driver's rows without Spark; return False if a team's setting needs Spark."""
+    if not is_as_made(there := open_table(folder, table), table):
+        return False
+    folder.require_lease()
+    with changing(folder, table) as committer:
+        committer.commit(there, partial(_append_rows, there, rows), _metadata(folder), txn)
+    return True
 
 
 def execute(spark: SparkSession, folder: ArchiveFolder, statement: str, **frames: Any) -> None:
