@@ -68,6 +68,7 @@ class RelayInput:
     tls: Mapping[str, str]
     handoff: bool
     bytes_per_batch: int = BYTES_PER_BATCH
+    compare_payloads: bool = False
     patterns: Sequence[str] = ()
     network: str | None = None
     """That of `ArchiveRules`."""
@@ -100,6 +101,7 @@ class RelayInput:
             "numPartitions": str(self.tasks),
             "holePatienceMs": str(self.hole_patience_ms),
             "outageTimeoutMs": str(self.outage_timeout_ms),
+            "comparePayloads": str(self.compare_payloads).lower(),
             "faultRows": "true",
             "deliver": "tasks",
             "handoff": str(self.handoff).lower(),

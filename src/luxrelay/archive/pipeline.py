@@ -135,6 +135,7 @@ def ingest(
     outage_timeout_ms: int = 0,
     pattern: str | Sequence[str] = (),
     bytes_per_batch: int = BYTES_PER_BATCH,
+    compare_payloads: bool = False,
 ) -> IngestReport:
     """Read everything the relays hold and the archive has not read; return what was done.
 
@@ -170,6 +171,8 @@ def ingest(
             ``/fleet/**``, also those that appear later. Their names go into the table ``topics``.
         bytes_per_batch: Bytes of one micro-batch, with each message counted once. A batch has at
             least one message, however large.
+        compare_payloads: Fetch every payload from every relay, to find all bad copies. Otherwise
+            most payloads above 4 KiB come from the first relay that has a valid one.
         derived: Bring the derived tables up to date at the end; without, `derive` does it later.
 
     Raises:
@@ -188,6 +191,7 @@ def ingest(
         fail_on_data_loss=fail_on_data_loss,
         rows_per_batch=rows_per_batch,
         bytes_per_batch=bytes_per_batch,
+        compare_payloads=compare_payloads,
         tasks=session.config.tasks,
         hole_patience_ms=hole_patience_ms,
         outage_timeout_ms=outage_timeout_ms,

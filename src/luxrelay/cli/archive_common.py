@@ -60,6 +60,12 @@ _SESSION.add_argument(
     help="driver heap, MiB (default %(default)s)",
 )
 _SESSION.add_argument(
+    "--jvm",
+    choices=("quick", "optimising"),
+    help="a JVM that starts quickly, or one that is faster after some minutes (default: optimising"
+    " for ingest --every and with more than two tasks, else quick)",
+)
+_SESSION.add_argument(
     "--spark",
     action="append",
     default=[],
@@ -277,10 +283,13 @@ def open_session(arguments: argparse.Namespace) -> Iterator[ArchiveSession]:
     options = [tuple(each.partition("=")[::2]) for each in arguments.spark]
     if not all(key and value for key, value in options):
         raise UsageError("write KEY=VALUE", where="--spark")
+    # The optimising compiler pays off in a service, or where there are cores to spare for it.
+    quick = getattr(arguments, "every", None) is None and arguments.tasks <= 2
     config = SessionConfig(
         master=arguments.master,
         tasks=arguments.tasks,
         driver_memory_mb=arguments.memory_mb,
+        quick=quick if arguments.jvm is None else arguments.jvm == "quick",
         log_file=arguments.spark_log,
         options=tuple((key, value) for key, value in options),
     )

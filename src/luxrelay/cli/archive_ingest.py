@@ -70,6 +70,11 @@ def register_ingest(actions: SubParsers) -> None:
         ),
     )
     ingest.add_argument(
+        "--compare-payloads",
+        action="store_true",
+        help="fetch payloads above 4 KiB from every relay too, to find all bad copies; slower",
+    )
+    ingest.add_argument(
         "--heads",
         choices=("contiguous", "latest"),
         default="contiguous",
@@ -281,6 +286,7 @@ def _input_of(arguments: argparse.Namespace, network: str | None = None) -> Inpu
         fail_on_data_loss=not arguments.allow_loss,
         rows_per_batch=arguments.rows_per_batch,
         bytes_per_batch=arguments.bytes_per_batch,
+        compare_payloads=arguments.compare_payloads,
         tasks=arguments.tasks,
         hole_patience_ms=arguments.hole_patience_ms,
         outage_timeout_ms=arguments.outage_timeout_ms,

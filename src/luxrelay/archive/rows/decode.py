@@ -48,6 +48,7 @@ from luxrelay.archive.rows.rules import GOOD as _GOOD
 from luxrelay.archive.rows.schema import (
     CHECKED,
     CODE_UNREAD,
+    HASHED,
     MAX_I64,
     MAX_TIMESTAMP_MS,
     MS_PER_DAY,
@@ -144,6 +145,8 @@ def _erased(
         parent = (batch.column("parent") if code[row] else parents)[row].as_py()
         blob = blobs[row].as_py() if letters[row] else None
         erased[row] = is_erased(erasures, batch.column("header")[row].as_py(), parent, blob)
+    # Only its payload shows what a dead letter is a copy of, and other relays' rows may lack that.
+    erased |= np.isin(heads.places, heads.places[erased & letters & (code == 0)])
     return erased
 
 
@@ -336,7 +339,8 @@ def _check_rows(
         )
     left = ~(unread | broken | elsewhere)
     sizes = pc.binary_length(blobs).fill_null(0).to_numpy().astype(np.int64)
-    outcomes |= _check_blobs(blobs, sizes, heads, np.flatnonzero(left & (sizes > 0)))
+    unchecked = left & ~_bools(batch[HASHED]) if HASHED in batch.schema.names else left
+    outcomes |= _check_blobs(blobs, sizes, heads, np.flatnonzero(unchecked & (sizes > 0)))
     stated = _of_rows(heads, "blob_len", np.uint32)
     absent = left & (sizes == 0)
     kept = _if_any(unread | (absent & (stated > 0)), pa.scalar(None, pa.binary()), blobs)

@@ -161,6 +161,9 @@ RAW: Final = Table(
     ),
 )
 
+HASHED: Final = "hashed"
+"""A further column of raw rows inside an ingest task: its reader has checked the payload."""
+
 _HEADER_COLUMNS: Final = (
     Column("date", ColumnKind.DATE, "UTC day of the header timestamp", required=True),
     Column("namespace_id", ColumnKind.BINARY, "namespace, 20 bytes", required=True),
@@ -239,7 +242,7 @@ SERVED: Final = Table(
         Column("code", ColumnKind.INT, "0, or the code of the verdict", required=True),
         Column("digest", ColumnKind.BINARY, "SHA3-256 of the header bytes", required=True),
         Column("header", ColumnKind.BINARY, "header bytes as served", required=True),
-        Column("blob_bytes", ColumnKind.LONG, "bytes of the payload as served, null for none"),
+        Column("blob_bytes", ColumnKind.LONG, "payload bytes fetched from this relay, or null"),
         Column("received_at", ColumnKind.LONG, "when the relay received it, ms"),
         Column("expires_at", ColumnKind.LONG, "when it expires on the relay, ms"),
         Column("finality", ColumnKind.INT, "finality state that the relay claimed, unsigned"),

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import MAX_I64, RAW
+from luxrelay.archive.rows.schema import HASHED, MAX_I64, RAW
 from luxrelay.archive.source.offsets import (
     Span,
 )
@@ -29,6 +29,12 @@ _STATES: Final = frozenset(map(int, FinalityState))
 
 Answer = tuple[str, bytes, Served]
 """A relay, a namespace, and messages that the relay has served of it."""
+
+
+class HashedMessage(WireMessage):
+    """A message whose payload this process has found to match the header's commitment."""
+
+    __slots__ = ()
 
 
 def size_of(message: WireMessage) -> int:
@@ -130,7 +136,9 @@ class RawRows:
                 [each and (each.sidecar or None) for each in messages], pa.binary()
             ),
         }
-        return pa.RecordBatch.from_arrays([columns[name] for name in RAW.names], schema=_SCHEMA)
+        batch = pa.RecordBatch.from_arrays([columns[name] for name in RAW.names], schema=_SCHEMA)
+        hashed = [type(each) is HashedMessage for each in messages]
+        return batch.append_column(HASHED, pa.array(hashed)) if any(hashed) else batch
 
 
 def _times(values: Sequence[int | None]) -> pa.Array:

@@ -23,6 +23,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import compress
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -33,6 +34,7 @@ from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import erased_by_any, gone_upto
 from luxrelay.archive.source._client import warn_of_fault
 from luxrelay.archive.source._groups import groups, whole_groups
+from luxrelay.archive.source._large_payloads import LargePayloads
 from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._other_copies import Ranges, lanes_of, list_headers
 from luxrelay.archive.source._outage import Outage
@@ -245,6 +247,7 @@ class _Readers:
         # The relays that are skipped now, and why; None for one that has not been asked.
         self._down: dict[str, LuxRelayError | None] = dict.fromkeys(down)
         self._recalled, self._asked_at = False, 0.0
+        self._fetches = 0
         self._threads = ThreadPoolExecutor(SURVEY_THREADS, "luxrelay-headers")
         self._clients = {x: connect(x, options) for x in self._trusted if x not in down}
 
@@ -396,6 +399,13 @@ class _Readers:
         if options.read_mode == "all" and options.rows != "raw" and len(relays) > 1:
             yield from self._fetch_once(answers, wanted, relays)
             return
+        self._fetches += 1
+        # A task's first group comes whole from every relay, as a sample that finds a damaged one.
+        is_sample = self._fetches == 1 or options.compare_payloads
+        if options.read_mode == "all" and options.deliver == "tasks" and relays and not is_sample:
+            turn = self._fetches % len(relays)
+            yield from self._fetch_copies(answers, wanted, relays[turn:] + relays[:turn])
+            return
         for relay in relays:
             for namespace, page in self._pages(relay, wanted):
                 served = answers[namespace].note(relay, page, wanted[namespace])
@@ -428,14 +438,25 @@ class _Readers:
                 whole.update([each.header for each in page.messages if is_whole(each)])
                 yield relay, namespace, answers[namespace].note(relay, page, wanted[namespace])
 
+    def _fetch_copies(
+        self, answers: Mapping[bytes, _ChunkResult], wanted: Ranges, relays: Sequence[str]
+    ) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield every relay's messages, with each large payload once."""
+        known = LargePayloads()
+        for relay in relays:
+            for name, page in self._pages(relay, wanted, known):
+                yield relay, name, known.note(answers[name].note(relay, page, wanted[name]))
+
     def _pages(
-        self, relay: str, wanted: Mapping[bytes, Sequence[SeqRange]]
+        self, relay: str, wanted: Ranges, known: LargePayloads | None = None
     ) -> Iterator[tuple[bytes, SyncPage]]:
         """Yield a relay's pages for some ranges; a relay that fails is not asked again."""
         spans = (parts[-1].last - parts[0].first + 1 for parts in wanted.values())
         room = CONTENTS_MAX * sum(spans)
+        whole = partial(self._answers, relay)
+        pages = known.pages(self._clients[relay], wanted, whole) if known else whole(wanted)
         try:
-            for namespace, page in self._answers(relay, wanted):
+            for namespace, page in pages:
                 room -= len(page.messages)
                 if room < 0:
                     raise _endless(relay, namespace)

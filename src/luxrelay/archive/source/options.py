@@ -162,6 +162,8 @@ class SourceOptions:
     """``maxBytesPerTrigger``: bytes of a micro-batch, which always has at least one message."""
     include_refused: bool = False
     """``includeRefused``: keep the rows that ``owners`` refuses, with the column ``refused``."""
+    compare_payloads: bool = False
+    """``comparePayloads``: `ingest` fetches large payloads from every relay too."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -536,6 +538,7 @@ _TABLE: Final = (
     ("faultRows", _Flag("fault_rows")),
     ("sidecar", _Flag("sidecar")),
     ("lateColumn", _Flag("late")),
+    ("comparePayloads", _Flag("compare_payloads")),
     ("handoff", _Flag("handoff")),
     ("topicColumn", _Flag("topic_column")),
     ("includeAttributes", _Flag("include_attributes")),
