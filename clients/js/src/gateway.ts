@@ -3,6 +3,7 @@
 import { randomHex, toHex } from "./bytes.js";
 import { Congestion } from "./congestion.js";
 import { type ExceededBudget, RefusedError } from "./errors.js";
+import type { Gap } from "./events.js";
 import type { Header } from "./header.js";
 import type { Http } from "./http.js";
 import { array, hex, integer, jsonOf, type JsonObject, object, string } from "./json.js";
@@ -89,6 +90,10 @@ export interface Page {
   readonly unanswered: boolean;
   /** Of a page of history: why the relay may lack messages; otherwise empty. */
   readonly impaired: string;
+  /** Of a page of history: a sequence in its range was signed twice. */
+  readonly contested: boolean;
+  /** Of a page of history: where the relay has not kept all messages of such sequences. */
+  readonly dropped: Gap[];
 }
 
 interface PageOptions {
@@ -103,6 +108,10 @@ export function endOf(value: JsonObject): LaneEnd {
     latestSeq: integer(value["latestSeq"]),
     latestTimestamp: integer(value["latestTimestamp"]),
   };
+}
+
+function droppedOf({ namespaceId, first, last }: JsonObject): Gap {
+  return { type: "gap", lane: hex(namespaceId, 20), first: integer(first), last: integer(last), reason: "displaced" };
 }
 
 function headOf(value: JsonObject): Head {
@@ -260,7 +269,7 @@ export class Gateway {
   async history(limit: number, before: string | undefined, boundNetwork: string): Promise<Page> {
     try {
       const query = `namespace=${this.namespace}&limit=${limit}${before ? `&before=${before}` : ""}`;
-      const read = (): Promise<Page> => this.#page(`/v1/history?${query}`, boundNetwork);
+      const read = (): Promise<Page> => this.#wholePage(`/v1/history?${query}`, boundNetwork);
       const page = await read();
       if (!page.impaired) return page;
       return (await this.http.state.address.elsewhere(read, ({ impaired }) => impaired)) ?? page;
@@ -268,6 +277,17 @@ export class Gateway {
       const older = error instanceof RefusedError && error.status === 404 && error.problem["where"] === "/v1/history";
       throw older ? olderRelay(this.http.url, error, "pages of history") : error;
     }
+  }
+
+  /** Returns a page of history, with its displaced messages if it says that it has some. */
+  async #wholePage(path: string, boundNetwork: string): Promise<Page> {
+    const page = await this.#page(path, boundNetwork);
+    if (!page.contested) return page;
+    return this.#page(`${path}&displaced=true`, boundNetwork).catch((error: unknown) => {
+      if (!(error instanceof RefusedError && error.status === 400)) throw error;
+      // A balancer has passed the second request to an earlier release.
+      return { ...page, impaired: "a relay at this address omits displaced messages" };
+    });
   }
 
   /** Returns the topic that the messages of a page must be signed for. */
@@ -283,6 +303,8 @@ export class Gateway {
         cursor: about["hasMore"] ? string(about["nextCursor"]) : "",
         unanswered: about["unanswered"] === true,
         impaired: impairmentOf(about, "history"),
+        contested: about["contested"] === true,
+        dropped: array(about["dropped"] ?? []).map(object).map(droppedOf),
       };
     });
   }

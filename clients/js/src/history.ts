@@ -1,7 +1,7 @@
 /** Pages of a topic's newest messages. A cursor is valid at every relay, so each request may go to another. */
 
 import type { Connection } from "./connection.js";
-import { ArgumentError, logWarning, RemoteError } from "./errors.js";
+import { ArgumentError, isRelayError, logWarning, RefusedError, RemoteError } from "./errors.js";
 import { type Gap, logEvent, type Refused } from "./events.js";
 import { Failover, orNothing } from "./failover.js";
 import type { Gateway, Page } from "./gateway.js";
@@ -22,6 +22,7 @@ const AT_ONCE = 100;
 /** With `senders`, a call ends once it has passed over so many messages of other keys. */
 const PASSED_MAX = 10_000;
 const HAS_HOLES = "no relay has some messages between two of one sender";
+const UNCONFIRMED = "one relay has no messages here, and no other has answered";
 
 /** What one relay has answered. */
 type Part = [records: MessageRecord[], cursor: string | undefined, impaired: string];
@@ -44,14 +45,19 @@ export interface HistoryPage {
   /** What is left out because no relay has its payload yet, or it cannot be verified. */
   readonly unavailable: Header[];
   /**
-   * Why messages may be missing: a gap is `missing`, the relay is impaired and no other could do better, or a relay that
-   * has not answered may overturn one of `refused`.
+   * Why messages may be missing: a gap is `missing`, the relay is impaired and no other could do better, the page is
+   * empty and no other relay answers, or a relay that has not answered may overturn one of `refused`.
    */
   readonly incomplete?: string;
-  /** What no relay has between two messages of one lane: `missing`, or `expired` or `evicted` if all have deleted it. */
+  /**
+   * What no relay has between two messages of one lane: `missing`, or `expired` or `evicted` if all have deleted it. With
+   * `displaced`, sequences were signed twice and the relay has not kept all their messages.
+   */
   readonly gaps: Gap[];
   /** What is left out because the topic's owner does not admit its sender; only with `owners`. */
   readonly refused?: Refused[];
+  /** The headers whose sequence was signed twice, if any. The other message is in the history too, perhaps on another page. */
+  readonly contested?: Header[];
 }
 
 export async function readHistory(
@@ -80,10 +86,13 @@ export async function readHistory(
   };
   const messages: Message[] = [];
   const unavailable: Header[] = [];
+  const contested: Header[] = [];
+  const dropped = new Map<string, Gap>();
   let [impairment, gaps] = ["", [] as Gap[]];
   const ask = async (gateway: Gateway, count: number): Promise<Part> => {
     const { boundNetwork } = await relays.knownLimits(gateway);
     const page = await gateway.history(count, cursor, boundNetwork);
+    for (const gap of page.dropped) dropped.set(gap.lane, { ...gap, topic });
     return [...checked(page, count, cursor), page.impaired];
   };
   const read = (count: number): Promise<Part> =>
@@ -100,12 +109,14 @@ export async function readHistory(
       if (impaired && relays.move(await relays.better("history", impaired)))
         [records, next, impaired] = await read(count);
       // An empty page has no sequences to check, so it takes more than one relay's word.
+      let isConfirmed = records.length > 0 || relays.all.length === 1;
       for (const other of relays.others(relays.current)) {
         if (records.length) break;
-        const part = await orNothing(ask(other, count));
+        const part = await ask(other, count).catch(emptyIfNotCarried);
+        if (part) isConfirmed = true;
         if (part?.[0].length) [records, next, impaired] = part;
       }
-      impairment ||= impaired;
+      impairment ||= impaired || (isConfirmed ? "" : UNCONFIRMED);
       const accepted = await wanted(records);
       page.unshift(...accepted);
       passed += records.length - accepted.length;
@@ -122,7 +133,9 @@ export async function readHistory(
     const oldest = page.length > limit && page.at(-limit);
     if (oldest) [page, cursor] = [page.slice(-limit), cursorOf(oldest.header)];
     gaps = holes.gaps(page, topic);
+    gaps.push(...[...dropped.values()].filter(({ lane }) => page.some(({ header }) => header.namespaceId === lane)));
     for (const record of page) {
+      if (record.contested) contested.push(record.header);
       const payload = record.payload ?? (await payloadOf(relays, record.header));
       if (payload) messages.push(new Message(record.header, payload, false, topic));
       else unavailable.push(record.header);
@@ -138,7 +151,13 @@ export async function readHistory(
   // The page before the cursor reports the others.
   const refused = [...refusals.keys()].sort().flatMap((at) => (at >= (cursor ?? "") && refusals.get(at)) || []);
   for (const each of refused) logEvent(each);
-  return { messages, cursor, unavailable, ...(incomplete && { incomplete }), gaps, ...(owners && { refused }) };
+  return { messages, cursor, unavailable, ...(incomplete && { incomplete }), gaps, ...(owners && { refused }), ...(contested.length > 0 && { contested }) };
+}
+
+/** A relay without the topic or without history has answered; any other failure is no answer. */
+function emptyIfNotCarried(error: unknown): Part | undefined {
+  if (!isRelayError(error)) throw error;
+  return error instanceof RefusedError && error.status === 404 && error.problem["code"] ? [[], undefined, ""] : undefined;
 }
 
 /** Returns records and cursor of a page that is in order and leads further back. */

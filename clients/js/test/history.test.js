@@ -48,6 +48,14 @@ test("pages go back to the beginning at whichever relay is up", async (t) => {
   assert.deepEqual([newest.cursor, oldest.cursor], [newest.messages[0].cursor, undefined]);
 });
 
+test("an empty page is incomplete while the other relay is down", async (t) => {
+  const network = new Network();
+  const client = new Client(network.connect([a, b]));
+  assert.equal((await client.history(topicOf(t))).incomplete, undefined);
+  network.stop(b);
+  assert.match((await client.history(topicOf(t))).incomplete, /no other has answered/);
+});
+
 test("large payloads come whole", async (t) => {
   const messages = room(t, 4, 1_500_000);
   for (const each of messages) await put(a, each);

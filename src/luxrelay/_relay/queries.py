@@ -23,6 +23,7 @@ from luxrelay._relay.access.visibility import EncryptedCursors, Visibility
 from luxrelay._relay.commit.receipt_cache import unknown_receipt
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.history.store_and_archive import Found, StoreAndArchive
+from luxrelay._relay.history.topic_page import TopicPage, read_page
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.reports import limits_report, peers_report, user_limits
@@ -41,7 +42,6 @@ from luxrelay.bus.registry import PolicyRecord
 from luxrelay.bus.seq_ranges import begins_too_early
 from luxrelay.errors import BusArgumentError, GatewayError, SyncArgumentError
 from luxrelay.store import (
-    IndexPage,
     NamespaceHead,
     NamespaceQuery,
     QueryPage,
@@ -256,7 +256,9 @@ class Queries:
         topic: NamespaceId,
         limit: int,
         before: bytes,
-        encode: Callable[[IndexPage, Fitness], Encoded],
+        encode: Callable[[TopicPage, Fitness], Encoded],
+        *,
+        displaced: bool = False,
     ) -> Encoded:
         """Return the newest messages of a topic below a cursor, the newest first.
 
@@ -274,10 +276,10 @@ class Queries:
         )
 
         def read() -> Encoded:
-            page = self._store.query_topic(query, self._parts.clock_ms())
-            if not page.messages:
+            found = read_page(self._store, query, self._parts.clock_ms(), displaced=displaced)
+            if not found.page.messages:
                 self.policy(topic)  # raises for a topic that is not carried, which is not "empty"
-            return encode(page, fitness)
+            return encode(found, fitness)
 
         return await self._work.run(read)
 

@@ -27,6 +27,8 @@ from luxrelay.sync import RelaySyncClient, SyncStatus, WireMessage
 
 _U64 = 2**64 - 1
 _GAPS_NAMED = 10
+_DISPLACED_PAGES_MAX = 4_096
+"""More than a store can fill; it ends a list that a faulty relay never ends."""
 
 
 def register(commands: SubParsers) -> None:
@@ -123,6 +125,7 @@ def _query(arguments: argparse.Namespace) -> int:
             )
             statuses[each] = page.status
             shown += [(_decode(message, relay.address), message) for message in page.messages]
+        rivals = _displaced(relay, namespace, {(h.namespace_id, h.seq) for h, _ in shown})
         if arguments.sidecars:
             shown = [(h, replace(m, sidecar=_sidecar(relay, h, m))) for h, m in shown]
     more = any(status.has_more for status in statuses.values())
@@ -130,6 +133,7 @@ def _query(arguments: argparse.Namespace) -> int:
         print_json(
             {
                 "messages": [_as_json(h, m) for h, m in shown],
+                "displaced": [_as_json(h, m) for h, m in rivals],
                 "hasMore": more,
                 "complete": all(status.complete for status in statuses.values()),
                 "gaps": [
@@ -142,9 +146,12 @@ def _query(arguments: argparse.Namespace) -> int:
         return 0
     rows = [
         (h.namespace_id.hex()[:12], h.seq, _moment(h.timestamp), h.blob_len, _payload(h, m))
-        for h, m in shown
+        for h, m in shown + rivals
     ]
     print(table(("namespace", "seq", "timestamp", "bytes", "payload"), rows))
+    if rivals:
+        words = f"the last {len(rivals):,} of these rows repeat a sequence that was signed twice"
+        print(f"luxrelay: {words}", file=sys.stderr)
     if not rows:
         words = (
             "nothing here" if arguments.lanes else "nothing here; --lanes shows what senders wrote"
@@ -157,6 +164,29 @@ def _query(arguments: argparse.Namespace) -> int:
         if words := _missing(status):
             print(f"luxrelay: {name.hex()[:12]} is not complete: {words}", file=sys.stderr)
     return 0
+
+
+def _displaced(
+    relay: RelaySyncClient, namespace: NamespaceId, slots: set[tuple[NamespaceId, int]]
+) -> list[tuple[MsgHeader, WireMessage]]:
+    """Return the messages that have lost some sequences to others."""
+    found: dict[bytes, tuple[MsgHeader, WireMessage]] = {}
+    cursor = b""
+    for _ in range(_DISPLACED_PAGES_MAX if slots else 0):
+        try:
+            page = relay._list_displaced(namespace, cursor)  # noqa: SLF001
+        except SyncRemoteError as error:
+            if error.unimplemented:
+                break
+            raise
+        for each in page.messages:
+            header = _decode(each.message, relay.address)
+            if (header.namespace_id, header.seq) in slots:
+                found[header.content_id] = header, each.message
+        if not page.has_more:
+            break
+        cursor = page.next_cursor
+    return sorted(found.values(), key=lambda each: (each[0].namespace_id, each[0].seq))
 
 
 def _missing(status: SyncStatus) -> str:

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 from luxrelay._model.fitness import Service
 from luxrelay.bus import MessageId, NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.answers import Head, SeqRange
+from luxrelay.bus.answers import Gap, Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._wire.fitness import impairments_of
 from luxrelay.client.values import (
@@ -256,9 +256,12 @@ def query(wanted: Query | Search, checks: Checks) -> Call[Page]:
     return _page(f"{path}?{urlencode(fields)}", checks, of_lane=isinstance(wanted, Query))
 
 
-def history(topic: NamespaceId, limit: int, before: str, checks: Checks) -> Call[Page]:
+def history(
+    topic: NamespaceId, limit: int, before: str, checks: Checks, *, displaced: bool = False
+) -> Call[Page]:
     """Return the call for the newest messages of a topic, or those before a cursor."""
     fields = {"namespace": _hex(topic, c.NAMESPACE_BYTES), "limit": limit, "before": before}
+    fields["displaced"] = "true" if displaced else ""
     return _page(f"/v1/history?{urlencode({k: v for k, v in fields.items() if v})}", checks)
 
 
@@ -276,9 +279,16 @@ def _page(target: str, checks: Checks, *, of_lane: bool = False) -> Call[Page]:
             gaps=[SeqRange(int(gap["first"]), int(gap["last"])) for gap in about["gaps"]],
             unanswered=about.get("unanswered") is True,
             impaired=impairments_of(about).get(Service.HISTORY, ""),
+            contested=about.get("contested") is True,
+            dropped=[_dropped(each) for each in about.get("dropped", ())],
         )
 
     return Call(target=target, read=read, headers={"Accept": MESSAGES_TYPE})
+
+
+def _dropped(loss: Mapping[str, Any]) -> Gap:
+    lane = NamespaceId(bytes.fromhex(str(loss["namespaceId"]).removeprefix("0x")))
+    return Gap(lane, int(loss["first"]), int(loss["last"]), "displaced")
 
 
 def head(namespace_id: NamespaceId) -> Call[Head]:

@@ -24,7 +24,7 @@ from luxrelay.bus import (
 )
 from luxrelay.bus import constants as c
 from luxrelay.bus._kzg_blob import unverifiable
-from luxrelay.bus.answers import SeqRange
+from luxrelay.bus.answers import Gap, SeqRange
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import ClientArgumentError, ClientRemoteError, HeaderError, KzgUnavailableError
 
@@ -219,6 +219,10 @@ class Page:
     """An archive may have more of the range, but did not answer."""
     impaired: str = ""
     """For a page of history: why the relay may lack messages that its peers have."""
+    contested: bool = False
+    """For a page of history: a sequence in its range was signed twice."""
+    dropped: Sequence[Gap] = ()
+    """For a page of history: where the relay has not kept all messages of such sequences."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -148,6 +148,14 @@ def test_options_that_do_not_fit_write_nothing(run, options, code, words):
     assert not list(Path().iterdir())
 
 
+def test_the_network_policy_admits_spark_with_a_token_and_no_admin_port(run):
+    run(f"{INIT} --kubernetes bus")
+    rules = read("kubernetes.yaml")[2]["spec"]["ingress"]
+
+    for_all = {each["port"] for rule in rules if "from" not in rule for each in rule["ports"]}
+    assert for_all == {9641, 9642, 9643, 9645}
+
+
 def test_certificates_are_renewed_with_their_names_and_the_relays_stay(run):
     run(f"{INIT} --kubernetes bus")
     certificate = Path("relay-2/relay.pem")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from luxrelay._api.http.exchange import (
@@ -35,14 +35,15 @@ from luxrelay._relay.access.auth import Scope
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.fitness.assessment import IMPAIRED, Fitness
 from luxrelay._relay.history.store_and_archive import Found
+from luxrelay._relay.history.topic_page import TopicPage
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
-from luxrelay.bus import Code, topic_namespace
+from luxrelay.bus import Code, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy_json import policy_to_json
 from luxrelay.bus.registry import PolicyRecord
 from luxrelay.errors import GatewayError
-from luxrelay.store import IndexPage, NamespaceQuery
+from luxrelay.store import NamespaceQuery
 from luxrelay.store.displaced.rows import Displacement
 from luxrelay.sync import PublishReceipt
 
@@ -167,17 +168,28 @@ class Handlers:
         values = request.values
         topic = topic_of_query(values)
 
-        def encode(page: IndexPage, fitness: Fitness) -> Response:
-            about = {
+        def encode(found: TopicPage, fitness: Fitness) -> Response:
+            page = found.page
+            about: dict[str, Any] = {
                 "complete": not (page.has_more or Service.HISTORY in fitness.impaired),
                 "hasMore": page.has_more,
                 "nextCursor": page.next_cursor.hex(),
                 **fitness.impaired_json(),
             }
-            return _page(request, [(each, topic) for each in reversed(page.messages)], about)
+            if found.contested:
+                about["contested"] = True
+            if found.losses:
+                about["dropped"] = [
+                    {"namespaceId": f"0x{x.namespace_id.hex()}", "first": x.first, "last": x.last}
+                    for x in found.losses
+                ]
+            messages = [(each, topic) for each in reversed(page.messages)]
+            return _page(request, messages, about, found.contested)
 
         limit, before = values["limit"] or HISTORY_LIMIT_DEFAULT, values["before"] or b""
-        return await self._queries(request).history(topic, limit, before, encode)
+        return await self._queries(request).history(
+            topic, limit, before, encode, displaced=bool(values["displaced"])
+        )
 
     async def message(self, request: HttpRequest) -> Response:
         """Return every candidate of a slot."""
@@ -354,17 +366,29 @@ def _version_json(record: PolicyRecord) -> dict[str, Any]:
     }
 
 
-def _page(request: HttpRequest, found: list[WithParent], about: dict[str, Any]) -> Response:
+def _page(
+    request: HttpRequest,
+    found: list[WithParent],
+    about: dict[str, Any],
+    contested: Collection[tuple[NamespaceId, int]] = (),
+) -> Response:
     if request.accepts(MESSAGES_TYPE):
         text = json.dumps(about, separators=(",", ":"))
         if len(text) > _HEADER_BYTES:
             text = json.dumps(
                 {**about, "gaps": about["gaps"][:_HEADER_GAPS]}, separators=(",", ":")
             )
-        return Response(
-            content_type=MESSAGES_TYPE, body=records(found), headers=[("Luxrelay-Page", text)]
-        )
-    return as_json({"messages": [message_json(each, parent) for each, parent in found], **about})
+        body = records(found, contested)
+        return Response(content_type=MESSAGES_TYPE, body=body, headers=[("Luxrelay-Page", text)])
+    return as_json(
+        {
+            "messages": [
+                message_json(x, parent, contested=(x.namespace_id, x.seq) in contested)
+                for x, parent in found
+            ],
+            **about,
+        }
+    )
 
 
 def _ranged(headers: Mapping[str, str], blob: bytes, tag: str, caching: str) -> Response:

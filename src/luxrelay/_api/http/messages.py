@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import struct
 from base64 import b64encode
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from luxrelay._parsing.wire import to_hex
@@ -153,6 +153,12 @@ def too_many_items(items_max: int) -> GatewayError:
     return GatewayError(f"more than {items_max} messages", where="messages", code="gateway.size")
 
 
-def records(messages: Sequence[tuple[StoredMessage, NamespaceId]]) -> bytes:
-    """Return messages as bytes, one after the other."""
-    return b"".join(message_bytes(message, parent) for message, parent in messages)
+def records(
+    messages: Sequence[tuple[StoredMessage, NamespaceId]],
+    contested: Collection[tuple[NamespaceId, int]] = (),
+) -> bytes:
+    """Return messages as bytes, one after the other; those of some slots are marked."""
+    return b"".join(
+        message_bytes(x, parent, contested=bool(contested) and (x.namespace_id, x.seq) in contested)
+        for x, parent in messages
+    )

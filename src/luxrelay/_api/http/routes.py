@@ -275,6 +275,12 @@ def _history(handlers: Handlers) -> Route:
                 kind=hex_of(CURSOR_BYTES),
                 sentence="nextCursor of a page from any relay, or the cursor of a message.",
             ),
+            Param(
+                name="displaced",
+                kind=FLAG,
+                default=False,
+                sentence="Also the messages that lost their sequence to another.",
+            ),
         ),
         answers=_page_answers("One page.") | problem_answers(404),
         by_topic=True,

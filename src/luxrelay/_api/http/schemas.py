@@ -132,7 +132,13 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "gaps": list_of(ref("Gap")),
             "unanswered": _FLAG,
             "impaired": ref("Impaired"),
+            "contested": _FLAG,
+            "dropped": list_of(
+                _object({"namespaceId": bytes_in_hex(20), "first": _U64, "last": _U64})
+            ),
         },
+        "contested",
+        "dropped",
         "impaired",
         "unanswered",
         "earliestSeq",

@@ -14,6 +14,7 @@ A client without `Progress` cannot name every lane when it resumes. It then send
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator
 from typing import Final
 
@@ -72,12 +73,20 @@ class StartResolver:
             yield name, max(after, min(floor, firsts.get(name, 1) - 1))
 
     def _wanted_keys(self, topic: NamespaceId, *, resumed: bool) -> Iterator[bytes]:
-        if self._request.last:
-            keys = self._store.newest_keys(topic, self._request.last, self._now_ms)
+        # A displaced message is sent only if its lane starts before its sequence.
+        losers = (
+            []
+            if resumed or self._request.ordered
+            else self._store.losers.entries(self._now_ms, topic)
+        )
+        if last := self._request.last:
+            keys = self._store.newest_keys(topic, last, self._now_ms)
+            keys = heapq.nlargest(last, [*keys, *(each.order_key for each in losers)])
             if keys:
                 self.since_ms = max(1, min(self.since_ms, layout.read_u64(keys[-1])))
             yield from keys
             return
+        yield from (x.order_key for x in losers if x.timestamp >= self._request.since_ms)
         start, now_ms = layout.u64(self._request.since_ms), 0 if resumed else self._now_ms
         while start:
             keys, start = self._store.keys_from(topic, start, LAST_MAX, now_ms)

@@ -3,14 +3,14 @@
 A relay ends its page at a size in bytes, so one page here may be several there. A cursor is valid
 at every relay, so each request may go to another. A relay that may lack messages says so in
 its page, which is used only if no other relay can do better. `PageHoles` checks its sequences.
+If a sequence was signed twice, both messages are in the history, each at its own timestamp.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -27,7 +27,12 @@ from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.owners.page import PageFilter
 from luxrelay.client._core.page_holes import PageHoles
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, OlderRelayError, RelayChoice
+from luxrelay.client._core.relay_choice import (
+    FAULTS,
+    NotCarriedError,
+    OlderRelayError,
+    RelayChoice,
+)
 from luxrelay.client._core.subscriptions.fetcher import with_payload
 from luxrelay.client._core.topics import Topics, checked_topic
 from luxrelay.client.values import Message, Page
@@ -36,6 +41,7 @@ from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemot
 _CURSOR: Final = re.compile(f"[0-9a-f]{{{2 * CURSOR_BYTES}}}")
 _EMPTY_PAGES_MAX: Final = 8
 """Most empty pages in one call; a relay returns them while it skips expired messages."""
+_UNCONFIRMED: Final = "one relay has no messages here, and no other has answered"
 _FILTERED_PAGE: Final = 256
 """The least that is asked for at once when only some senders count."""
 
@@ -52,13 +58,18 @@ class HistoryPage:
     """What is left out because no relay has its payload yet, or it needs ``luxrelay[kzg]``."""
     incomplete: str = ""
     """Why messages may be missing, here or before ``cursor``: one of ``gaps`` is not final, the
-    relay is impaired and no other could do better, or a relay that has not answered may overturn
-    one of ``refused``. Ask again later. Empty otherwise."""
+    relay is impaired and no other could do better, the page is empty and no other relay answers,
+    or a relay that has not answered may overturn one of ``refused``. Ask again later. Empty
+    otherwise."""
     gaps: list[Gap] = field(default_factory=list)
     """The sequences between two messages of a sender that no relay has given. The reason is
-    ``missing`` unless the relays agree that they are deleted."""
+    ``missing`` unless the relays agree that they are deleted. With the reason ``displaced``,
+    sequences were signed twice and the relay has not kept all their messages."""
     refused: list[Refused] = field(default_factory=list)
     """What is left out because the topic's owner does not admit its sender."""
+    contested: list[MsgHeader] = field(default_factory=list)
+    """The headers of this page whose sequence was signed twice. The other message is in the history
+    too, perhaps on another page."""
 
     def __iter__(self) -> Iterator[TopicMessage]:
         return iter(self.messages)
@@ -83,7 +94,9 @@ async def read_history(
     topics, relays = Topics(checked_topic(topic)), core.relays_for([topic], Service.HISTORY)
     await core.open([topic])
     wanted = PageFilter(core, topics, senders)
-    found, before, incomplete = await _pages(core, relays, topics, limit, before, wanted=wanted)
+    found, before, incomplete, dropped = await _pages(
+        core, relays, topics, limit, before, wanted=wanted
+    )
     holes = PageHoles(core.runtime, relays, topics, found)
     found = await wanted.of(await holes.filled(limit))
     if len(found) > limit:
@@ -91,7 +104,9 @@ async def read_history(
         before = cursor_of(found[0].header)
     gaps = holes.gaps(found)
     if incomplete:
-        core.report_incomplete(f"the best relay says: {incomplete}")
+        core.report_incomplete(
+            incomplete if incomplete == _UNCONFIRMED else f"the best relay says: {incomplete}"
+        )
     elif gap := next((each for each in gaps if not each.final), None):
         lane = gap.namespace_id.hex()[:12]
         incomplete = f"no relay gives {gap.first} to {gap.last} of lane {lane}"
@@ -101,6 +116,7 @@ async def read_history(
     whole = [await with_payload(core.runtime, relays, each) for each in found]
     if not incomplete and any(each.payload is None for each in whole):
         core.report_incomplete("no relay gives the payloads of those in the page's `unavailable`")
+    (parent,), lanes = topics.names, {each.header.namespace_id for each in found}
     return HistoryPage(
         [
             TopicMessage._of(x.payload, x.header, topic, core.bound_network)  # noqa: SLF001
@@ -110,8 +126,10 @@ async def read_history(
         before,
         [each.header for each in whole if each.payload is None],
         incomplete,
-        gaps,
+        gaps
+        + [replace(x, topic=topic, parent_id=parent) for x in dropped if x.namespace_id in lanes],
         wanted.refused(before),
+        [each.header for each in found if each.contested],
     )
 
 
@@ -123,8 +141,9 @@ async def _pages(
     before: str | None,
     *,
     wanted: PageFilter,
-) -> tuple[list[Message], str | None, str]:
-    """Return the messages, the oldest first, the next cursor, and why the relay is impaired."""
+) -> tuple[list[Message], str | None, str, list[Gap]]:
+    """Return the messages, the oldest first, the next cursor, any doubt, and `Page.dropped`."""
+    dropped: dict[Gap, None] = {}
     found: list[Message] = []
     empty, read, impaired = 0, 0, ""
     while len(found) < limit and empty < _EMPTY_PAGES_MAX and read < LAST_MAX:
@@ -136,12 +155,13 @@ async def _pages(
         found += await wanted.of(page.messages[::-1])
         empty, read = empty + (not page.messages), read + len(page.messages)
         impaired = impaired or page.impaired
+        dropped |= dict.fromkeys(page.dropped)
         if (before := page.next_cursor if page.has_more else None) is None:
             break
     if found and (len(found) > limit or (impaired and before is None)):  # older ones may yet come
         del found[limit:]
         before = cursor_of(found[-1].header)
-    return found[::-1], before, impaired
+    return found[::-1], before, impaired, list(dropped)
 
 
 async def _best_page(
@@ -153,12 +173,20 @@ async def _best_page(
     page = await read()
     if page.impaired and await leave_if_impaired(relays, relays.current, known=page.impaired):
         page = await read()
+    if page.messages or not relays.several:
+        return page
     # An empty page has no sequences to check, so it takes more than one relay's word.
-    for other in () if page.messages else relays.responsive_others(relays.current):
-        with suppress(*FAULTS):
-            if (found := await ask(other)).messages:
-                return found
-    return page
+    is_confirmed = False
+    for other in relays.responsive_others(relays.current):
+        try:
+            found = await ask(other)
+        except FAULTS as fault:
+            is_confirmed |= isinstance(fault, NotCarriedError | OlderRelayError)
+            continue
+        if found.messages:
+            return found
+        is_confirmed = True
+    return page if is_confirmed else replace(page, impaired=page.impaired or _UNCONFIRMED)
 
 
 async def _page(

@@ -7,7 +7,7 @@ import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Self
 
@@ -175,10 +175,22 @@ class HttpRelay(HttpProbe):
 
     async def history(self, topic: NamespaceId, limit: int, before: str) -> Page:
         """Get ``/v1/history``."""
-        ask = partial(self._call, calls.history(topic, limit, before, self.checks))
+        ask = partial(self._whole_page, partial(calls.history, topic, limit, before, self.checks))
         if not (page := await ask()).impaired:
             return page
         return await self._elsewhere(ask, lambda other: not other.impaired) or page
+
+    async def _whole_page(self, call: Callable[..., calls.Call[Page]]) -> Page:
+        """Return a page of history, with its displaced messages if it says that it has some."""
+        if not (page := await self._call(call())).contested:
+            return page
+        try:
+            return await self._patiently(partial(self._call, call(displaced=True)))
+        except ClientRefusedError as error:
+            if error.status != 400:
+                raise
+        # A balancer has passed the second request to an earlier release.
+        return replace(page, impaired="a relay at this address omits displaced messages")
 
     async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
         """Get signed documents."""

@@ -56,6 +56,12 @@ class Displacement(NamedTuple):
     whole: bool = True
     """Neither is missing."""
 
+    @property
+    def order_key(self) -> bytes:
+        """Its place in its topic's history."""
+        slot = self.namespace_id + self.seq.to_bytes(8)
+        return self.timestamp.to_bytes(8) + slot + self.content_id
+
 
 class DisplacedRow(NamedTuple):
     """A displaced message with all that is stored of it."""
