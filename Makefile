@@ -258,6 +258,10 @@ spark-versions: $(STAMPS)/packages $(STAMPS)/pyspark-4.0 $(STAMPS)/pyspark-4.1  
 archive-versions: setup s3 $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2)  ## the archive in a given session of PySpark 4.0, 4.1 and 4.2, in a folder and on S3
 	$(LONG) $(ARCHIVE_VERSION_TESTS)
 
+.PHONY: installation
+installation: $(STAMPS)/packages $(STAMPS)/pyspark-4.1  ## from wheels: the upgrade over 0.5.0, and real chat into Delta beside PySpark 4.1; ARGS="-k upgrade"
+	$(PYTEST) -o faulthandler_timeout=0 -rPs tests/installation $(ARGS)
+
 .PHONY: archive long
 archive: archive-whole archive-upkeep archive-faults cluster spark-versions archive-versions  ## all six: the long tests with Spark
 long: archive integration-long

@@ -64,6 +64,11 @@ PARTS: dict[str, Part] = {
         "first-hour",
         "'ARGS=--python 3.13 --no-demo'",
     ),
+    "installation": Part(
+        "the wheels upgrade 0.5.0, and archive real chat beside PySpark 4.1; fetches packages",
+        "installation",
+        "'ARGS=-k upgrade'",
+    ),
     "image": Part(
         "relays and the archive run from the images; fetches packages, needs root and micromamba",
         "image",
