@@ -91,7 +91,7 @@ export class Failover {
   /** Whether a refusal for the token's scope has already been answered with a fresh token. */
   #renewed = false;
   /** The first token that each relay has refused as a revoked user's. */
-  readonly #revoked = new Map<Gateway, { token: string; at: number }>();
+  readonly #revoked = new Map<Gateway, { token: string; replacedAt?: number }>();
   #isBanned = false;
   #wasOffline = false;
   #failedRounds = 0;
@@ -302,9 +302,10 @@ export class Failover {
   /** A callback that still has the revoked token is waited for. The user is banned if a later one is refused too. */
   #noteRevocation(): void {
     const token = this.current.http.lastToken;
-    const first = this.#revoked.get(this.current) ?? { token, at: performance.now() };
+    const first = this.#revoked.get(this.current) ?? { token };
     this.#revoked.set(this.current, first);
-    this.#isBanned ||= token !== first.token && performance.now() - first.at > REVOKED_MS;
+    if (token !== first.token)
+      this.#isBanned ||= performance.now() - (first.replacedAt ??= performance.now()) > REVOKED_MS;
   }
 
   #mayPass(error: RelayError): boolean {

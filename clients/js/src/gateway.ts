@@ -304,7 +304,9 @@ export class Gateway {
         unanswered: about["unanswered"] === true,
         impaired: impairmentOf(about, "history"),
         contested: about["contested"] === true,
-        dropped: array(about["dropped"] ?? []).map(object).map(droppedOf),
+        dropped: array(about["dropped"] ?? [])
+          .map(object)
+          .map(droppedOf),
       };
     });
   }

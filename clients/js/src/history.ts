@@ -151,13 +151,23 @@ export async function readHistory(
   // The page before the cursor reports the others.
   const refused = [...refusals.keys()].sort().flatMap((at) => (at >= (cursor ?? "") && refusals.get(at)) || []);
   for (const each of refused) logEvent(each);
-  return { messages, cursor, unavailable, ...(incomplete && { incomplete }), gaps, ...(owners && { refused }), ...(contested.length > 0 && { contested }) };
+  return {
+    messages,
+    cursor,
+    unavailable,
+    ...(incomplete && { incomplete }),
+    gaps,
+    ...(owners && { refused }),
+    ...(contested.length > 0 && { contested }),
+  };
 }
 
 /** A relay without the topic or without history has answered; any other failure is no answer. */
 function emptyIfNotCarried(error: unknown): Part | undefined {
   if (!isRelayError(error)) throw error;
-  return error instanceof RefusedError && error.status === 404 && error.problem["code"] ? [[], undefined, ""] : undefined;
+  return error instanceof RefusedError && error.status === 404 && error.problem["code"]
+    ? [[], undefined, ""]
+    : undefined;
 }
 
 /** Returns records and cursor of a page that is in order and leads further back. */

@@ -68,7 +68,7 @@ test("opening waits for the successor of an expired token, but not for a fixed o
 });
 
 test("a message waits while the callback still has a revoked user's token", async (t) => {
-  const issue = () => jwt({ sub: t.name, topics: [topicOf(t)] });
+  const issue = () => jwt({ sub: t.name, iat: Math.floor(Date.now() / 1000), topics: [topicOf(t)] });
   let token = issue();
   const publisher = await openPublisher(
     t,

@@ -3,7 +3,6 @@
 import json
 import shutil
 import subprocess
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from luxrelay.client import LaneSigner, calls
 from luxrelay.store.displaced import limits
 from luxrelay.sync import WireMessage
 
-from .conftest import GENEROUS, PARENT, TOPIC, now_ms
+from .conftest import PARENT, TOPIC, now_ms
 from .test_contested_slots import Slot
 
 pytestmark = pytest.mark.slow
@@ -50,7 +49,7 @@ def begin_twice(stand):
 
 @pytest.mark.parametrize("limit", [1, 3, 50])
 def test_pages_have_every_message_once_in_order(stand_with, limit):
-    stand = stand_with(replace(GENEROUS, page_bytes_max=100_000))
+    stand = stand_with(page_bytes_max=100_000)
     texts = begin_twice(stand)
     with Client(stand.address) as client:
         pages = [client.history(TOPIC, limit)]
@@ -110,7 +109,8 @@ def test_a_subscription_starts_at_a_displaced_message(stand, start):
 
 
 def test_the_command_lists_both(stand_with, capsys):
-    stand = stand_with(replace(GENEROUS, grpc_listen="127.0.0.1:0"))
+    stand = stand_with(grpc_listen="127.0.0.1:0")
+    assert stand.grpc  # or the command would ask its default address
     slot = Slot(stand)
     slot.bring(slot.older, slot.newer)
 

@@ -127,7 +127,8 @@ class ClientCredentials:
         error.renewable = error.status == 401 and bool(token)
         if error.renewable and error.problem.get("where") == REVOKED_USER:
             self._revoked = self._revoked or before or token
-            error.renewable = token == self._revoked  # a new one fails only for a banned user
+            # A new token fails only for a banned user. ``token`` may be newer than this call.
+            error.renewable = before in {self._revoked, ""}
         if self.on_refusal is not None and is_about_token(error) and not error.unsent:
             self.on_refusal(error)
 
