@@ -9,6 +9,7 @@ import { checkedOwners, type Owners } from "./owners/check.js";
 import type { ByPattern } from "./patterns.js";
 import { Publisher, type PublisherOptions, type Receipt } from "./publisher.js";
 import { hasAnswered } from "./relay-state.js";
+import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "./status.js";
 import { memoryStore, type Store, storedKey } from "./store.js";
 import { Subscriber, type SubscriberOptions } from "./subscriber.js";
 import { unsentTopics } from "./unsent.js";
@@ -40,6 +41,7 @@ export class Client {
   readonly #recovering: Promise<void> | undefined;
   /** Aborts when `close` begins. */
   readonly #closing = new AbortController();
+  readonly #health = new Health();
   #closed = false;
 
   /** Begins to send what an earlier run has left in the store. Nothing else is sent until a topic is used. */
@@ -47,6 +49,7 @@ export class Client {
     readonly relay: Connection = connect(),
     { owners, ...options }: ClientOptions = {},
   ) {
+    healthOf.set(this, this.#health);
     this.owners = owners === undefined ? owners : Object.fromEntries(checkedOwners(owners));
     this.options = { ...(!options.key && !options.store && { store: memoryStore() }), ...options, relay };
     this.#recovering = options.store && this.#recover(options.store).catch(options.onWarning ?? logWarning);
@@ -88,9 +91,15 @@ export class Client {
     );
   }
 
+  /** Returns whether it is connected, and how far behind. It waits 2 s by default for a relay's answer. */
+  status(timeoutMs?: number): Promise<ClientStatus> {
+    return readStatus(this.relay, [this, ...this.#readers], timeoutMs);
+  }
+
   /** Closes what reads, then flushes and closes what publishes. */
   async close({ flush = true } = {}): Promise<void> {
     this.#closing.abort();
+    this.#health.fail(CLOSED);
     // Responders still publish meanwhile.
     while (this.#readers.size) await Promise.allSettled([...this.#readers].map((reader) => reader.close()));
     this.#closed = true;

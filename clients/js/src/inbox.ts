@@ -60,6 +60,11 @@ export class Inbox {
     this.changed.notify();
   }
 
+  /** The timestamp of its oldest message. */
+  get oldestMs(): number {
+    return this.#items.reduce((ms, x) => (x.type === "record" ? Math.min(ms, x.header.timestamp) : ms), Infinity);
+  }
+
   peek(): Queued | undefined {
     return this.#items[0];
   }

@@ -25,6 +25,7 @@ export type { ByPattern } from "./patterns.js";
 export { proveKey, provenSender } from "./possession.js";
 export { Publisher, type PublisherOptions, type PublisherStats, type Receipt } from "./publisher.js";
 export type { Last } from "./start.js";
+export type { ClientStatus } from "./status.js";
 export { memoryStore, type Release, type Store, storedKey } from "./store.js";
 export { Subscriber, type SubscriberOptions } from "./subscriber.js";
 export type { TokenCallback } from "./token.js";

@@ -1,7 +1,7 @@
 /** What the application gets of a message. */
 
 import { unwrap } from "./envelope.js";
-import { logWarning } from "./errors.js";
+import { ArgumentError, logWarning } from "./errors.js";
 import type { Header } from "./header.js";
 import type { Attributes } from "./message-options.js";
 import { attributesOf, type Row, rowsOf } from "./pack.js";
@@ -64,6 +64,11 @@ export class Message {
       return payload;
     };
     Object.defineProperty(this, "payload", { get });
+  }
+
+  /** Acknowledges this one message of a subscriber with `ack: "explicit"`. */
+  ack(): Promise<void> {
+    return Promise.reject(new ArgumentError(`subscribe with ack: "explicit", or call the subscriber's ack()`));
   }
 
   /** Whether it is a pack of `records`. */

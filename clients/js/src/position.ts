@@ -26,6 +26,11 @@ interface SavedLane extends LanePosition {
   readonly candidates: readonly string[];
 }
 
+/** What a position needs of a message. */
+type Passed = Pick<MessageRecord, "topic" | "contested"> & {
+  readonly header: Pick<MessageRecord["header"], "namespaceId" | "seq" | "timestamp" | "contentId">;
+};
+
 export class Position {
   /** The lane that moved last is last. */
   readonly lanes = new Map<string, SavedLane>();
@@ -83,7 +88,7 @@ export class Position {
   }
 
   /** Moves past a message, or takes it out of its gap. */
-  pass({ header, topic, contested }: MessageRecord): void {
+  pass({ header, topic, contested }: Passed): void {
     if (contested) return void this.contested.add(header);
     const { namespaceId: name, seq, contentId } = header;
     const lane = this.of(name);

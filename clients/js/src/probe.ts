@@ -35,6 +35,7 @@ async function request(http: Http): Promise<Probed> {
   const askedAt = performance.now();
   const failedBefore = state.probe.failing;
   state.probe.failing = true;
+  state.probe.unansweredMs ??= Date.now();
   const answer = await http.get("/v1/limits", { timeoutMs: http.connectTimeoutMs });
   // A captive portal answers anything with status 200; like a proxy's error, that may pass.
   const limits = jsonOf(answer);

@@ -33,6 +33,8 @@ export class ProbeState {
   last: Probed | undefined;
   /** Whether the last request has no such answer. */
   failing = false;
+  /** By `Date.now`, when the first request since the last answer was made. */
+  unansweredMs: number | undefined;
   /** Whether the relay has failed for some publisher or subscriber since that answer. */
   outdated = false;
   /** The request that is under way. */
@@ -45,6 +47,7 @@ export class ProbeState {
   succeeded(probed: Probed): Probed {
     if (!probed.limits["impaired"]) this.#warnedOf = "";
     this.failing = this.outdated = false;
+    this.unansweredMs = undefined;
     return (this.last = probed);
   }
 

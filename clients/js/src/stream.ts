@@ -17,6 +17,7 @@ import { LANES_LIMIT_MAX, type Position } from "./position.js";
 import { type MessageRecord, verifiedRecords } from "./records.js";
 import { clockOffset, latestStarts } from "./relay-heads.js";
 import type { StartMembers } from "./start.js";
+import type { Health } from "./status.js";
 import { after } from "./wait.js";
 import type { Witnesses } from "./witnesses.js";
 
@@ -38,6 +39,9 @@ export class Stream {
   /** Whether a frame is being handled, so that others may wait behind it. */
   isHandling = false;
   #handledBytes = 0;
+  /** The timestamp of the message that waits here, and the age of the last one when it came. */
+  #readingMs = 0;
+  #delayMs: number | undefined;
   #stream: SocketStream | undefined;
   #outage = false;
   /** It doubles, so that many positions get through a slow link. */
@@ -52,6 +56,7 @@ export class Stream {
     witnesses: Witnesses,
     /** Where a new position starts; undefined once it has begun, since nothing may be skipped then. */
     private start: StartMembers | undefined,
+    private readonly health: Health,
   ) {
     this.driver = new ReaderDriver(relays, position, inbox, senders, witnesses, this, !!start);
   }
@@ -59,6 +64,14 @@ export class Stream {
   /** Grows while the relay's socket is in use, or this stream works through what has arrived. */
   get bytes(): number {
     return this.relays.current.http.state.receivedBytes + this.#handledBytes;
+  }
+
+  /** Returns the age of the oldest unfinished message, given the oldest timestamp of those that have left the stream. */
+  lagMs(oldestMs: number): number {
+    const { offsetMs, reader } = this.driver;
+    // Until the stream shows more, all since the saved position may be unread.
+    const sinceMs = this.#readingMs || (this.#delayMs === undefined && reader.completeMs) || Infinity;
+    return Math.max(Date.now() + offsetMs - Math.min(oldestMs, sinceMs), this.#delayMs ?? 0);
   }
 
   /** Runs until the subscriber closes, or no relay can serve it. */
@@ -139,11 +152,13 @@ export class Stream {
         if (typeof frame !== "string") {
           if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
           for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+            if (!record.late) this.#readingMs = record.header.timestamp;
             await this.senders.owners?.settle(record, stream.arrivedAt);
             await this.#handle(await this.#withPayload(record, gateway));
           }
         }
         this.isHandling = false;
+        if (this.#readingMs) [this.#delayMs, this.#readingMs] = [driver.reader.table.clockMs - this.#readingMs, 0];
         this.#handledBytes += frame.length;
       }
     } finally {
@@ -184,6 +199,7 @@ export class Stream {
   async #handle(event: Input): Promise<void> {
     const { relays, driver } = this;
     if (event.type === "live") relays.succeeded();
+    if (event.type === "live" || event.type === "progress") this.#delayMs = 0;
     if (event.type === "gap") {
       const { patterns, current } = relays;
       await driver.take({
@@ -206,7 +222,7 @@ export class Stream {
       position.completeMs = nowMs && (this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1));
     }
     if (this.#outage) this.inbox.put({ type: "reconnected", relay: gateway.http.url });
-    this.#outage = false;
+    [this.#outage, this.health.outage] = [false, undefined];
     // A subscription by pattern names every lane, and needs no time to resume.
     await driver.take(relays.patterns ? { ...subscribed, since: 0 } : subscribed);
     if (start) position.since = driver.reader.since;
@@ -226,6 +242,7 @@ export class Stream {
   }
 
   async #failed(gateway: Gateway, error: unknown): Promise<void> {
+    if (!this.relays.signal.aborted) this.health.fail(error);
     if (this.relays.opened && isRelayError(error)) {
       if (error instanceof RemoteError) this.inbox.put({ type: "rejected", relay: gateway.http.url, error });
       else if (!this.#outage) this.inbox.put({ type: "disconnected", error });

@@ -3,8 +3,10 @@
  *
  * The position moves when `receive` returns a message, and is saved at the next `receive` or `ack`.
  * So the saved position never includes a message that the application has not handled.
+ * Explicit acknowledgements put `PendingAcks` between the inbox and the position.
  */
 
+import { applyTo, PendingAcks } from "./acks.js";
 import { connect, type Connection } from "./connection.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
 import { logEvent, type SubscriberEvent } from "./events.js";
@@ -17,6 +19,7 @@ import { Position } from "./position.js";
 import { SavedPosition } from "./saved-position.js";
 import { Senders } from "./senders.js";
 import { type Last, type StartMembers, startMembers } from "./start.js";
+import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "./status.js";
 import { type Store, valueName } from "./store.js";
 import { Stream } from "./stream.js";
 import { sweep } from "./sweep.js";
@@ -49,6 +52,8 @@ export interface SubscriberOptions {
   senders?: readonly string[];
   /** As for `Client`. */
   owners?: Owners | undefined;
+  /** What finishes a message: asking for the next one (the default), or only `ack` of it or of the subscriber. */
+  ack?: "next" | "explicit";
 }
 
 /** Follows all lanes of a topic or of patterns, and reconnects for as long as it is open. */
@@ -61,6 +66,11 @@ export class Subscriber implements AsyncIterable<Message> {
   readonly #position = new Position();
   readonly #senders: Senders;
   readonly #onEvent: (event: SubscriberEvent) => void;
+  readonly #acks: PendingAcks | undefined;
+  readonly #health = new Health(() => this.#stream?.lagMs(Math.min(this.#inHandMs, this.#inbox.oldestMs)) ?? 0);
+  #stream: Stream | undefined;
+  /** The timestamp of the message that is being handled. */
+  #inHandMs = Infinity;
   #saved: SavedPosition | undefined;
   #sweeping: Promise<void> | undefined;
   #failure: { error: unknown } | undefined;
@@ -98,8 +108,11 @@ export class Subscriber implements AsyncIterable<Message> {
     topic: string | Patterns,
     relay: Connection,
     onEvent: (event: SubscriberEvent) => void,
-    { senders, owners, store }: SubscriberOptions,
+    { senders, owners, store, ack = "next" }: SubscriberOptions,
   ) {
+    if (!["next", "explicit"].includes(ack)) throw new ArgumentError('ack must be "next" or "explicit"');
+    this.#acks = ack === "explicit" ? new PendingAcks(this.#position) : undefined;
+    healthOf.set(this, this.#health);
     this.#relays = new Failover(relay, topic, this.#stop.signal);
     this.#relays.patient = true;
     this.topic = typeof topic === "string" ? topic : (topic.texts[0] ?? "");
@@ -110,12 +123,12 @@ export class Subscriber implements AsyncIterable<Message> {
 
   /**
    * Returns the next message, or undefined after the timeout or once closed. The previous message
-   * counts as handled.
+   * counts as handled, unless acknowledgements are explicit.
    */
   async receive(timeoutMs = Infinity): Promise<Message | undefined> {
     if (!(timeoutMs >= 0)) throw new ArgumentError("the timeout must be 0 or more milliseconds");
     if (this.#receiving) throw new ArgumentError("another receive() is still waiting");
-    this.#receiving = true;
+    [this.#receiving, this.#inHandMs] = [true, Infinity];
     try {
       return await this.#next(performance.now() + timeoutMs);
     } finally {
@@ -128,15 +141,27 @@ export class Subscriber implements AsyncIterable<Message> {
     for (let message; (message = await this.receive());) yield message;
   }
 
-  /** Marks the last message as handled, and saves the position. */
-  async ack(): Promise<void> {
+  /** Marks every message received so far as handled, and saves the position. */
+  ack(): Promise<void> {
+    this.#inHandMs = Infinity;
+    return this.#acknowledge();
+  }
+
+  /** Returns whether it is connected, and how far behind; see `Client.status`. */
+  status(timeoutMs?: number): Promise<ClientStatus> {
+    return readStatus(this.#relays.current.http.connection, [this], timeoutMs);
+  }
+
+  async #acknowledge(number?: number): Promise<void> {
     if (this.#closed) throw new ArgumentError("the subscriber is closed");
+    this.#acks?.acknowledge(number);
     await this.#saved?.save(this.#stop.signal);
   }
 
   /** Closes without acknowledging the last message. */
   async close(): Promise<void> {
     this.#closed = true;
+    this.#health.fail(CLOSED);
     this.#stop.abort();
     this.#inbox.changed.notify();
     await Promise.all([this.#saved?.unlock(), this.#sweeping]);
@@ -155,7 +180,8 @@ export class Subscriber implements AsyncIterable<Message> {
 
   async #subscribe(start: StartMembers | undefined, witnesses: Witnesses, refillMs: number): Promise<void> {
     const relays = this.#relays;
-    const stream = new Stream(relays, this.#position, this.#inbox, this.#senders, witnesses, start);
+    const stream = new Stream(relays, this.#position, this.#inbox, this.#senders, witnesses, start, this.#health);
+    this.#stream = stream;
     this.#background(stream.run());
     while (!relays.opened) {
       if (this.#failure) throw this.#failure.error;
@@ -172,6 +198,7 @@ export class Subscriber implements AsyncIterable<Message> {
 
   #background(task: Promise<never>): void {
     task.catch((error: unknown) => {
+      if (!this.#stop.signal.aborted) this.#health.fail(error);
       this.#failure ??= { error };
       this.#stop.abort();
       this.#inbox.changed.notify();
@@ -217,16 +244,18 @@ export class Subscriber implements AsyncIterable<Message> {
 
   /** Applies the first item of the inbox to the position. */
   #deliver(item: Queued): Message | undefined {
-    const position = this.#position;
-    this.#inbox.shift();
-    if (item.type === "record") {
-      position.pass(item);
-      return item.payload && new Message(item.header, item.payload, item.late, item.topic.name);
+    if (item.type === "record" || item.type === "passed" || item.type === "lane" || item.type === "progress") {
+      const number = this.#acks?.add(item);
+      if (!this.#acks) applyTo(this.#position, item);
+      this.#inbox.shift();
+      if (item.type !== "record" || !item.payload) return undefined;
+      this.#inHandMs = item.header.timestamp;
+      const message = new Message(item.header, item.payload, item.late, item.topic.name);
+      // Not enumerable, so that the message can still be cloned for a worker thread.
+      return this.#acks ? Object.defineProperty(message, "ack", { value: () => this.#acknowledge(number) }) : message;
     }
-    if (item.type === "passed") position.pass(item.record);
-    else if (item.type === "lane") position.update(item.name, item.position);
-    else if (item.type === "progress") position.advance(item);
-    else if (!("lane" in item) || item.type === "refused") this.#onEvent(item);
+    this.#inbox.shift();
+    if (!("lane" in item) || item.type === "refused") this.#onEvent(item);
     else if (this.#senders.owns(item.lane) !== false && !this.#senders.owners?.hides(item.lane)) this.#onEvent(item);
     return undefined;
   }

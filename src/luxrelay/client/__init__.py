@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
     from luxrelay.client._core.history import HistoryPage
     from luxrelay.client._core.requests.envelopes import Reply, Request
+    from luxrelay.client._core.status import ClientStatus
     from luxrelay.client._core.subscriptions.start import Last
     from luxrelay.client.client import AsyncClient, Client
     from luxrelay.client.connection import Connection, connect
@@ -71,6 +72,7 @@ __all__ = [
     "Blocked",
     "Checks",
     "Client",
+    "ClientStatus",
     "Connection",
     "CountedQuota",
     "DeadLetter",
@@ -158,6 +160,7 @@ _HOMES = {
     "Retry": "stream",
     "subscribe": "stream",
     "subscribe_async": "stream",
+    "ClientStatus": "_core.status",
     "AsyncSubscriber": "subscriber",
     "Subscriber": "subscriber",
     "SubscriberConfig": "subscriber",

@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Literal, Self, TypeVar
 
 import anyio
 import anyio.lowlevel
@@ -134,7 +134,7 @@ class AsyncSubscription(_ClientPart, AsyncSubscriber):
     """An `AsyncSubscriber` on the connection of an `AsyncClient`."""
 
     def _in_use(self) -> bool:
-        if isinstance(self._reader, GroupMember):
+        if isinstance(self._reader, GroupMember) or self._reader.acks:
             return super()._in_use()
         # Its receiver may yet leave the client's block, which saves the last message as handled.
         return self._receiver() is not None and self._reader.has_unsaved_message
@@ -377,12 +377,13 @@ class AsyncClient(_OpensOnUse):
         group: Group | str | None = None,
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
+        ack: Literal["next", "explicit"] | None = None,
     ) -> AsyncSubscription:
         """Return a subscriber of topics or of a pattern; see `AsyncSubscriber` for the arguments.
 
         It begins when it is awaited, entered with ``async with`` or iterated over, and ends with
         its block, with the client, or when nothing refers to it or to its jobs. In a ``group``,
-        only `TopicMessage.ack` finishes a message.
+        ``ack`` is ``"explicit"`` by default, so only `TopicMessage.ack` finishes a message.
         """
         return AsyncSubscription(
             self,
@@ -393,7 +394,7 @@ class AsyncClient(_OpensOnUse):
             on_event=on_event,
             config=config,
             group=group,
-            ack="next" if group is None else "explicit",
+            ack=("next" if group is None else "explicit") if ack is None else ack,
             max_in_flight=max_in_flight,
             senders=senders,
         )
@@ -753,6 +754,7 @@ class Client(BlockingForm[AsyncClient]):
         group: Group | str | None = None,
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
+        ack: Literal["next", "explicit"] | None = None,
     ) -> Subscriber:
         """Return an open subscriber of topics or of a pattern; see `AsyncSubscriber`.
 
@@ -770,6 +772,7 @@ class Client(BlockingForm[AsyncClient]):
             group=group,
             max_in_flight=max_in_flight,
             senders=senders,
+            ack=ack,
         )
         return self._adopt(Subscriber, inner)
 

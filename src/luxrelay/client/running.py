@@ -14,7 +14,7 @@ import math
 import os
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 from enum import IntEnum, auto
 from types import TracebackType
@@ -23,8 +23,9 @@ from typing import ClassVar, Final, NoReturn, Self, TypeVar
 import anyio
 import anyio.lowlevel
 
-from luxrelay.client._arguments import expect
-from luxrelay.client._core.activity import LOG, Receiving, Signal, not_open
+from luxrelay.client._arguments import expect, optional_timeout
+from luxrelay.client._core.activity import LOG, Activity, Outage, Receiving, Signal, not_open
+from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, read_status, status_of
 from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._io.references import alias, when_unreferenced
@@ -105,6 +106,8 @@ class AsyncForm(ABC):
         self._loop: anyio.lowlevel.EventLoopToken | None = None
         self._host_scope: anyio.CancelScope
         self._host_error: Exception | None = None
+        self._changed_ms = self._core.runtime.wall_ms()
+        """When it was made, or closed."""
 
     def _make_core(self, use: SocketUse) -> ConnectedCore:
         core = ConnectedCore(self._relay, use)
@@ -120,7 +123,24 @@ class AsyncForm(ABC):
         return self._stage is Stage.ENDED
 
     def _advance(self, stage: Stage) -> None:
-        self._stage = max(self._stage, stage)
+        self._stage, self._changed_ms = max(self._stage, stage), self._core.runtime.wall_ms()
+
+    async def status(self, timeout_s: float = STATUS_TIMEOUT_S) -> ClientStatus:
+        """Return whether it is connected, and how far behind; any task may ask, also after closing.
+
+        It makes one small request, and waits ``timeout_s`` seconds at most for a relay's answer.
+        """
+        optional_timeout(timeout_s)
+        if self._closed or not self._opened:
+            return self._closed_status()
+        self._require_own_loop()
+        return await read_status(self._core, self._readers(), timeout_s)
+
+    def _closed_status(self) -> ClientStatus:
+        return status_of(Outage(self._changed_ms, "it is not open"))
+
+    def _readers(self) -> Iterable[Activity]:
+        return [each for each in self._core.readers if not each.closed]
 
     def _begin(self) -> None:
         if self._entered:

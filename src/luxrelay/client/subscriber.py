@@ -21,7 +21,7 @@ from luxrelay._model.groups import WINDOW_MAX
 from luxrelay.bus._topic_warning import topic_warning
 from luxrelay.client._blocking.form import BlockingForm
 from luxrelay.client._config import SubscriberConfig as SubscriberConfig  # noqa: PLC0414
-from luxrelay.client._core.activity import LOG, Receiving, not_open
+from luxrelay.client._core.activity import LOG, Activity, Receiving, not_open
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import EventLog, describe
 from luxrelay.client._core.groups.member import GroupMember
@@ -31,6 +31,7 @@ from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.senders import KnownSenders, addresses
+from luxrelay.client._core.subscriptions.acks import PendingAcks
 from luxrelay.client._core.subscriptions.start import Start, StoredStart, stored_start
 from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
@@ -91,6 +92,7 @@ def _reader(
             on_event=on_event,
             config=config,
             log=log,
+            explicit=in_flight_max is not None,
         )
     if start is not None:
         raise ClientArgumentError('a group starts at "earliest" or "latest"', where="start")
@@ -113,6 +115,11 @@ def _reader(
     )
 
 
+def _settler(reader: ClientSubscription | GroupMember) -> GroupMember | PendingAcks | None:
+    """Return what takes the acknowledgements of single messages."""
+    return reader if isinstance(reader, GroupMember) else reader.acks
+
+
 def _own_job(job: TopicMessage | None, call: str) -> TopicMessage:
     """Return the job that a subscriber's own call means; it must never settle another's."""
     if job is None:
@@ -124,8 +131,8 @@ def _own_job(job: TopicMessage | None, call: str) -> TopicMessage:
 class AsyncSubscriber(AsyncForm):
     """Follows all lanes of its topics on asyncio or trio; open it with ``async with``.
 
-    Only one task at a time may iterate over it, unless acknowledgements are explicit. Once open, it
-    reconnects after any outage.
+    Only one task at a time may iterate over it, except in a group with explicit acknowledgements.
+    Once open, it reconnects after any outage.
 
     Args:
         topic: Content topic, such as ``/chat/1/room``, or a list of them. Up to 64 share a
@@ -146,10 +153,10 @@ class AsyncSubscriber(AsyncForm):
         config: Limits.
         group: A consumer group, or its name: each message then goes to one of its members. The
             relay keeps the position, and ``start`` counts only for a new group. It needs a token.
-        ack: In a group, what finishes a message: ``"next"``, asking for the next one, or
-            ``"explicit"``, only `TopicMessage.ack`.
-        max_in_flight: With explicit acknowledgements, how many messages the application may hold
-            unsettled, 256 at most. Closing gives them back to the group.
+        ack: What finishes a message: ``"next"``, asking for the next one, or ``"explicit"``, only
+            `TopicMessage.ack` or the subscriber's `ack`. Use that to commit a batch.
+        max_in_flight: In a group with explicit acknowledgements, how many messages the application
+            may hold unsettled, 256 at most. Closing gives them back to the group.
         senders: Deliver only the messages of these addresses, as bytes or hex digits; not in a
             group. Those of others are still read, and count as handled.
         owners: The owner of each of some topics, as for `AsyncClient`.
@@ -179,8 +186,8 @@ class AsyncSubscriber(AsyncForm):
         owners: Mapping[str, bytes | str] | None = None,
     ) -> None:
         stored = stored_start(start)
-        if ack not in ({"next"} if group is None else {"next", "explicit"}):
-            raise ClientArgumentError('"next" is expected, or "explicit" with a group', where="ack")
+        if ack not in ("next", "explicit"):
+            raise ClientArgumentError('"next" or "explicit" is expected', where="ack")
         if topic is not None and pattern is not None:
             raise ClientArgumentError("give a topic or a pattern, not both", where="pattern")
         topics = Topics(topic) if pattern is None else Patterns(pattern)
@@ -204,7 +211,8 @@ class AsyncSubscriber(AsyncForm):
             in_flight_max=max_in_flight if ack == "explicit" else None,
             senders=addresses(senders, "senders"),
         )
-        self._explicit = ack == "explicit"
+        self._explicit = ack == "explicit" and group is not None
+        """Each job is settled by itself."""
         self._last: tuple[Callable[[], object], TopicMessage] | None = None
         """With explicit acknowledgements, the last job and the task that received it."""
 
@@ -261,7 +269,8 @@ class AsyncSubscriber(AsyncForm):
     async def ack(self) -> None:
         """Mark the last message as handled and save the position now, durably.
 
-        With explicit acknowledgements it finishes only the job that this task received last.
+        With explicit acknowledgements it covers every message received so far; in a group, only
+        the job that this task received last.
 
         Raises:
             ClientFileError: the position cannot be saved.
@@ -273,7 +282,7 @@ class AsyncSubscriber(AsyncForm):
         await self._reader.ack()
 
     async def flush(self) -> None:
-        """Wait until the relay has saved the explicit acknowledgements made so far.
+        """Wait until the explicit acknowledgements made so far are saved durably.
 
         Raises:
             ClientUnreachableError: no relay has confirmed them for a minute.
@@ -281,6 +290,11 @@ class AsyncSubscriber(AsyncForm):
         self._require_open()
         if self._explicit:
             await self._reader.ack()
+        elif isinstance(self._reader, ClientSubscription):
+            await self._reader.flush()
+
+    def _readers(self) -> Iterable[Activity]:
+        return [self._reader]
 
     async def in_progress(self) -> None:
         """Start the group's ``ack_wait_s`` again for the last message."""
@@ -314,13 +328,13 @@ class AsyncSubscriber(AsyncForm):
         super()._dropped()
 
     def _in_use(self) -> bool:
-        return isinstance(self._reader, GroupMember) and bool(self._reader.jobs)
+        return bool(self._reader.jobs)
 
     async def _open(self) -> None:
         self._stack.push_async_callback(self._reader.stop)
-        if isinstance(self._reader, GroupMember):
-            self._reader.block_on = partial(self._block_on, threading.get_ident())
-        else:
+        if settler := _settler(self._reader):
+            settler.block_on = partial(self._block_on, threading.get_ident())
+        if isinstance(self._reader, ClientSubscription):
             self._reader.load()
         await self._core.open(self._named)
         await self._reader.open()
@@ -383,8 +397,8 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         super()._run(inner, forked=forked)
         reader, self._explicit = inner._reader, inner._explicit  # noqa: SLF001
         self._last = threading.local()
-        if isinstance(reader, GroupMember):
-            reader.block_on = alias(self)._call  # noqa: SLF001
+        if settler := _settler(reader):
+            settler.block_on = alias(self)._call  # noqa: SLF001
 
     @property
     def ack_wait_s(self) -> float | None:
@@ -429,7 +443,8 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
     def ack(self) -> None:
         """Mark the last message as handled and save the position now, durably.
 
-        With explicit acknowledgements it finishes only the job that this thread received last.
+        With explicit acknowledgements it covers every message received so far; in a group, only
+        the job that this thread received last.
         """
         if self._explicit:
             self._last_job("ack").ack(wait=True)

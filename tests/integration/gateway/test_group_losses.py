@@ -198,6 +198,18 @@ def test_a_relay_that_was_away_reports_what_expired_meanwhile_and_nothing_else(w
     assert away.stand.store.forgotten_ms(PARENT) == now_ms() + 1
 
 
+def test_a_loss_waits_for_a_worker_over_restarts_and_is_reported_once(works):
+    relay = works("alone")
+    relay.send(sender(), b"lost", b"lost")
+    relay.pass_time(TTL_MS + 1000)
+    for payload in (b"first", b"second"):
+        restart(relay)
+        restart(relay)
+        relay.send(sender(), payload)
+        assert relay.work(1) == [payload]
+        assert [(x.first, x.last, x.reason) for x in relay.gaps] == [(1, 2, "expired")]
+
+
 def test_a_loss_is_found_behind_a_later_lane_that_came_through_a_third_relay(works):
     away, peer = works("away"), works("peer")
     absence = cut_off(away)

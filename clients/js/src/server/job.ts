@@ -39,7 +39,7 @@ export class Job extends Message {
   }
 
   /** Finishes it, also after its timeout; resolves when that is on the relay's disk. */
-  ack(): Promise<void> {
+  override ack(): Promise<void> {
     return (this.#settled ??= this.#holder.settle(this));
   }
 

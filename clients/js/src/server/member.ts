@@ -29,6 +29,7 @@ import { type MessageRecord, verifiedRecords } from "../records.js";
 import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
 import { type Failure, type Holder, Job } from "./job.js";
+import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "../status.js";
 import { Placement } from "./placement.js";
 
 const WINDOW_MAX = 256;
@@ -130,6 +131,7 @@ export class Member implements AsyncIterable<Job> {
   readonly #owners: OwnerCheck;
   #reports = 0;
   #failure: { error: unknown } | undefined;
+  readonly #health = new Health();
   #closed = false;
   /** When `hurry` was called. */
   #hurriedAt = Infinity;
@@ -143,6 +145,7 @@ export class Member implements AsyncIterable<Job> {
     return opening(member.#stop, options.signal, async () => {
       member.#run(Witnesses.of(relay)).catch((error: unknown) => {
         member.#failure = { error };
+        member.#health.fail(error);
         member.#changed.notify();
       });
       await member.#changed.until(() => member.#relays.opened || !!member.#failure, member.#stop.signal);
@@ -209,6 +212,7 @@ export class Member implements AsyncIterable<Job> {
   async close(): Promise<void> {
     if (this.#closed) return;
     this.#closed = true;
+    this.#health.fail(CLOSED);
     this.#changed.notify();
     this.#pause();
     this.#release([...this.#held.values()], 0);
@@ -224,7 +228,13 @@ export class Member implements AsyncIterable<Job> {
     member.#changed.notify();
   }
 
+  /** Returns whether it is connected and in its group; see `Client.status`. */
+  status(timeoutMs?: number): Promise<ClientStatus> {
+    return readStatus(this.#relays.current.http.connection, [this], timeoutMs);
+  }
+
   async #run(witnesses: Witnesses): Promise<never> {
+    healthOf.set(this, this.#health);
     const relays = this.#relays;
     let [own, stayUntil, outage] = [relays.current, performance.now() + relays.failoverMs, false];
     const placement = new Placement(relays, witnesses, () => this.#held.size > 0);
@@ -253,6 +263,7 @@ export class Member implements AsyncIterable<Job> {
           else if (!outage) this.#onEvent({ type: "disconnected", error });
         }
         outage = relays.opened;
+        this.#health.fail(error);
         stayUntil = Math.min(stayUntil, performance.now() + relays.failoverMs);
         const away = error instanceof UnreachableError || (error instanceof RefusedError && error.status >= 500);
         const impaired = error instanceof RefusedError && error.problem["code"] === "gateway.impaired";
@@ -327,7 +338,7 @@ export class Member implements AsyncIterable<Job> {
         console.warn(`luxrelay: this member has changed ${name} of the group ${this.group} ${change}, for all members`);
       }
     }
-    this.#stream = stream;
+    [this.#stream, this.#health.outage] = [stream, undefined];
     this.#request = { memberSince: integer(joined["createdAt"]), ...this.#request, start: undefined };
     this.#relays.opened = this.#relays.patient = true;
     this.#relays.succeeded();

@@ -4,6 +4,7 @@ import type { Connection } from "../connection.js";
 import { ArgumentError, requirePositive } from "../errors.js";
 import { abortable, after } from "../wait.js";
 import { DELAY_MS_MAX, type Job } from "./job.js";
+import { healthOf } from "../status.js";
 import { Member, type MemberOptions } from "./member.js";
 
 const RETRY_DELAYS_MS = [1000, 5000, 30_000, 120_000];
@@ -68,7 +69,9 @@ export function handleAll<Item>(
     if (source instanceof Member) Member.hurry(source);
     return reported;
   };
-  return { ended, close };
+  const worker = { ended, close };
+  healthOf.set(worker, healthOf.get(source));
+  return worker;
 }
 
 export async function startWorker(

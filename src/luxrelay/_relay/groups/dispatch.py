@@ -216,6 +216,11 @@ class Dispatcher:
             member.output.gaps += gaps[: GAPS_MAX - len(member.output.gaps)]
             self.woken.add(member)
 
+    def unsent_losses(self) -> int:
+        """Return how many of the latest losses no member has been sent."""
+        gaps = min((each.output.gaps for each in self.members), key=len, default=self._untold)
+        return sum(each.expired for each in gaps)
+
     def block(self, job: GroupJob, reason: str, detail: str) -> None:
         """Report, once, that a job can be neither delivered nor finished."""
         known = job in self.blocked
@@ -356,6 +361,8 @@ class Dispatcher:
     def _disconnect(self, member: MemberRecord, now: float) -> None:
         self.unclaim(member, member.claims)
         del self.members[member]
+        if all(each.name == member.name != "" for each in self.members):  # none, or its successor
+            self._untold = member.output.gaps
         member.left_at, member.window, member.output = now, 0, Output()
 
     def _forget_if_idle(self, member: MemberRecord) -> None:

@@ -77,6 +77,8 @@ class SavedGroup:
     """When it last had a member at any relay; 0 in the file of a release before 0.4.0."""
     reported: Sequence[LostJobs] = ()
     """The losses that are remembered for a peer that was away; in a line, only the new ones."""
+    unsent_losses: int = 0
+    """How many of the latest losses no member has been sent."""
 
 
 class GroupFile:
@@ -163,6 +165,7 @@ def read_group(path: Path) -> SavedGroup:
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
             attended_ms=int(last.get("attended_ms", 0)),
+            unsent_losses=int(last.get("unsent_losses", 0)),
             old_member_changes=int(last.get("old_member_changes", 0)),
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
@@ -253,6 +256,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "attended_ms": saved.attended_ms,
         "old_member_changes": saved.old_member_changes,
         "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
+        "unsent_losses": saved.unsent_losses,
         "counted_elsewhere": any(elsewhere) and elsewhere,
     }
     return value | {key: each for key, each in given.items() if each}

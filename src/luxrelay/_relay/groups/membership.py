@@ -108,6 +108,8 @@ class Membership:
                 if output.is_full or len(output.deliveries) > len(self._member.jobs):
                     runner.step()  # they had limited its room
                 await sink.send(output, saved_id)
+                if output.gaps:  # or a restart would report them again
+                    runner.saver.request()
                 if self._member.failure:
                     raise cannot_read(self._member.failure)
         finally:

@@ -85,7 +85,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         epoch_ms=epoch_ms,
         has_peers=lambda: peers.connected()[0] > 0,
     )
-    machine.losses.reported += saved.reported
+    machine.restore_losses(saved.reported, saved.unsent_losses)
     return machine
 
 
@@ -295,7 +295,7 @@ class GroupRunner:
                 wake()
         self._tell_peers()
         self._payloads.wake()
-        if state.lanes.changed:
+        if state.lanes.changed or state.losses.unsaved:
             self.saver.request()
         for wake_at in () if waits else (state.wake_at(), self._waiting.wake_at()):
             if wake_at is not None and wake_at < self._timer.deadline:
@@ -630,6 +630,7 @@ class GroupRunner:
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
+            unsent_losses=state.dispatcher.unsent_losses(),
         )
         state.losses.unsaved.clear()
         self._attended_saved_ms = self.attended_ms

@@ -529,13 +529,21 @@ class GroupMachine:
         self.dispatcher.tell(others)
         return [*reported, *others]
 
-    def report_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
-        """Count losses, report them to the members, and return them as gaps."""
+    def _gaps_of(self, losses: Iterable[LostJobs]) -> list[Gap]:
         parent = topic_namespace(self.topic)
-        gaps = [
+        return [
             Gap(name, first, last, "evicted" if evicted else "expired", self.topic, parent, time_ms)
             for name, first, last, time_ms, evicted in losses
         ]
+
+    def restore_losses(self, reported: Sequence[LostJobs], unsent: int) -> None:
+        """Take the losses of an earlier run; the next member gets the last ``unsent`` of them."""
+        self.losses.reported += reported
+        self.dispatcher.tell(self._gaps_of(reported[-unsent:] if unsent else ()))
+
+    def report_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
+        """Count losses, report them to the members, and return them as gaps."""
+        gaps = self._gaps_of(losses)
         self.counts.expired += sum(gap.last - gap.first + 1 for gap in gaps)
         self.losses.reported += losses
         self.losses.unsaved += losses
@@ -610,9 +618,10 @@ class GroupMachine:
         same = replace(before, ack_wait_ms=settings.ack_wait_ms, max_attempts=settings.max_attempts)
         if settings != same:
             self.dispatcher.clear()
-            earlier = self.jobs
+            earlier, reported = self.jobs, self.losses.reported
             self._load(GroupLaneTable(self.saved(), self.lanes.forgotten, now), earlier.epoch_ms)
             self.jobs.finished.update(earlier.finished)
+            self.losses.reported = reported
             self.lanes.changed.update(self.lanes)
 
     def reset(self, lanes: Mapping[NamespaceId, SavedLane], now: float, now_ms: int) -> None:

@@ -6,6 +6,7 @@ import math
 import os
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -14,8 +15,9 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from luxrelay.client._blocking.loop_thread import LoopBlockedError, LoopEndedError, LoopThread
 from luxrelay.client._blocking.process_exit import ExitHooks
-from luxrelay.client._core.activity import ProgramEnd, Receiving
+from luxrelay.client._core.activity import Outage, ProgramEnd, Receiving
 from luxrelay.client._core.backoff import WAIT_S
+from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, status_of
 from luxrelay.client._io.references import alias, when_unreferenced
 from luxrelay.client.running import AsyncForm, End, Result, forked_error
 from luxrelay.errors import ClientArgumentError, PublishError
@@ -122,6 +124,22 @@ class BlockingForm(Generic[Inner]):
     def close(self) -> None:
         """Flush or save, then close. Call ``ack`` first to count the last message as handled."""
         self._finish(None)
+
+    def status(self, timeout_s: float = STATUS_TIMEOUT_S) -> ClientStatus:
+        """Return whether it is connected, and how far behind; any thread may ask, also once closed.
+
+        It makes one small request, and waits ``timeout_s`` seconds at most for a relay's answer.
+        """
+        inner, asked_ms = self._inner, time.time_ns() // 1_000_000
+        self._require_other_thread()
+        try:
+            if self._open:
+                return self._thread.call(partial(inner.status, timeout_s), _BLOCKED_MIN_S)
+        except LoopBlockedError:
+            return status_of(Outage(asked_ms, _BLOCKED))
+        except LoopEndedError:
+            pass
+        return inner._closed_status()  # noqa: SLF001
 
     def _at_exit(self) -> None:
         # It is not known whether the program ended well, so no message counts as handled.

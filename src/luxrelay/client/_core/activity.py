@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from luxrelay.client._core.ports import Flag, Job, Runtime, Task
 from luxrelay.errors import ClientArgumentError
@@ -21,6 +21,13 @@ class Receiving:
     """One call of ``receive``; the message of a call that raised never reached the application."""
 
     raised: bool = False
+
+
+class Outage(NamedTuple):
+    """Since when something does not work, in Unix milliseconds, and why."""
+
+    since_ms: int
+    reason: str
 
 
 class ProgramEnd(SystemExit):
@@ -118,6 +125,16 @@ class Activity:
         self._tasks: set[Task] = set()
         self.failure: Exception | None = None
         self.closed = False
+        self._ended: Outage | None = None
+
+    @property
+    def outage(self) -> Outage | None:
+        """What keeps it from working, if anything does."""
+        return self._ended
+
+    def lag_ms(self) -> int | None:
+        """Return `ClientStatus.lag_s` in milliseconds."""
+        return None
 
     def _spawn(self, job: Job[object]) -> None:
         async def guarded() -> None:
@@ -126,6 +143,7 @@ class Activity:
             except Exception as error:  # noqa: BLE001 - raised by the application's next call
                 self._explain(error)
                 self.failure = self.failure or error
+                self._ended = self._ended or Outage(self._runtime.wall_ms(), str(error))
                 self._changes.notify()
             finally:
                 self._tasks.discard(task)

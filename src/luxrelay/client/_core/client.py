@@ -15,10 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from weakref import WeakSet
 
 from luxrelay._model.fitness import Service
 from luxrelay.bus._topic_warning import carried_summary, carry_hint
-from luxrelay.client._core.activity import LOG, FairSemaphore, Signal
+from luxrelay.client._core.activity import LOG, Activity, FairSemaphore, Signal
 from luxrelay.client._core.backoff import RETRY, WAIT_S
 from luxrelay.client._core.clock import RelayClocks
 from luxrelay.client._core.lanes.congestion import Congestion
@@ -117,6 +118,8 @@ class ClientCore(Generic[Port]):
         self.owners: dict[NamespaceId, PolicyWatch] = {}
         """Of the topics whose owner the application has named."""
         self.presences = [RelayPresence() for _ in relays.clients]
+        self.readers: WeakSet[Activity] = WeakSet()
+        """Its subscriptions and members, from when they are open."""
         self.witnesses = Witnesses(runtime, relays)
         self.uplinks: list[Uplink] = [
             getattr(each, "uplink", None) or Uplink(runtime, measured=False)
@@ -305,6 +308,7 @@ class ClientCore(Generic[Port]):
 
     def report_outage(self, error: LuxRelayError) -> None:
         """Log a failure that is waited out; once, however many lanes and streams meet it."""
+        self.relays.note_outage(self.runtime.wall_ms())
         (what, at), now = self._reported, self.runtime.now()
         if error.what != what or now - at > _REPORTED_S:
             self._reported = error.what, now

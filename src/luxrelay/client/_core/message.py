@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Generator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from luxrelay._model.history import cursor_of
 from luxrelay._model.record import Record, records_of
@@ -125,14 +125,14 @@ class TopicMessage(_Signed):
         return ProofParts(self.header, self.topic, network, envelope).file(self._content)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
-        """Finish a job of a group; nothing else does.
+        """Finish a job of a group, or this one message of a subscriber with ``ack="explicit"``.
 
         Any thread or task may call this, `nak`, `in_progress` and `reject`, and none of them waits.
         Only the first that settles a job counts. The result need not be awaited, but may be.
 
         Args:
-            wait: Block the thread until the relay has saved it. A task awaits the subscriber's
-                ``flush()`` instead.
+            wait: Block the thread until it is saved. A task awaits the subscriber's ``flush()``
+                instead. A position is saved only up to the first unacknowledged message.
 
         Raises:
             ClientArgumentError: it is not from a group of a `Client`, or of a subscriber with
@@ -160,10 +160,37 @@ class TopicMessage(_Signed):
         raise _no_job("reject")
 
 
+class BoundMessage(TopicMessage):
+    """It refers to its subscriber; a copy in another process is a plain message."""
+
+    __slots__ = ("__weakref__",)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        values = self._content, self.header, self.late, self.attempt
+        return TopicMessage, values, [*values, self.topic, self.attributes, self.id, self.packed]
+
+
+class _Done:
+    """What a job's calls return.
+
+    Users of other libraries await these calls. An error for that would skip the rest of a handler
+    whose job is already acknowledged.
+    """
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from ()
+
+    def __bool__(self) -> bool:
+        return False  # as the None of earlier releases
+
+
+DONE: Final = _Done()
+
+
 def _no_job(where: str) -> ClientArgumentError:
     return ClientArgumentError(
         "this message is not acknowledged by itself",
         where=where,
-        hint='use Client.subscribe(topic, group=...) or Subscriber(group=..., ack="explicit"); '
-        "otherwise call the subscriber's ack()",
+        hint='subscribe with ack="explicit", or call the subscriber\'s ack(); '
+        "only a group has nak, in_progress and reject",
     )

@@ -148,6 +148,8 @@ class _Choice:
     """When each has last described itself, and how."""
     holds: dict[tuple[Service, int], tuple[float, int]] = field(default_factory=dict)
     """Until when each is no destination of a `RelayChoice.move`, and after how many in a row."""
+    outage_ms: int | None = None
+    """When the first failure since the last success was noted, Unix milliseconds."""
 
     def impaired(self, index: int) -> Impairments:
         return self.reports[index][1] if index in self.reports else {}
@@ -307,9 +309,15 @@ class RelayChoice(Generic[Client]):
                 choice.current[service] = new
                 choice.left.setdefault(service, (old, reason))
 
+    def note_outage(self, time_ms: int | None) -> int | None:
+        """Note that no relay serves at a time, or with None that one does; return since when."""
+        self._choice.outage_ms = time_ms and (self._choice.outage_ms or time_ms)
+        return self._choice.outage_ms
+
     def worked(self, relay: Client) -> None:
         """Note a success. Only the first after a move is logged, so an outage logs no round."""
         choice = self._choice
+        choice.outage_ms = None
         if (left := choice.left.get(self.service)) is not None and relay is self.current:
             choice.left = {service: each for service, each in choice.left.items() if each != left}
             if left[0] != self.index(relay):

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from luxrelay._model.groups import ERROR_CHARS_MAX
 from luxrelay._parsing.text import clean
 from luxrelay.bus import ContentId
 from luxrelay.client._core.activity import Receiving
-from luxrelay.client._core.message import TopicMessage
+from luxrelay.client._core.message import DONE, BoundMessage
 from luxrelay.client._wire.groups import JobDelivered
 from luxrelay.client.group import milliseconds
 
@@ -23,23 +23,6 @@ class Held:
     content_id: ContentId
     receiving: Receiving
     settled: bool = False
-
-
-class _Done:
-    """What a job's calls return.
-
-    Users of other libraries await these calls. An error for that would skip the rest of a handler
-    whose job is already acknowledged.
-    """
-
-    def __await__(self) -> Generator[Any, None, None]:
-        yield from ()
-
-    def __bool__(self) -> bool:
-        return False  # as the None of earlier releases
-
-
-DONE: Final = _Done()
 
 
 class _Settler(Protocol):
@@ -58,10 +41,10 @@ class _Settler(Protocol):
     async def ack(self) -> None: ...
 
 
-class Job(TopicMessage):
-    """Its methods may be called in any thread; a copy in another process is a plain message."""
+class Job(BoundMessage):
+    """Its methods may be called in any thread."""
 
-    __slots__ = ("__weakref__", "_held", "_member")
+    __slots__ = ("_held", "_member")
     _held: Held
     _member: _Settler
 
@@ -69,10 +52,6 @@ class Job(TopicMessage):
         """Name the delivery that it settles."""
         object.__setattr__(self, "_member", member)
         object.__setattr__(self, "_held", held)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        values = self._content, self.header, self.late, self.attempt
-        return TopicMessage, values, [*values, self.topic, self.attributes, self.id, self.packed]
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """See `TopicMessage.ack`."""

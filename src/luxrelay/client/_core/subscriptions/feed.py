@@ -18,7 +18,7 @@ from typing import NamedTuple, NoReturn, Protocol
 from luxrelay._model.events import Dropped, Live, Progress, Withheld
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
-from luxrelay.client._core.activity import Signal
+from luxrelay.client._core.activity import Outage, Signal
 from luxrelay.client._core.backoff import RETRY
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.owners.check import OwnerCheck
@@ -97,6 +97,16 @@ class StreamFeed:
         """From when to when the stream was last not read."""
         self._received = self.searches = 0
         """The connection's bytes at the last check, and the steps that are waiting for a relay."""
+        self.outage: Outage | None = None
+        self._reading_ms = self._delay_ms = 0
+        """The timestamp of the message that waits here, and the last one's age when it came."""
+        self._has_read = False
+
+    def lag_ms(self) -> int:
+        """Return the age of the oldest message that is not queued yet, as far as that shows."""
+        # Until the stream shows more, all since the saved position may be unread.
+        since_ms = self._reading_ms or (0 if self._has_read else self._reader.table.complete_ms)
+        return self._core.relay_time_ms() - since_ms if since_ms else self._delay_ms
 
     async def run(self, refill_s: float, spawn: Callable[[Job[object]], None]) -> NoReturn:
         """Read until cancelled; raise what no relay and no retry would change."""
@@ -133,6 +143,8 @@ class StreamFeed:
                 if not again.is_reconnecting or await self._has_resumed(again, relay):
                     await self._read(again, relay, stream)
         except FAULTS as fault:
+            since_ms = self.outage.since_ms if self.outage else self._runtime.wall_ms()
+            self.outage = Outage(since_ms, f"{self._relays.place(relay)}: {fault.what}")
             return again.failed(relay, fault)
         finally:
             reader.closed()
@@ -162,11 +174,13 @@ class StreamFeed:
         """Give the reader a stream's events, until it has set a cursor back."""
         reader, into = self._reader, self._into
         while True:
-            events = await stream.receive()
+            self._note_delay()
+            events, self.outage = await stream.receive(), None
             self._set_time()
             owners, arrived_at = reader.table.senders.owners, self._runtime.now()
             for received in events:
                 again.received(relay, received, self._opening.wanted)
+                self._note_arrival(received)
                 if into.is_full and self._opening.is_done:  # until then nobody makes room
                     await into.room()
                     self._set_time()
@@ -181,6 +195,17 @@ class StreamFeed:
                     await self._pause(self._drive(steps, request))
                 if reader.table.is_rewound:
                     return
+
+    def _note_arrival(self, event: StreamEvent) -> None:
+        if isinstance(event, Message) and not event.late:
+            self._reading_ms = event.header.timestamp
+        elif isinstance(event, Live | Progress):
+            self._reading_ms, self._delay_ms, self._has_read = 0, 0, True
+
+    def _note_delay(self) -> None:
+        if self._reading_ms:
+            self._delay_ms = self._reader.table.clock_ms - self._reading_ms
+            self._reading_ms, self._has_read = 0, True
 
     async def _settle(self, owners: OwnerCheck, message: Message, arrived_at: float) -> None:
         if owners.is_unsettled(message, arrived_at):

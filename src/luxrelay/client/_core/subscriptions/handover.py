@@ -27,18 +27,25 @@ class ThreadHandover:
         messages: The first is the one that the loop itself returns.
         receiving: The call that gets the first.
         log: Has no snapshot due.
+        number: With explicit acknowledgements, that of the first; nothing is saved here then.
 
     """
 
-    def __init__(self, messages: Sequence[Message], receiving: Receiving, log: PositionLog) -> None:
-        self._messages = messages
+    def __init__(
+        self,
+        messages: Sequence[Message],
+        receiving: Receiving,
+        log: PositionLog,
+        number: int | None,
+    ) -> None:
+        self._messages, self._number = messages, number or 0
         self._calls: SealableList[Receiving] = SealableList()
         self._calls.put(0, receiving)
-        self._appender, self._every = log.appender, log.save_every
+        self._appender, self._every = log.appender if number is None else None, log.save_every
         self._unwritten = tuple(log.unwritten)
 
-    def take(self, receiving: Receiving) -> Message | None:
-        """Save the previous message as handled and return the next; None if the loop has to."""
+    def take(self, receiving: Receiving) -> tuple[Message, int] | None:
+        """Save the previous message, and return the next with its number; None if the loop must."""
         index = self._calls.end()
         if index is None or index == len(self._messages) or self._call(index - 1).raised:
             return None
@@ -48,7 +55,8 @@ class ThreadHandover:
         due = (len(self._unwritten) + index) % every == 0
         if appender is not None and due and not appender.append(self._last(index, every)):
             return None
-        return self._messages[index] if self._calls.put(index, receiving) else None
+        taken = self._messages[index], self._number + index
+        return taken if self._calls.put(index, receiving) else None
 
     def take_back(self, log: PositionLog) -> tuple[Sequence[Message], Receiving]:
         """Return the claimed messages, all handled but the last, and the last one's call."""

@@ -7,6 +7,7 @@ Each `StreamFeed` reads a stream into one queue, and its `Reader` decides what g
 is asked for, at `ack`, or when its receiver leaves the block without an error. Its record is then
 appended to the `PositionLog`, so a killed process loses nothing and repeats its last message. The
 blocking form takes most messages from a `ThreadHandover`, in the caller's thread.
+*Explicit acknowledgements* put `PendingAcks` between the queue and the position.
 *Other changes* of the position wait in the same queue, behind the events that report them.
 *Lanes are retired* when the application has handled all up to a relay's `Progress` whose horizon is
 past their newest message. So the position follows what the relay stores, not all that it ever had.
@@ -27,10 +28,11 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeGuard, cast
+from weakref import WeakValueDictionary
 
 from luxrelay._model.events import Beyond, Live, Missed
 from luxrelay._model.topics import WATCHED_TOPICS_MAX
-from luxrelay.client._core.activity import Activity, Receiving
+from luxrelay.client._core.activity import LOG, Activity, Outage, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
 from luxrelay.client._core.message import TopicMessage
@@ -41,6 +43,7 @@ from luxrelay.client._core.reader.lanes import ReaderMemory
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client._core.subscriptions.acks import PendingAcks, PendingMessage
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
 from luxrelay.client._core.subscriptions.handover import ThreadHandover
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
@@ -61,13 +64,6 @@ if TYPE_CHECKING:
 
 _TOPICS_PER_STREAM: Final = 64
 """Unless the relay names another limit."""
-
-
-def _topic_message(message: Message, topics: Topics, network: str) -> TopicMessage:
-    payload = message.payload
-    assert payload is not None
-    topic, late = topics.of(message), message.late
-    return TopicMessage._of(payload, message.header, topic, network, late=late)  # noqa: SLF001
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
@@ -92,6 +88,7 @@ class ClientSubscription(Activity):
         on_event: Is given what is not a message.
         config: Limits.
         log: Returns the position file, given what takes a snapshot.
+        explicit: Only an acknowledgement moves the position past a message.
     """
 
     def __init__(
@@ -105,6 +102,7 @@ class ClientSubscription(Activity):
         on_event: Callable[[Event], None],
         config: SubscriberConfig,
         log: Callable[[Callable[[], dict[str, Any]]], PositionLog],
+        explicit: bool = False,
     ) -> None:
         super().__init__(core)
         self._core, self._topics, self._latest = core, topics, latest
@@ -132,6 +130,9 @@ class ClientSubscription(Activity):
         self._receiving = Receiving()
         """The call that took it."""
         self._handover: ThreadHandover | None = None
+        self.acks = PendingAcks(self.flush) if explicit else None
+        self.jobs: WeakValueDictionary[int, PendingMessage] = WeakValueDictionary()
+        """The messages with an ``ack`` of their own that the application still refers to."""
 
     def load(self) -> None:
         """Lock and read the position file, before anything is asked of a relay."""
@@ -161,6 +162,9 @@ class ClientSubscription(Activity):
             await owners.open(self._topics.names)
         self._is_open = True
         await self._log.compact()
+        self._core.readers.add(self)
+        if self.acks:
+            self.acks.wake = self._runtime.from_any_thread(self._release)
         self._spawn(self._log.sync_periodically)
         self._spawn(self._core.identify_all)
         self._spawn(partial(summarize, self._on_event, self._runtime))
@@ -191,6 +195,7 @@ class ClientSubscription(Activity):
         del error
         self.closed = True  # a task that waits for a message gets none while this one saves
         self._take_back()
+        self._release()
         # What follows the last message; without it the next run might report a loss.
         for event in self._queue if self._in_hand is None else ():
             if not isinstance(event, Reached | Passed | HandledLane | Live):
@@ -200,6 +205,8 @@ class ClientSubscription(Activity):
 
     async def stop(self) -> None:
         """End the streams and release the file."""
+        if self.acks:
+            self.acks.wake = partial(LOG.warning, "a message was acknowledged after closing")
         with self._files:
             await super().stop()
 
@@ -207,6 +214,18 @@ class ClientSubscription(Activity):
     def has_unsaved_message(self) -> bool:
         """Whether `handled` would move the position in the file."""
         return bool(self._log.name) and self._in_hand is not None and not self._receiving.raised
+
+    @property
+    def outage(self) -> Outage | None:
+        """The longest of any of its streams."""
+        return super().outage or min(filter(None, (x.outage for x in self._feeds)), default=None)
+
+    def lag_ms(self) -> int:
+        """Return the age of the oldest message that the application has not finished."""
+        self._take_back()
+        waiting, now_ms = (self._in_hand, *self._queue), self._core.relay_time_ms()
+        ages = (now_ms - each.header.timestamp for each in waiting if isinstance(each, Message))
+        return max([0, *ages, *(each.lag_ms() for each in self._feeds)])
 
     # The application's calls.
 
@@ -229,22 +248,45 @@ class ClientSubscription(Activity):
             # Half of the queue, so that the other half is read meanwhile.
             following = takewhile(_in_order, islice(self._queue, self._config.queue_max // 2))
             messages = [first, *cast("Iterable[Message]", following)]
-            self._handover = ThreadHandover(messages, receiving, self._log)
+            number = self.acks.count if self.acks else None
+            self._handover = ThreadHandover(messages, receiving, self._log, number)
 
     def take_here(self, receiving: Receiving) -> TopicMessage | None:
         """Take a message in an application thread; None if only the loop can."""
         handover = self._handover
-        message = None if handover is None else handover.take(receiving)
-        return (
-            None
-            if message is None
-            else _topic_message(message, self._topics, self._core.bound_network)
-        )
+        taken = None if handover is None else handover.take(receiving)
+        return None if taken is None else self._for_application(*taken)
+
+    def _for_application(self, message: Message, number: int) -> TopicMessage:
+        payload, kind = message.payload, PendingMessage if self.acks else TopicMessage
+        assert payload is not None
+        topic, network = self._topics.of(message), self._core.bound_network
+        made = kind._of(payload, message.header, topic, network, late=message.late)  # noqa: SLF001
+        if self.acks and isinstance(made, PendingMessage):
+            made.belongs_to(self.acks, number)
+            self.jobs[number] = made
+        return made
 
     async def ack(self) -> None:
-        """Count the last message as handled, and save the position durably."""
+        """Count all that was received as handled, and save the position durably."""
         self.handled()
+        if self.acks:
+            self.acks.acknowledge_all()
+        await self.flush()
+
+    async def flush(self) -> None:
+        """Save durably what is acknowledged."""
+        self._release()
         await self._log.sync()
+
+    def _release(self) -> None:
+        """Move the position past what is acknowledged."""
+        if self.acks:
+            self._take_back()
+            if self.acks.is_acknowledged(self.acks.count):  # so it has reached the application
+                self.handled()
+            for each in self.acks.release():
+                self._apply(each)
 
     def handled(self) -> None:
         """Count the last message as handled, if it has reached the application."""
@@ -257,7 +299,7 @@ class ClientSubscription(Activity):
             message = None
         self._in_hand = None
         if message is not None:
-            self._record(message)
+            (self.acks.add if self.acks else self._record)(message)
 
     # The feeds' calls.
 
@@ -303,7 +345,7 @@ class ClientSubscription(Activity):
         if handover is not None:
             (*handled, self._in_hand), self._receiving = handover.take_back(self._log)
             for message in handled:
-                self.position.handled(message)
+                (self.acks.add if self.acks else self.position.handled)(message)
                 self._dequeue()
 
     def _dequeue(self) -> None:
@@ -319,9 +361,11 @@ class ClientSubscription(Activity):
                 if not await self._await_event(until):
                     return None
                 continue
+            if self.acks:
+                self.acks.require_room()
             # An event leaves the queue only once it is recorded: the next one moves the position.
             if isinstance(event := self._queue[0], Message):
-                taken = _topic_message(event, self._topics, self._core.bound_network)
+                taken = self._for_application(event, self.acks.count if self.acks else 0)
                 self._receiving, self._in_hand = receiving, event
                 self._dequeue()
                 return taken
@@ -343,18 +387,23 @@ class ClientSubscription(Activity):
         if not message.late:
             self._log.add(message_record(message.header))
 
-    def _note(self, event: Queued) -> Event | None:
-        """Record an event that is no message; return it if ``on_event`` is to see it."""
+    def _apply(self, event: Queued) -> None:
         match event:
             case Reached():
                 self._reach(event)
-            case Passed(message):
+            case Passed(message) | (Message() as message):
                 self._record(message)
             case HandledLane(name, parent):
                 # Every feed has a lane whose topic was unknown, and only one reads it.
                 if parent is not None or self.position.lanes.get(name, event).parent is None:
                     self.position.set(event)
                     self._log.add(lane_record(event), at_once=True)
+
+    def _note(self, event: Queued) -> Event | None:
+        """Record an event that is no message; return it if ``on_event`` is to see it."""
+        match event:
+            case Reached() | Passed() | HandledLane():
+                (self.acks.add if self.acks and self.acks.holds_position else self._apply)(event)
             case Beyond():
                 return replace(event, file=self._log.name)
             case Missed(since_ms):

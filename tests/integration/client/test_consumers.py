@@ -1,0 +1,120 @@
+"""A subscriber that commits batches, and the status that a readiness probe reads."""
+
+import pickle
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+
+import anyio
+import pytest
+from ports import held_port
+
+from luxrelay import AsyncClient, Client, Subscriber, connect
+from luxrelay._relay.access.tokens import TokenFile
+from luxrelay.client import PublisherConfig
+from luxrelay.client._core.subscriptions import acks
+from luxrelay.errors import ClientArgumentError
+
+from .conftest import PATIENCE_S, ROOM, now_ms, numbered, started
+from .test_client import taken
+
+pytestmark = pytest.mark.slow
+
+
+def fill(relay, topic, count, **options):
+    with Client(relay, **options) as client:
+        for each in numbered(count):
+            client.send(topic, each)
+
+
+def after_a_kill(relay, file, **scope):
+    """Return the number of the first message that a run gets with the file as it is now."""
+    (copy := file.with_name("copy")).write_bytes(file.read_bytes())
+    with Subscriber(relay=relay, position=copy, **scope) as again:
+        return int(again.receive(PATIENCE_S).payload[1:])
+
+
+@pytest.mark.parametrize("kind", ["topic", "pattern"])
+def test_only_a_committed_batch_is_not_repeated(relay, topic, tmp_path, kind):
+    fill(relay, f"{topic}/a", 200)
+    file, scope = tmp_path / "position", {kind: f"{topic}/{'a' if kind == 'topic' else '*'}"}
+    with Subscriber(relay=relay, position=file, ack="explicit", **scope) as reader:
+        taken(reader, 100)
+        assert after_a_kill(relay, file, **scope) == 0
+        reader.ack()
+        taken(reader, 100)
+        assert reader.receive(0.1) is None
+        assert after_a_kill(relay, file, **scope) == 100
+    assert after_a_kill(relay, file, **scope) == 100
+
+
+def test_the_position_stops_before_the_first_unacknowledged_message(relay, topic, tmp_path):
+    fill(relay, topic, 41)
+    with Client(relay) as client, ThreadPoolExecutor(4) as pool:
+        reader = client.subscribe(topic, position=(file := tmp_path / "position"), ack="explicit")
+        slow = (batch := taken(reader, 40)).pop(7)
+        list(pool.map(lambda each: each.ack(), [*reversed(batch), batch[0]]))
+        reader.flush()
+        assert after_a_kill(relay, file, topic=topic) == 7
+        slow.ack(wait=True)
+        assert after_a_kill(relay, file, topic=topic) == 40
+    assert pickle.loads(pickle.dumps(slow)).payload == slow.payload  # noqa: S301
+
+
+def test_the_limit_of_unacknowledged_messages_loses_none(relay, topic, monkeypatch):
+    monkeypatch.setattr(acks, "UNACKNOWLEDGED_MAX", 3)
+    fill(relay, topic, 5)
+
+    async def read():
+        async with AsyncClient(relay) as client:
+            reader = client.subscribe(topic, ack="explicit")
+            batch = [await reader.receive(PATIENCE_S) for _ in range(3)]
+            with pytest.raises(ClientArgumentError, match="not acknowledged"):
+                await reader.receive(PATIENCE_S)
+            await reader.ack()
+            return [*batch, await reader.receive(PATIENCE_S)]
+
+    assert [each.payload for each in anyio.run(read)] == numbered(4)
+
+
+@pytest.mark.usefixtures("uncorrected_clock")
+def test_the_lag_is_the_age_of_the_oldest_unhandled_message(relay, topic, eventually):
+    fill(relay, topic, 2, config=PublisherConfig(clock_ms=lambda: now_ms() - 10_000))
+    with Client(relay) as client:
+        assert client.status(PATIENCE_S).lag_s is None
+        with client.subscribe(topic) as reader:
+            assert reader.status(PATIENCE_S).lag_s >= 10
+            taken(reader, 2)
+            assert client.status(PATIENCE_S).lag_s >= 10
+            reader.ack()
+            eventually(lambda: reader.status(PATIENCE_S).lag_s == 0)
+        assert (reader.status().connected, client.status(PATIENCE_S).connected) == (False, True)
+    assert client.status().reason == "it is not open"
+
+
+def test_an_outage_shows_with_its_beginning_until_it_ends(node, eventually):
+    relay = started(node, gossip={"carry": "open"})
+    with Client(relay) as idle, Client(relay) as client:
+        all_of = idle, client, client.subscribe(ROOM), client.subscribe(ROOM, group="workers")
+        assert all(each.status(PATIENCE_S).connected for each in all_of)
+        before = datetime.now(UTC).replace(microsecond=0)
+        node.process.send_signal(signal.SIGSTOP)
+        first = [each.status(0.1) for each in all_of]
+        node.kill()
+        assert all(not x.connected and x.reason and before <= x.disconnected_since for x in first)
+        assert [x.status().disconnected_since for x in all_of] == [
+            x.disconnected_since for x in first
+        ]
+        node.start()
+        eventually(lambda: all(each.status().connected for each in all_of))
+
+
+@pytest.mark.usefixtures("relay")
+def test_one_relay_that_takes_the_token_is_enough(module_node, eventually):
+    tokens = TokenFile(module_node.folder / "data", 10)
+    token, made = tokens.new("probe", ("read",), now_ms())
+    relays = connect([f"127.0.0.1:{held_port()}", module_node.sections["gateway"]["listen"]], token)
+    with Client(relays, lazy=True) as client:
+        assert client.status(PATIENCE_S).connected
+        tokens.revoke(made.id)
+        eventually(lambda: not client.status(PATIENCE_S).connected)
