@@ -740,7 +740,7 @@ class Client(BlockingForm[AsyncClient]):
             ciphertext=ciphertext,
             attributes=attributes,
         )
-        return self._call(call, topic, payload, timeout_s)
+        return self._call(call, topic, payload, timeout_s, publish_s=checked_timeout(timeout_s))
 
     def subscribe(
         self,

@@ -163,7 +163,7 @@ class Requester(BlockingForm[AsyncRequester]):
     ) -> Reply:
         """Return the reply to a request; see `AsyncRequester.request`."""
         call = partial(self._inner.request, ciphertext=ciphertext, attributes=attributes)
-        return self._call(call, payload, timeout_s)
+        return self._call(call, payload, timeout_s, publish_s=checked_timeout(timeout_s))
 
 
 async def request_async(

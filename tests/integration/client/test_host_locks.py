@@ -108,6 +108,8 @@ def test_a_call_ends_although_a_callback_waits_for_its_lock(relay, topic, monkey
             assert called.wait(PATIENCE_S)
             with pytest.raises(PublishError, match="thread is blocked"):
                 client.publish(topic, "blocked", timeout_s=0.1)
+            with pytest.raises(PublishError, match="thread is blocked"):
+                client.request(f"{topic}/asked", "blocked", 0.1)
         client.publish(topic, "free")
         subscriber.join()
     assert stored(relay, topic) == ["free"]

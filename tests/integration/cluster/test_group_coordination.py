@@ -2,7 +2,7 @@
 
 import signal
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 
 import pytest
@@ -91,6 +91,20 @@ class Jobs:
     def status(self, site):
         groups = self.relays[site].get("/v1/groups")["groups"]
         return next((x for x in groups if x["topic"] == self.topic), {})
+
+    @contextmanager
+    def explained(self, *workers):
+        """Add the group's state at each relay to a failure, and why workers were ended."""
+        try:
+            yield
+        except AssertionError as error:
+            for site, relay in enumerate(self.relays):
+                error.add_note(f"relay {site}: {self.status(site)}; health: {relay.health()}")
+            for worker in workers:
+                with suppress(Exception):  # to read what has come meanwhile
+                    worker.ask("watch")
+                error.add_note(f"ended streams of a worker: {worker.closed}")
+            raise
 
     def tokens(self, site):
         return TokenFile(self.relays[site].folder / "keys", 99)
@@ -188,10 +202,11 @@ def test_a_forwarded_member_has_the_rights_of_its_token(jobs, eventually):
 
     worker = jobs.worker(1, old, **settings).enter(window=2)
     held = worker.jobs(2)
-    worker.ask("refresh", token=new)
+    assert worker.ask("refresh", token=new)["type"] == "result"
     jobs.tokens(1).revoke(old_id)
     worker.report(reject=[held["renewed"]])
-    eventually(lambda: jobs.status(1)["deadLettered"] == 1)
+    with jobs.explained(first, worker):
+        eventually(lambda: jobs.status(1)["deadLettered"] == 1)
 
     jobs.tokens(1).revoke(new_id)  # that ends its connection, and so fails its job
     eventually(lambda: jobs.status(1)["blocked"] or jobs.status(1)["deadLettered"] > 1)

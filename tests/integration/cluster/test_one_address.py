@@ -1,6 +1,7 @@
 """Clients that reach three relays through one address."""
 
 import logging
+import math
 import socket
 from contextlib import closing
 from itertools import chain, cycle
@@ -10,7 +11,7 @@ from tests.history.links import RoundRobin
 from tests.history.relays import Cluster
 from tests.history.stored import stored_at
 
-from luxrelay import Client, connect
+from luxrelay import Client, Publisher, connect
 from luxrelay.bus import SigningKey
 from luxrelay.client import PublisherConfig
 
@@ -81,6 +82,18 @@ def test_a_client_keeps_a_cut_off_relay_until_it_reaches_a_healthy_one(cluster, 
             page = client.history(TOPIC)
             assert ([x.text for x in page], page.incomplete) == (["before", "elsewhere"], "")
     assert caplog.text.count("it hears none of its peers; continuing at") == 1
+
+
+def test_a_publisher_without_a_socket_leaves_a_cut_off_relay(cluster, eventually, monkeypatch):
+    monkeypatch.setattr("luxrelay.client._io.multiplexed_relay._SOCKETS_MIN", math.inf)
+    first, second, _ = cluster.relays
+    with start(cluster, silence_max_ms=3000) as balancer:
+        cut_off(cluster, 0)
+        balancer.send_to(first)
+        with Publisher(TOPIC, relay=connect(f"127.0.0.1:{balancer.port}", cluster.token)) as sender:
+            sender.publish("at the first relay")
+            balancer.send_to(second)
+            eventually(lambda: sender.publish("later") and stored_at(second, TOPIC), every_s=0.5)
 
 
 def test_a_new_client_gets_past_a_frozen_relay(cluster):

@@ -126,6 +126,20 @@ def await_progress(client):
     return client.events[1][-1]
 
 
+@SCOPES
+def test_a_stalled_subscriber_learns_of_a_lane_that_passed_the_horizon_unread(room, scope):
+    busy, passing = senders(2)
+    client = room.follow(**scope, progress=True, credit=4096)
+    for _ in range(3):
+        room.publish(busy, text="x" * 100_000)
+    client.payloads(1, 1)
+    room.publish(passing)
+    room.wait(10 * TTL_MS)
+    client.send(type="credit", stream=1, bytes=2**24)
+
+    client.wait(lambda: name(passing) in [each["namespaceId"] for each in client.of(1, "gap")])
+
+
 # Oldest first.
 
 

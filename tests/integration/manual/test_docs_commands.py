@@ -583,6 +583,23 @@ def test_how_to_read_history(terminal: Terminal, eventually: Callable[..., Any])
 
 
 @pytest.mark.long
+def test_how_to_run_a_consumer(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """Both programs; the probe is asked until it is ready."""
+    (batches, probe), port = blocks("docs/how-to/run-a-consumer.md", "python"), held_port()
+    (terminal.folder / "batches.py").write_text(batches)
+    (terminal.folder / "probe.py").write_text(probe.replace("8080", str(port)))
+    terminal.begin("luxrelay dev --port 0")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    terminal.type("luxrelay pub /shop/1/orders one two")
+    terminal.python("batches.py", output="batches")
+    terminal.python("probe.py", output="probe")
+    eventually(lambda: "committed" in (terminal.folder / "batches").read_text())
+    eventually(lambda: "two" in (terminal.folder / "probe").read_text())
+    ask = f"curl -si --noproxy 127.0.0.1 http://127.0.0.1:{port}/"
+    eventually(lambda: "200 OK" in terminal.type(ask))
+
+
+@pytest.mark.long
 def test_how_to_follow_many_topics(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """The program, and the commands that read what it has published."""
     page, line = "docs/how-to/follow-many-topics.md", "/fleet/1/truck-7"

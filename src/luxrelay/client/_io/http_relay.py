@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 import anyio
 
+from luxrelay._model.fitness import Service
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_pages import PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
@@ -56,6 +57,8 @@ class _FurtherCalls:
     is_possible: bool = False
     """This is the client's only address, and leads to a cluster."""
     due_at: float = -math.inf
+    healthy_until: float = -math.inf
+    """Until then, posts do not ask whether their relay is impaired."""
 
 
 def _is_impaired(error: ClientRefusedError | ReplicationError) -> bool:
@@ -131,6 +134,8 @@ class HttpRelay(HttpProbe):
         limits = await self._limits()
         if self._shared._stall is None and limits.cluster_size > 1:  # noqa: SLF001
             self._further.is_possible = True
+            if Service.PUBLISH not in limits.impaired:
+                self._further.healthy_until = self._runtime.now() + _FURTHER_PAUSE_S
         return limits
 
     async def _limits(self) -> Limits:
@@ -230,6 +235,8 @@ class HttpRelay(HttpProbe):
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
         """Post messages."""
+        if replicas is None:  # with them, the relay says that it is cut off
+            await self._leave_impaired()
         publish = partial(self._client.publish, messages)
         if replicas is not None:
             stall = self._shared._stall  # noqa: SLF001  nothing shows meanwhile that the relay lives
@@ -241,6 +248,15 @@ class HttpRelay(HttpProbe):
             )
         size_bytes = sum([each._size_bytes for each in messages])  # noqa: SLF001
         return await self._in_turn(partial(self._post, publish, size_bytes))
+
+    async def _leave_impaired(self) -> None:
+        """A relay that is cut off still stores posts, which no reader at another relay gets."""
+        further, now = self._further, self._runtime.now()
+        if further.is_possible and now >= further.healthy_until:
+            further.healthy_until = now + _FURTHER_PAUSE_S
+            with suppress(*FAULTS), self._runtime.timeout(_FURTHER_PAUSE_S):
+                if Service.PUBLISH in (await self._limits()).impaired:
+                    await self._elsewhere(self._limits, lambda x: Service.PUBLISH not in x.impaired)
 
     async def _post(self, publish: Job[list[Receipt]], size_bytes: int) -> list[Receipt]:
         """Measure the link by the answer, which is all that HTTP tells of an upload."""
