@@ -170,8 +170,8 @@ integration-long: setup  ## the tests marked long that need no Spark
 	$(PYTEST) -n $(WAITING_JOBS) --dist worksteal $(INTEGRATION) $(UNIT) tests/compat -m 'long and not spark' --ignore=$(SERVER_TESTS)
 
 .PHONY: web-servers
-web-servers: setup $(STAMPS)/uwsgi  ## Django and Flask log through the handler under gunicorn and uWSGI; needs a C compiler
-	LUXRELAY_UWSGI=$(CURDIR)/$(STAMPS)/uwsgi/bin/uwsgi $(PYTEST) -n $(JOBS) $(SERVER_TESTS)
+web-servers: setup $(STAMPS)/servers  ## the logging handler under gunicorn, uvicorn, uWSGI, Celery and RQ; needs a C compiler and redis-server
+	LUXRELAY_SERVERS=$(CURDIR)/$(STAMPS)/servers $(PYTEST) -n $(JOBS) $(SERVER_TESTS)
 
 .PHONY: mutants
 mutants: setup s3 npm  ## remove each defence; the test named for it must fail; SHARD=1/4 or SAMPLE=40 for some
@@ -396,10 +396,10 @@ $(STAMPS)/audit/bin/pip-audit:
 	$(PYTHON) -m venv $(STAMPS)/audit
 	$(STAMPS)/audit/bin/python -m pip install --quiet --disable-pip-version-check pip-audit==2.10.1
 
-# Not in the dev extra: it is compiled, which takes a minute.
-$(STAMPS)/uwsgi: | $(STAMPS)/packages
+# Not in the dev extra: uWSGI is compiled, which takes a minute.
+$(STAMPS)/servers: | $(STAMPS)/packages
 	rm -rf $@.new
-	$(PIP_INSTALL) --no-deps --target $@.new 'uwsgi==2.0.31'
+	$(PIP_INSTALL) --target $@.new 'uwsgi==2.0.31' 'celery>=5.5,<6' 'rq>=2.4,<3' 'uvicorn>=0.35,<1'
 	mv $@.new $@
 
 # The newest patch release of an older PySpark, for `make spark-versions`; about 500 MB each.

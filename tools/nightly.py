@@ -282,7 +282,7 @@ PARTS: dict[str, Part] = {
     ),
     "integration-long": Part("the tests marked long that need no Spark pass", "integration-long"),
     "web-servers": Part(
-        "no log record is lost uncounted under gunicorn and uWSGI; builds uWSGI, needs a compiler",
+        "no log record is lost under servers and job queues; needs a compiler and redis-server",
         "web-servers",
     ),
     "properties": Part(

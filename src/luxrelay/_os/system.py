@@ -92,6 +92,13 @@ class FileLock:
             return False
         return True
 
+    def release(self) -> None:
+        """Close it; the lock is free even if another thread forked while the file was opened."""
+        if HAS_FLOCK and self in _OPEN:
+            with suppress(OSError):
+                fcntl.flock(self._handle, fcntl.LOCK_UN)
+        self.close()
+
     def close(self) -> None:
         """Release the lock and close the file."""
         if self in _OPEN:

@@ -26,6 +26,7 @@ _SECTIONS: Final = {
         Command("request", "pubsub", "send a request and print its reply"),
         Command("topics", "_topics", "list a relay's topics with their counts and last activity"),
         Command("group", "group", "list and manage consumer groups; run a program on their jobs"),
+        Command("logs", "_logs", "list and ship the records that logging handlers have left"),
         Command("context", "context", "save relay addresses under names and choose one"),
         Command("doctor", "doctor", "check this installation or a relay, and suggest fixes"),
     ),

@@ -36,13 +36,19 @@ def configure(**more):
 """
 
 
-def page_blocks(language):
-    return re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(), re.DOTALL)
+def page_block(words):
+    """Return the page's first block of code that has the words."""
+    blocks = re.findall(r"```\w+\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    return next(each for each in blocks if words in each)
+
+
+def page_settings(folder):
+    return page_block("LOGGING = ").replace("/var/lib/shop", str(folder))
 
 
 def context_of(relay, folder):
     """Return an environment whose current context is the relay."""
-    own = {"XDG_CONFIG_HOME": str(folder / "config")}
+    own = {"XDG_CONFIG_HOME": str(folder / "config"), "XDG_STATE_HOME": str(folder / "state")}
     (token := folder / "token").touch(0o600)
     token.write_text(relay.token)
     add = [sys.executable, "-m", "luxrelay", "context", "add", "here", relay.url]
@@ -94,9 +100,8 @@ def pausable(node):
 
 
 def test_the_pages_program_loses_nothing_to_sigterm(relay, tmp_path):
-    settings, reader, at_sigterm = page_blocks("python")
     program = """
-        import logging.config, os, time
+        import logging.config, os, signal, time
         logging.config.dictConfig(LOGGING)
         for number in range(5000):
             logging.getLogger("audit").info("user %d logged in", number)
@@ -104,13 +109,45 @@ def test_the_pages_program_loses_nothing_to_sigterm(relay, tmp_path):
         time.sleep(600)
     """
     options = {"env": context_of(relay, tmp_path), "cwd": tmp_path, "capture_output": True}
-    patient = 'LOGGING["handlers"]["bus"]["wait_s"] = 120\n'
-    code = settings + patient + at_sigterm + textwrap.dedent(program)
+    code = page_settings(tmp_path) + textwrap.dedent(program)
     done = subprocess.run([sys.executable, "-c", code], check=False, **options)
-    assert (done.returncode, done.stderr) == (143, b"")
+    assert (done.returncode, done.stderr) == (-signal.SIGTERM, b"")
+    subprocess.run([sys.executable, "-m", *page_block("logs ship").split()], check=True, **options)
     assert texts_in(relay, TOPIC) == [f"user {number} logged in" for number in range(5000)]
+    reader = page_block("client.history")
     read = subprocess.run([sys.executable, "-c", reader], check=True, **options).stdout
     assert read.endswith(b"+00:00 INFO audit user 4999 logged in\n")
+
+
+def test_named_fields_and_the_host_become_attributes(audit, relay, topic):
+    class Broken:
+        def __str__(self):
+            raise RuntimeError
+
+    logger, handler = audit(topic, relay, fields=["user_id", "path"], host="web-1")
+    logger.info("a", extra={"user_id": 0, "path": "/\0\udc80", "password": "secret"})
+    logger.info("b", extra={"user_id": Broken(), "path": "€" * 9999})
+    logger.info("c", extra={"user_id": None})
+    handler.flush()
+    assert [dict(list(x.attributes.items())[3:]) for x in records_in(relay, topic)] == [
+        {"host": "web-1", "user_id": "0", "path": "/\\x00\\udc80"},
+        {"host": "web-1", "user_id": "<unprintable Broken>", "path": "€" * 341},
+        {"host": "web-1"},
+    ]
+
+
+def test_django_hides_the_token_of_each_relay(run, relay, topic):
+    program = """
+        import django.conf
+        django.conf.settings.configure()
+        from django.views.debug import SafeExceptionReporterFilter
+        options = {"relays": None, "token": {relay.url: relay.token}}
+        assert relay.token not in str(SafeExceptionReporterFilter().cleanse_setting("bus", options))
+        configure(**options)
+        logging.info("sent")
+    """
+    assert run(CONFIGURED + textwrap.dedent(program)) == ""
+    assert texts_in(relay, topic) == ["sent"]
 
 
 def test_a_record_keeps_its_level_logger_and_time(audit, relay, topic):
@@ -130,9 +167,20 @@ def test_a_record_keeps_its_level_logger_and_time(audit, relay, topic):
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"block_s": -1}, {"block_s": True}, {"wait_s": math.nan}, {"queue_bytes_max": "1"}]
+    "wrong",
+    [
+        {"block_s": -1},
+        {"block_s": True},
+        {"wait_s": math.nan},
+        {"queue_bytes_max": "1"},
+        {"fields": "user"},
+        {"fields": ["a=b"]},
+        {"fields": ["dropped"]},
+        {"host": 1},
+        {"token": {"127.0.0.1:1": "other"}},
+    ],
 )
-def test_a_wrong_limit_is_refused_at_once(relay, topic, wrong):
+def test_a_wrong_option_is_refused_at_once(relay, topic, wrong):
     with pytest.raises(ClientArgumentError, match=next(iter(wrong))):
         LogHandler(topic, relay, **wrong)
 
@@ -148,7 +196,7 @@ def test_a_full_queue_drops_and_publishes_how_many(audit, node, pausable, topic,
     found = records_in(pausable, topic)
     kept = [each.text for each in found if "dropped" not in each.attributes]
     assert kept == numbers(len(kept))
-    assert 10 < len(kept) < 50
+    assert len(kept) == 54  # of 92 or 93 bytes in the file
     assert sum(int(each.attributes.get("dropped", 0)) for each in found) == 3000 - len(kept)
 
 
@@ -164,7 +212,7 @@ def test_a_full_queue_blocks_if_asked_to(audit, node, pausable, topic):
     assert sorted(texts_in(pausable, topic)) == sorted(numbers(1000))
 
 
-def test_closing_counts_what_a_paused_relay_has_not_taken(audit, node, pausable, topic, capfd):
+def test_closing_leaves_the_queue_to_the_next_handler(audit, node, pausable, topic, capfd):
     logger, handler = audit(topic, pausable, queue_bytes_max=5000, wait_s=0.2)
     node.process.send_signal(signal.SIGSTOP)
     for text in numbers(100):
@@ -172,7 +220,11 @@ def test_closing_counts_what_a_paused_relay_has_not_taken(audit, node, pausable,
     handler.flush()
     assert "are still queued" in capfd.readouterr().err
     handler.close()
-    assert counted(capfd.readouterr().err) == (100, 0)
+    assert "luxrelay logs ship" in capfd.readouterr().err
+    node.process.send_signal(signal.SIGCONT)
+    audit(topic, pausable)[1].flush()
+    *kept, notice = records_in(pausable, topic)
+    assert [each.text for each in kept] == numbers(100 - int(notice.attributes["dropped"]))
 
 
 def test_refused_records_are_counted_in_the_topic_if_possible(audit, node, topic, capfd):
@@ -188,14 +240,33 @@ def test_refused_records_are_counted_in_the_topic_if_possible(audit, node, topic
     assert counted(capfd.readouterr().err) == (0, 0)
 
 
-def test_a_wrong_token_is_reported_without_a_flood(audit, relay, topic, capfd):
-    logger, handler = audit(topic, relay.url, "wrong")
+def test_a_wrong_token_fails_at_once_and_drops_nothing(audit, relay, topic, capfd):
+    logger, handler = audit(topic, relay.url, "wrong", wait_s=math.inf)
     for text in numbers(20):
         logger.info(text)
         handler.flush()
     handler.close()
-    errors = capfd.readouterr().err
-    assert (counted(errors), errors.count("\n"), errors.count("token") > 1) == ((20, 0), 2, True)
+    lines = capfd.readouterr().err.splitlines()
+    assert ["token" in each for each in lines] == [True] * 3
+    audit(topic, relay)[1].flush()
+    assert texts_in(relay, topic) == numbers(20)
+
+
+def test_a_second_configuration_does_not_wait_for_a_callback_that_logs(run, relay, topic):
+    program = """
+        import threading
+        configured = threading.Event()
+        def token():
+            configured.wait()
+            logging.getLogger("issuer").info("asked for a token")
+            return relay.token
+        for text in "01":
+            configure(relays=relay.url, token=token, wait_s=float("inf"))
+            logging.info(text)
+        configured.set()
+    """
+    assert run(CONFIGURED + textwrap.dedent(program)) == ""
+    assert texts_in(relay, topic) == numbers(2)
 
 
 def test_a_dropped_handler_stores_its_queue_and_ends_its_threads(relay, topic, eventually):
@@ -254,7 +325,7 @@ def test_it_outlasts_a_new_configuration_and_the_exit_hooks(run, relay, topic, f
         logging.info("2")
     """
     assert run(CONFIGURED + textwrap.dedent(program), first + late) == ""
-    assert sorted(texts_in(relay, topic)) == numbers(5)
+    assert texts_in(relay, topic) == numbers(5)
 
 
 @pytest.mark.parametrize("first", ["", GEVENT], ids=["threads", "gevent"])
@@ -278,7 +349,7 @@ def test_a_signal_handler_may_log_and_flush(run, relay, topic, first, busy):
     assert [each for each in texts_in(relay, topic) if each != "more"] == ["first", "last"]
 
 
-def test_children_store_their_own_records_however_they_end(run, relay, topic):
+def test_children_lose_no_record_however_they_end(run, relay, topic):
     program = """
         configure(key="key.pem")
         def work(name):
@@ -295,4 +366,4 @@ def test_children_store_their_own_records_however_they_end(run, relay, topic):
     """
     assert run(CONFIGURED + textwrap.dedent(program)) == ""
     expected = [f"{name}{number:02}" for name in "abcde" for number in range(20)]
-    assert sorted(texts_in(relay, topic)) == expected
+    assert texts_in(relay, topic) == expected

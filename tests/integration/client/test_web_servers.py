@@ -1,37 +1,42 @@
-"""The page on audit logs under real web servers, through reloads, a paused relay and SIGTERM."""
+"""The page on audit logs under real servers, with a reload, a paused relay, SIGKILL and SIGTERM."""
 
 import itertools
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 import urllib.request
-from collections import Counter
-from contextlib import contextmanager, suppress
+from collections import defaultdict
+from contextlib import contextmanager, nullcontext, suppress
 from http.client import HTTPException
+from pathlib import Path
 
 import pytest
 from ports import held_port
 
 from .conftest import PATIENCE_S, started
-from .test_log_handler import TOPIC, context_of, counted, page_blocks, records_in
+from .test_log_handler import TOPIC, context_of, page_block, page_settings, texts_in
+from .test_log_spool import assert_one_sequence
 
 pytestmark = pytest.mark.slow
-UWSGI = os.environ.get("LUXRELAY_UWSGI")
+INSTALLED = os.environ.get("LUXRELAY_SERVERS", "")
+"""The folder with the servers that `make web-servers` installs."""
 RECORDS = 5
 COMMON = f"""
 import logging, logging.config, os
-LOGGING["handlers"]["bus"] |= dict(queue_bytes_max=20_000, wait_s=1)
+LOGGING["handlers"]["bus"]["wait_s"] = 1
 audit = logging.getLogger("audit")
 
 def work(name):
+    name += "-" + os.urandom(8).hex()  # a queue may run a job twice
     for number in range({RECORDS}):
         audit.info("%s %d", name, number)
     with open("logged", "a") as file:
         file.write(name + "\\n")
-    return str(os.getpid())
+    return os.getpid()
 """
 APPLICATIONS = {
     "django": """
@@ -44,34 +49,59 @@ application = django.core.wsgi.get_wsgi_application()
 import flask
 logging.config.dictConfig(LOGGING)
 application = flask.Flask("shop")
-application.route("/<name>")(work)
+application.route("/<name>")(lambda name: str(work(name)))
+""",
+    "fastapi": page_block("FastAPI()") + 'app.get("/{name}")(work)\n',
+    "celery": """
+import celery
+logging.config.dictConfig(LOGGING)
+app = celery.Celery("shop", broker=os.environ["BROKER"])
+enqueue = app.task(work).delay
+""",
+    "rq": """
+import redis, rq
+logging.config.dictConfig(LOGGING)
+queue = rq.Queue(connection=redis.from_url(os.environ["BROKER"]))
+enqueue = lambda name: queue.enqueue(work, name)
 """,
 }
-AT_IMPORT = 'work(f"import-{os.getpid()}-{os.urandom(4).hex()}")\n'
+AT_IMPORT = 'work("import")\n'
 """A server that preloads the application then forks after the handler's first records."""
-GUNICORN = "-m gunicorn --no-control-socket -w 2 -t 120 --graceful-timeout 120 shop:application"
-SERVERS = {
-    "sync": "",
-    "sync-preload": "--preload",
-    "threads": "--threads 4",
-    "threads-preload": "--threads 4 --preload",
-    "gevent": "-k gevent",
-    "gevent-preload": "-k gevent --preload",
-    "uwsgi": "",
-    "uwsgi-preload": "",
-    "uwsgi-threads": "--threads 4",
+GUNICORN = "-m gunicorn --no-control-socket -w 2 -t 120 -b 127.0.0.1:{port} shop:application"
+UWSGI = "--master --die-on-term -p 2 --module shop -L --http-socket 127.0.0.1:{port}"
+UVICORN = "-m uvicorn shop:app --no-access-log --host 127.0.0.1 --port {port}"
+RQ = "-m rq.cli worker --url redis://127.0.0.1:{port}"
+WSGI_SERVERS = {
+    "sync": GUNICORN,
+    "sync-preload": f"{GUNICORN} --preload",
+    "threads": f"{GUNICORN} --threads 4",
+    "threads-preload": f"{GUNICORN} --threads 4 --preload",
+    "gevent": f"{GUNICORN} -k gevent",
+    "gevent-preload": f"{GUNICORN} -k gevent --preload",
+    "uwsgi": f"{UWSGI} --lazy-apps",
+    "uwsgi-preload": UWSGI,
+    "uwsgi-threads": f"{UWSGI} --threads 4",
 }
+OTHER_SERVERS = {
+    ("uvicorn", "fastapi"): UVICORN,
+    ("uvicorn-workers", "fastapi"): f"{UVICORN} --workers 2 --timeout-worker-healthcheck 120",
+    ("prefork", "celery"): "-m celery -A shop worker -c 2 --max-tasks-per-child 5 --without-mingle",
+    ("forking", "rq"): RQ,
+    ("forking-preload", "rq"): f"{RQ} --config preload",
+}
+COMMANDS = {(x, y): WSGI_SERVERS[x] for x in WSGI_SERVERS for y in ("django", "flask")}
+COMMANDS |= OTHER_SERVERS
 SHORT = {("gevent", "django"), ("sync-preload", "flask")}
-HARM = r"SIG(SEGV|ABRT|KILL)|Fatal|TIMEOUT|Traceback|NO MERCY|DAMN|Segmentation"
+HARM = r"SIG(SEGV|ABRT|KILL)|Fatal|TIMEOUT|Traceback|NO MERCY|DAMN|Segmentation|dropp"
 
 
-def command(server, address):
-    if not server.startswith("uwsgi"):
-        return [sys.executable, *GUNICORN.split(), "-b", address, *SERVERS[server].split()]
-    if UWSGI is None:
-        pytest.skip("make web-servers builds uWSGI")
-    own = f"--ini uwsgi.ini -p 2 --module shop --disable-logging {SERVERS[server]}"
-    return [UWSGI, *own.split(), "--http-socket", address, "--virtualenv", sys.prefix]
+def command(server, framework, port):
+    words = COMMANDS[server, framework].format(port=port).split()
+    if "gunicorn" not in words and not INSTALLED:
+        pytest.skip("make web-servers installs this server")
+    if server.startswith("uwsgi"):
+        return [f"{INSTALLED}/bin/uwsgi", *words, "--virtualenv", sys.prefix]
+    return [sys.executable, *words]
 
 
 class Visitors:
@@ -111,12 +141,46 @@ class Visitors:
                 each.join()
 
 
-def write_application(folder, server, framework):
-    settings = page_blocks("python")[0]
-    (folder / "shop.py").write_text(settings + COMMON + APPLICATIONS[framework] + AT_IMPORT)
-    (options,) = page_blocks("ini")
-    lazy = "lazy-apps = true\n" if server == "uwsgi-preload" else ""
-    (folder / "uwsgi.ini").write_text(options.replace(lazy, ""))
+def kill_session(process):
+    """Kill a process with its descendants; RQ gives each job a process group of its own."""
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    for each in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if os.getsid(int(each.name)) == process.pid:
+                os.kill(int(each.name), signal.SIGKILL)
+    process.wait()
+
+
+@pytest.fixture
+def launch(tmp_path):
+    """Start a program in the test's folder; its output goes to the file ``log``."""
+    processes = []
+
+    def launched(words, env):
+        with (tmp_path / "log").open("ab") as file:
+            options = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file, "cwd": tmp_path}
+            processes.append(subprocess.Popen(words, env=env, start_new_session=True, **options))
+        return processes[-1]
+
+    yield launched
+    for each in processes:
+        kill_session(each)
+
+
+def start_broker(launch, env, port, eventually):
+    """Start Redis, and a program that keeps giving it jobs."""
+    if not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    launch(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""], env)
+    ping = [sys.executable, "-c", f"import redis; redis.Redis('127.0.0.1', {port}).ping()"]
+    eventually(
+        lambda: not subprocess.run(ping, env=env, capture_output=True, check=False).returncode
+    )
+    feed = (
+        "import logging, shop, time; logging.shutdown()\nwhile shop.enqueue('job'): time.sleep(0.1)"
+    )
+    launch([sys.executable, "-c", feed], env)
 
 
 def has_ended(pid):
@@ -127,65 +191,64 @@ def has_ended(pid):
     return False
 
 
+def reload(process, visitors, eventually):
+    """Wait for both workers: gunicorn loses a signal for one that is still starting."""
+    eventually(lambda: len(set(visitors.workers)) == 2)
+    old = set(visitors.workers)
+    process.send_signal(signal.SIGHUP)
+    eventually(lambda: all(map(has_ended, old)) and len(set(visitors.workers) - old) == 2)
+
+
 @pytest.mark.parametrize(
     ("server", "framework"),
-    [
-        pytest.param(*each, marks=[] if each in SHORT else pytest.mark.long)
-        for each in itertools.product(SERVERS, APPLICATIONS)
-    ],
+    [pytest.param(*each, marks=[] if each in SHORT else pytest.mark.long) for each in COMMANDS],
 )
-def test_every_record_is_stored_once_or_counted(node, tmp_path, eventually, server, framework):
-    words = command(server, address := f"127.0.0.1:{held_port()}")
-    relay, visitors = started(node, gossip={"carry": "open"}), Visitors(address)
-    write_application(tmp_path, server, framework)
+def test_every_record_is_stored_once(node, tmp_path, eventually, launch, *, server, framework):
+    words = command(server, framework, port := held_port())
+    relay, visitors = started(node, gossip={"carry": "open"}), Visitors(f"127.0.0.1:{port}")
+    (tmp_path / "settings.py").write_text(page_settings(tmp_path))
+    code = "from settings import LOGGING" + COMMON + APPLICATIONS[framework] + AT_IMPORT
+    (tmp_path / "shop.py").write_text(code)
+    (tmp_path / "preload.py").write_text("import shop")
+    (logged := tmp_path / "logged").touch()
+    env = context_of(relay, tmp_path) | {"BROKER": f"redis://127.0.0.1:{port}"}
+    env |= {"PYTHONPATH": INSTALLED} if INSTALLED else {}
+    if has_broker := framework in {"celery", "rq"}:
+        start_broker(launch, env, port, eventually)
 
-    def serves(count):
-        goal = len(visitors.workers) + count
-        eventually(lambda: len(visitors.workers) >= goal)
+    def serves():
+        goal = len(logged.read_text().split()) + (10 if has_broker else 60)
+        eventually(lambda: len(logged.read_text().split()) >= goal)
 
-    def has_booted(old):
-        """Wait for both workers: gunicorn loses a signal for one that is still starting."""
-        eventually(lambda: len(set(visitors.workers) - old) == 2)
+    def ships_without_help():
+        wanted = {f"{name} {RECORDS - 1}" for name in logged.read_text().split()}
+        eventually(lambda: wanted <= set(texts_in(relay, TOPIC)))
 
-    def reload():
-        old = set(visitors.workers)
-        web.send_signal(signal.SIGHUP)
-        eventually(lambda: all(map(has_ended, old)))
-        has_booted(old)
-
-    with (log := tmp_path / "log").open("ab") as file:
-        options = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file, "cwd": tmp_path}
-        web = subprocess.Popen(
-            words, env=context_of(relay, tmp_path), start_new_session=True, **options
-        )
-    try:
-        first = eventually(visitors.visit)
-        eventually(lambda: f"{first} 0" in [each.text for each in records_in(relay, TOPIC)])
-        with visitors.crowd():
-            has_booted(set())
-            reload()
-            node.process.send_signal(signal.SIGSTOP)
-            serves(100)  # more than the queues take
-            reload()
-            serves(100)
+    with nullcontext() if has_broker else visitors.crowd():
+        process = launch(words, env)
+        serves()
+        ships_without_help()
+        node.process.send_signal(signal.SIGSTOP)
+        try:
+            serves()
+            if server in WSGI_SERVERS:
+                reload(process, visitors, eventually)
+            kill_session(process)
+            earlier, process = set(visitors.workers), launch(words, env)
+            serves()
+        finally:
             node.process.send_signal(signal.SIGCONT)
-            eventually(lambda: any("dropped" in x.attributes for x in records_in(relay, TOPIC)))
-            serves(20)
-            web.terminate()
-            assert web.wait(PATIENCE_S) == 0
-    finally:
-        node.process.send_signal(signal.SIGCONT)
-        with suppress(ProcessLookupError):
-            os.killpg(web.pid, signal.SIGKILL)
-        web.wait()
+        ships_without_help()
+        eventually(lambda: server not in WSGI_SERVERS or len(set(visitors.workers) - earlier) >= 2)
+        process.terminate()
+        assert process.wait(PATIENCE_S) in {0, -signal.SIGTERM}
+    assert launch([sys.executable, "-m", "luxrelay", "logs", "ship"], env).wait(PATIENCE_S) == 0
 
-    assert not re.search(HARM, log.read_text()), log.read_text()
-    names, found = (tmp_path / "logged").read_text().split(), records_in(relay, TOPIC)
-    logged = Counter(f"{name} {number}" for name in names for number in range(RECORDS))
-    stored = Counter(each.text for each in found if "dropped" not in each.attributes)
-    published = sum(int(each.attributes.get("dropped", 0)) for each in found)
-    reported, doubtful = counted(log.read_text())
-    print(f"{logged.total()=} {stored.total()=} {published=} {reported=} {doubtful=}")
-    assert stored <= logged
-    assert reported
-    assert 0 <= stored.total() + published + reported - logged.total() <= doubtful, log.read_text()
+    assert not re.search(HARM, output := (tmp_path / "log").read_text()), output
+    stored = defaultdict(list)
+    for name, number in map(str.split, texts_in(relay, TOPIC)):
+        stored[name].append(int(number))
+    assert all(len(stored[name]) == RECORDS for name in logged.read_text().split())
+    assert all(each == list(range(len(each))) for each in stored.values())  # killed ones too
+    assert_one_sequence(relay, TOPIC)
+    assert not list(tmp_path.rglob("*.records"))

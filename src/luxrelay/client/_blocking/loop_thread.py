@@ -89,7 +89,8 @@ for _logger in map(logging.getLogger, ("luxrelay.client", "luxrelay.channel", "a
 
 
 @cache
-def _import_for_loop() -> None:
+def import_for_loop() -> None:
+    """Import what a loop will need."""
     for name in _USED_BY_LOOP:
         with suppress(ImportError):  # anyio may rename its backend
             import_module(name)
@@ -137,7 +138,7 @@ class LoopThread:
     """A running asyncio loop, until `stop`; its two threads run in copies of ``context``."""
 
     def __init__(self, context: Context | None = None) -> None:
-        _import_for_loop()
+        import_for_loop()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping = AsyncioFlag()
         self._records: deque[logging.LogRecord] = deque(maxlen=_RECORDS_MAX)

@@ -130,6 +130,11 @@ class PublishLane(Activity):
         )
 
     @property
+    def courier(self) -> Courier:
+        """For a caller that keeps the lane's record itself, and handles its failed messages."""
+        return self._courier
+
+    @property
     def trouble(self) -> str:
         """Why the last attempt stored nothing, if it has ended."""
         return self._courier.trouble
@@ -309,11 +314,12 @@ class PublishLane(Activity):
         """Move what is in the sender's intake to the backlogs of its lanes."""
         if (intake := self._sender.intake) is not None:
             for lane, payloads in intake.collect(seal=seal).items():
-                lane._take(payloads)  # noqa: SLF001
+                lane.take(payloads)
             if seal:
                 self._sender.intake = None
 
-    def _take(self, payloads: list[bytes | Row]) -> None:
+    def take(self, payloads: list[bytes | Row]) -> None:
+        """Queue payloads whose number and size the caller has limited."""
         for kind, items in groupby(payloads, type):
             if kind is tuple:
                 self._add_records(cast("list[Row]", list(items)))

@@ -22,7 +22,8 @@ def encode_state(next_seq: int, messages: Iterable[QueuedMessage]) -> dict[str, 
     signed, unsigned = [], []
     for each in messages:
         payload = b64encode(each.payload).decode()
-        if each.recorded or each.outcome == "refused":  # its sequence went to another
+        # It has no sequence yet, or its sequence went to another.
+        if not each.header or each.recorded or each.outcome == "refused":
             text = _KZG * each.kzg + payload
             unsigned.append([text, _saved(each.ciphertext)] if each.ciphertext else text)
         else:

@@ -1,0 +1,119 @@
+"""`SpoolBatch`: the records that are under way, written ahead as they were signed.
+
+The file has the lane's messages, as a publisher's state file does, and also the positions at which
+their records end. Whoever has the turn next sends the same bytes again, which a relay stores once,
+and then marks those positions. The client's outbox cannot do this: the messages and the positions
+have to be saved in one step.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from luxrelay._os.files import DISK, move_whole, read_bounded
+from luxrelay._parsing.text import parse_json
+from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.saved import decode_state, encode_state
+from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._logs.reports import report
+from luxrelay.client._logs.segment import SEGMENT_NAME, SegmentPosition
+from luxrelay.client._logs.spool import Positions, write_private
+from luxrelay.client._state.recorder import Recorder
+from luxrelay.client._state.state_file import STATE_BYTES_MAX
+
+_FILE: Final = "batch.json"
+_DRAFT: Final = "batch.new"
+
+
+@dataclass(slots=True, eq=False)
+class SpoolBatch:
+    """Records from segments, which end at ``ends``, or from the writer's memory."""
+
+    folder: Path
+    ends: Positions = field(default_factory=dict)
+    memory_size: int = 0
+    state: dict[str, Any] | None = None
+    """The lane's messages; None until they are first saved."""
+    is_private: bool = False
+    """Only this process knows the state, so no other may have the turn."""
+
+    @classmethod
+    def left_in(cls, folder: Path) -> SpoolBatch | None:
+        """Return the batch of an earlier turn, if there is one; raises OSError."""
+        try:
+            state = parse_json(read_bounded(folder / _FILE, STATE_BYTES_MAX))
+            decode_state(state, 1)
+            ends = {
+                name: SegmentPosition(*map(int, end))
+                for name, end in state["ends"].items()
+                if SEGMENT_NAME.fullmatch(name)
+            }
+        except FileNotFoundError:
+            return None
+        except (ValueError, KeyError, TypeError, AttributeError):
+            report(f"{folder / _FILE} is damaged: its log records may be stored twice")
+            (folder / _FILE).unlink()
+            return None
+        return cls(folder, ends, state=state)
+
+    def save(self, state: dict[str, Any], *, durably: bool) -> None:
+        """Write it ahead. On a full disk it leaves all the same, since that frees space."""
+        if state == self.state and not self.is_private:
+            return
+        self.state, self.is_private = state, True
+        if self.ends:
+            with suppress(OSError):
+                data = json.dumps(state | {"ends": self.ends}).encode()
+                write_private(self.folder / _DRAFT, data)
+                (move_whole if durably else DISK.rename)(self.folder / _DRAFT, self.folder / _FILE)
+                self.is_private = False
+
+    def delete(self) -> None:
+        """Remove its files, once its positions are marked."""
+        for name in (_FILE, _DRAFT) if self.ends else ():
+            with suppress(OSError):
+                (self.folder / name).unlink()
+
+
+class BatchRecorder(Recorder):
+    """Has a lane write ahead to a `SpoolBatch`, in place of a state file or an outbox."""
+
+    def __init__(self, backlog: PublishBacklog, *, durably: bool) -> None:
+        super().__init__(backlog)
+        self._durably, self._is_open, self.has_files = durably, False, True
+        self.batch: SpoolBatch | None = None
+
+    def open(self, network: NetworkIdentity) -> None:
+        """Continue the sequence of a restored batch, unless it was signed for something else."""
+        self._network, self._is_open, backlog = network, True, self._backlog
+        if self.batch is None or (state := self.batch.state) is None:
+            return
+        is_own = state.get("lane") == backlog.signer.namespace_id.hex()
+        if is_own and not network.differs(NetworkIdentity.of(state)):
+            following = (each.seq + 1 for each in backlog.signed)
+            backlog.signer.next_seq = max([int(state["nextSeq"]), *following])
+        else:
+            backlog.unsign()
+            backlog.signer.next_seq = 1
+
+    async def remember(self, network: NetworkIdentity, *, record: bool) -> None:
+        """Keep the last sequence, but open no outbox."""
+        del record
+        await super().remember(network, record=False)
+
+    def knows_last_run(self) -> bool:
+        """Return whether there is a mark; what was signed beyond it is in the batch."""
+        return bool(self.remembered())
+
+    async def record(self) -> None:
+        """Save all messages that are not stored, also those that are yet to be signed."""
+        batch, backlog = self.batch, self._backlog
+        # Until a relay has answered, nothing is signed, and the segments still have the records.
+        if batch is not None and (self._is_open or (batch.state is None and not batch.ends)):
+            state = encode_state(backlog.spent + 1, backlog.unfinished())
+            state |= self._network.to_json() | {"lane": backlog.signer.namespace_id.hex()}
+            batch.save(state, durably=self._durably)

@@ -1,0 +1,149 @@
+"""What a fork, a normal exit and ``dictConfig`` mean for the queues of a process.
+
+No record in a spool depends on any of this. It only decides how soon records are shipped.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from luxrelay.client._blocking.process_exit import ExitHooks
+from luxrelay.client._blocking.threads import patching_gevent
+from luxrelay.client._logs.queue import LogQueue
+from luxrelay.client._logs.reports import SHIPPING
+
+SHORT_WAIT_S: Final = 1.0
+"""The wait of an exit that has already waited in vain, or that has no records of its own."""
+OPEN_HANDLERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+
+
+class LoggingProcess:
+    """The queues of one process; a fork copies no thread, so a child has its own."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.queues: dict[LogQueue, None] = {}
+        self.is_exiting = self._has_forked = self._gave_up = False
+        self._hooks: ExitHooks | None = None
+        self._uwsgi: Any = sys.modules.get("uwsgi")
+
+    @property
+    def is_uwsgi_master(self) -> bool:
+        """Whether it forks without telling Python, and so may keep neither a thread nor a lock.
+
+        A worker would wait for ever for the GIL, if a thread had it just then.
+        """
+        uwsgi = self._uwsgi
+        return hasattr(uwsgi, "worker_id") and not uwsgi.worker_id() and not uwsgi.mule_id()
+
+    def add(self, queue: LogQueue) -> None:
+        """Have a queue flushed at a normal exit."""
+        for each in [x for x in list(self.queues) if x.ended]:
+            self.queues.pop(each, None)
+        self.queues[queue] = None
+        if self._hooks is None:  # for a child of multiprocessing, which runs no atexit hooks
+            self._hooks = ExitHooks(lambda: None, forked=False)
+            self._hooks.flush_at_exit(self._close_queues)
+
+    def wait_s(self, queue: LogQueue) -> float:
+        """Return how long to wait for a queue now."""
+        is_own = queue.has_logged or self._has_forked
+        is_short = self.is_exiting and (self._gave_up or not is_own)
+        return min(queue.wait_s, SHORT_WAIT_S) if is_short else queue.wait_s
+
+    def note_wait(self, *, in_time: bool) -> None:
+        """Note how a wait has ended: an exit waits in vain only once."""
+        self._gave_up |= self.is_exiting and not in_time
+
+    def exit(self) -> None:
+        """Flush and close all queues."""
+        self.is_exiting = True
+        OPEN_HANDLERS.clear()
+        self._close_queues()
+
+    def _close_queues(self) -> None:
+        for queue in reversed(list(self.queues)):
+            self.note_wait(in_time=queue.close(self.wait_s(queue)))
+
+    def watch_children(self) -> None:
+        """Ship what forked children leave: a job may end before it has connected."""
+        if self.pid == os.getpid() and not (self.is_exiting or self.is_uwsgi_master):
+            self._has_forked = True
+            for handler in list(OPEN_HANDLERS):
+                handler._queue(self).start()  # noqa: SLF001
+
+
+_PROCESSES: Final[dict[int, LoggingProcess]] = {}
+"""Also those of the ancestors: collecting their event loops would unregister their sockets."""
+_REPLACED: Final[list[LoggingProcess]] = []
+
+
+def this_process() -> LoggingProcess:
+    """Return the state of the calling process."""
+    return _PROCESSES.get(pid := os.getpid()) or _PROCESSES.setdefault(pid, LoggingProcess())
+
+
+def _after_fork_in_child() -> None:
+    if (ancestor := _PROCESSES.pop(os.getpid(), None)) is not None:  # its id is used again
+        _REPLACED.append(ancestor)
+
+
+def _after_fork_in_parent() -> None:
+    if OPEN_HANDLERS and not SHIPPING.get():
+        if (gevent := patching_gevent()) is None:
+            this_process().watch_children()
+        else:  # its hub must not run before it has noted the child
+            gevent.spawn(this_process().watch_children)
+
+
+class _ExitHook:
+    """Runs as an exit hook, and again after the last one, when `atexit` releases its callbacks.
+
+    The application's hooks may run after this one and log, and a log call must not wait.
+    """
+
+    _again: Callable[[], None] | None = None
+
+    def __call__(self) -> None:
+        this_process().exit()
+        self._again = lambda: this_process().exit()
+
+    def __del__(self) -> None:
+        if self._again is not None:
+            self._again()
+
+
+atexit.register(_ExitHook())
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+
+
+def is_configuring() -> bool:
+    """Return whether this thread has the lock of `logging`, as it does within ``dictConfig``.
+
+    A token's callback needs that lock as soon as it uses a logger, as requests and boto3 do.
+    """
+    is_owned = getattr(getattr(logging, "_lock", None), "_is_owned", None)
+    return bool(is_owned and is_owned())
+
+
+@contextmanager
+def logging_unlocked() -> Iterator[None]:
+    """Let other threads use `logging` during a wait, as `threading.Condition` would."""
+    lock: Any = getattr(logging, "_lock", None)
+    depth = 0
+    try:
+        while is_configuring():
+            lock.release()
+            depth += 1
+        yield
+    finally:
+        for _ in range(depth):
+            lock.acquire()

@@ -1,0 +1,345 @@
+"""`LogQueue`: the writer and the shipper of one handler in one process, and those who wait.
+
+Theory of operation
+-------------------
+*A log call writes to a file*, and waits for nothing else unless the queue is full.
+*The task competes for the turn* after its process has logged, while somebody waits, and when
+records have lain in the spool for `_WATCH_S`. It keeps the turn until none has come for
+`_LINGER_S`, so a busy machine has one connection and full packs.
+*Waiting is polling*, because it may be another process that ships.
+*The task takes no lock*: a signal handler may flush from any line of a log call.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from typing import Final
+
+import anyio
+
+from luxrelay.bus._pack import Row
+from luxrelay.client._blocking.loop_thread import LoopThread
+from luxrelay.client._blocking.threads import ThreadWakeup
+from luxrelay.client._io.flags import AsyncioFlag
+from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.client._logs.records import dropped_in
+from luxrelay.client._logs.reports import SHIPPING, ThrottledReport, report
+from luxrelay.client._logs.shipper import LogRoute, LogShipper
+from luxrelay.client._logs.spool import LogSpool, Positions, write_private
+from luxrelay.client._logs.writer import SpoolWriter
+
+_POLL_S: Final = 0.05
+_FOLLOW_S: Final = 0.25
+"""Time between two attempts to get the turn while nobody waits."""
+_WATCH_S: Final = 1.0
+_LINGER_S: Final = 1.0
+_RETRY_S: Final = 2.0
+_SILENT_S: Final = 300.0
+"""Time after which a process says that it gets no turn, and that nothing is stored."""
+_RELEASE_S: Final = 5.0
+"""Time in which the task ends after it was told to."""
+_COUNTED_MAX: Final = 10_000
+_CATCH_UP_S: Final = 2.0
+_CATCH_UP_PAUSES: Final = 5
+"""After a new handler has waited in vain, others do not wait for so many times as long."""
+
+
+class LogQueue:
+    """Takes records at once, and ships from `start` to `close`; see `LogHandler` for the limits."""
+
+    def __init__(self, route: LogRoute, spool: LogSpool, bytes_max: int, wait_s: float) -> None:
+        self.spool, self.wait_s, self._topic = spool, wait_s, route.destination.topic
+        self.writer = SpoolWriter(spool, route.destination, bytes_max)
+        self.shipper = LogShipper(route, spool, self.writer)
+        self.on_end: Callable[[], object] = lambda: None
+        self.has_logged = self.ended = False
+        self._thread: LoopThread | None = None
+        self._starts = [-math.inf]
+        """When the threads may be started; empty once a caller has taken that on."""
+        self._start_error = ""
+        self._report_start, self._report_wait = ThrottledReport(), ThrottledReport()
+        self._waiters: set[ThreadWakeup] = set()
+        self._woken, self._stopped = AsyncioFlag(), AsyncioFlag()
+        self._logged = self._is_idle = False
+        self._finishing: Callable[[], bool] | None = None
+        self._blocked_at = self._changed_at = -math.inf
+        self._stamp = spool.progress_stamp()
+
+    # The application's calls.
+
+    def start(self) -> None:
+        """Start the threads, unless they run. After a failure, a later call tries again."""
+        try:
+            if self.ended or time.monotonic() < self._starts[0]:
+                return
+            self._starts.pop()  # one step, for any thread
+        except IndexError:
+            return
+        context = Context()
+        context.run(SHIPPING.set, True)
+        try:
+            if sys.is_finalizing():  # a new thread would never run
+                raise RuntimeError("the interpreter has ended")  # noqa: TRY301
+            self._thread = LoopThread(context)
+            context.run(self._thread.start, self._run)
+            self._start_error = ""
+        except BaseException as error:
+            self._starts.append(time.monotonic() + _RETRY_S * isinstance(error, Exception))
+            if not isinstance(error, Exception):
+                raise
+            self._start_error = f"no thread could be started: {error}"
+            self._report_start(f"log records for {self._topic} stay queued: {self._start_error}")
+
+    def put(self, row: Row | None, block_s: float, *, start: bool) -> None:
+        """Queue a record, or count it as dropped; None stands for one that could not be made."""
+        writer, fits = self.writer, False
+        try:
+            # Decided once: another caller may take the room that this one has waited for.
+            fits = row is not None and (writer.has_room() or self._wait_for_room(block_s))
+        finally:  # also when a signal handler ends the wait with an exception
+            if row is not None and fits:
+                writer.put(row)
+            else:
+                writer.drop(full=row is not None)
+        self.has_logged = self._logged = True
+        if self.ended:  # after the put, so that either this or the task's end sees the record
+            self._release([], 0)
+        elif self._is_idle:
+            self._wake()
+        elif start and self._starts:
+            self.start()
+
+    def _wait_for_room(self, block_s: float) -> bool:
+        if not block_s:
+            return False
+        if self._blocked_at <= self._progress_at():  # each of many calls must not take all the time
+            self._blocked_at = time.monotonic()
+        return self._wait(self.writer.has_room, block_s, self._blocked_at) or self.ended
+
+    def flush(self, wait_s: float) -> bool:
+        """Return whether the records so far are stored before ``wait_s`` without progress."""
+        reached, began = self._goal(), time.monotonic()
+        self._wait(lambda: reached() or self.shipper.refused_at > began, wait_s, began)
+        return reached()
+
+    def catch_up(self) -> None:
+        """Wait a moment for what other processes have left, unless that has lately been in vain.
+
+        A process that ends with ``os._exit`` after a few milliseconds has no other time to ship.
+        """
+        stalled, wait_s, stamp = self.spool.folder / "stalled", _CATCH_UP_S, self._stamp
+        with suppress(OSError, ValueError):
+            if (found := stalled.stat()).st_mtime_ns > stamp:
+                waited_s = float(stalled.read_bytes())
+                if 0 <= time.time() - found.st_mtime < _CATCH_UP_PAUSES * waited_s:
+                    return
+                wait_s = 2 * waited_s  # a failover may take longer
+        wait_s = min(wait_s, self.wait_s, 4 * _CATCH_UP_S)
+        reached, due = self._goal(), time.monotonic() + wait_s
+        with suppress(OSError):
+            if (turn := self.spool.lock_turn()) is None:
+                return
+            turn.release()
+            write_private(stalled, b"%g" % wait_s)  # first, in case this process is killed
+        self._wait(lambda: reached() or bool(self.trouble) or time.monotonic() > due, wait_s, due)
+        if time.monotonic() <= due or self.spool.progress_stamp() != stamp:
+            with suppress(OSError):
+                stalled.unlink()
+
+    def finish(self) -> None:
+        """Have the threads flush and end; takes no lock and does not wait."""
+        reached, began = self._goal(), time.monotonic()
+
+        def is_over() -> bool:
+            has_waited = time.monotonic() > max(began, self._progress_at()) + self.wait_s
+            if has_waited and not reached():
+                self.report_rest()
+            return not self.writer.has_memory and (has_waited or reached())
+
+        self._finishing = is_over
+        self.writer.release()
+        self._wake()
+
+    def close(self, wait_s: float) -> bool:
+        """Flush and end the threads; return False if records are left, which it reports."""
+        if self.ended:
+            return True
+        in_time = self.flush(wait_s)
+        self.stop()
+        if not in_time:
+            self.report_rest()
+        return in_time
+
+    def stop(self) -> None:
+        """End the threads, and leave the records in the spool."""
+        if (thread := self._thread) is not None:
+            thread.soon(self._stopped.set)
+            self._wait(lambda: self.ended, _RELEASE_S, time.monotonic(), extend=False)
+            thread.stop()
+        self._end([], 0)
+
+    def prepare_for_fork(self) -> None:
+        """Keep no lock, and end the threads if a wait has started them."""
+        if self._thread is None:
+            self.writer.release()
+        else:
+            self.stop()
+
+    @property
+    def trouble(self) -> str:
+        """Why nothing is being stored, if this process knows."""
+        return self._start_error or self.shipper.trouble
+
+    def report_rest(self) -> None:
+        """Say on standard error what is not stored; before the end, once a minute at most."""
+        say, why = report if self.ended else self._report_wait, self.trouble or "no answer in time"
+        if count := self.spool.count(_COUNTED_MAX):
+            say(
+                f"{'at least ' * (count == _COUNTED_MAX)}{count} log records for {self._topic} are "
+                f"still queued in {self.spool.folder} ({why}); the next handler or `luxrelay logs "
+                "ship` sends them"
+            )
+        elif not self.ended:
+            say(f"log records for {self._topic} are still queued in memory ({why})")
+
+    def _goal(self) -> Callable[[], bool]:
+        """Return a function that says whether all is stored that is queued now."""
+        memory_total = self.writer.memory_total
+        ends: Positions | None = None
+
+        def reached() -> bool:
+            nonlocal ends
+            if self.writer.memory_settled < memory_total:  # it may yet move to a file
+                return False
+            ends = self.spool.pending() if ends is None else ends
+            return self.spool.has_stored(ends)
+
+        return reached
+
+    def _progress_at(self) -> float:
+        if (stamp := self.spool.progress_stamp()) != self._stamp:
+            self._stamp, self._changed_at = stamp, time.monotonic()
+        return max(self._changed_at, self.shipper.progress_at)
+
+    def _wait(
+        self, reached: Callable[[], bool], wait_s: float, since: float, *, extend: bool = True
+    ) -> bool:
+        def left_s() -> float:
+            return max(since, self._progress_at() if extend else since) + wait_s - time.monotonic()
+
+        if not (is_reached := reached()) and left_s() > 0:
+            self._waiters.add(changed := ThreadWakeup())
+            try:
+                self.start()
+                self._wake()
+                while not ((is_reached := reached()) or self.ended or self._start_error):
+                    if (left := left_s()) <= 0:
+                        break
+                    changed.wait(min(left, _POLL_S))
+            finally:
+                self._waiters.discard(changed)
+        return is_reached
+
+    def _wake(self) -> None:
+        self._is_idle = False
+        if self._thread is not None:
+            self._thread.soon(lambda: self._woken.set())  # noqa: PLW0108  the flag is replaced
+
+    # The task.
+
+    async def _run(self) -> None:
+        lost: tuple[list[Row], int] = [], 0
+        try:
+            await AnyioRuntime().race([self._work, self._maintain, self._stopped.wait])
+        finally:
+            try:
+                with anyio.CancelScope(shield=True):
+                    lost = await self.shipper.close()
+            finally:
+                self._end(*lost)
+                assert self._thread is not None
+                self._thread.stop()
+
+    async def _maintain(self) -> bool:
+        while True:
+            await anyio.sleep(_WATCH_S)
+            self.writer.maintain()
+            if self._is_finished():
+                return True
+
+    def _is_finished(self) -> bool:
+        return self._finishing is not None and self._finishing()
+
+    async def _pause(self, pause_s: float) -> None:
+        await self._woken.wait(pause_s)
+        self._woken = AsyncioFlag()
+
+    async def _work(self) -> bool:
+        seen, waiting_since = self.spool.pending(), time.monotonic()
+        while not self._is_finished():
+            is_due = self._logged or bool(self._waiters) or not self.spool.has_stored(seen)
+            self._logged, seen = False, self.spool.pending()
+            if not (self.writer.has_memory or (is_due and seen)):
+                self._is_idle = True  # before the check, so that a later record ends the pause
+                await self._pause(0 if self._logged else _WATCH_S)
+                self._is_idle = False
+            elif await self.shipper.take_turn():
+                pause_s = await self._use_turn()
+                self.shipper.end_turn()
+                self._notify()
+                await self._pause(pause_s)
+            else:
+                await self._pause(_POLL_S if self._waiters else _FOLLOW_S)
+                if time.monotonic() < max(waiting_since, self._progress_at()) + _SILENT_S:
+                    continue
+                why = self.trouble or "the process that ships them stores none; is it suspended?"
+                report(f"log records for {self._topic} stay queued in {self.spool.folder}: {why}")
+            waiting_since = time.monotonic()
+        return True
+
+    async def _use_turn(self) -> float:
+        """Ship until there is a reason to stop; return the pause before the next turn."""
+        shipper, shipped_at = self.shipper, time.monotonic()
+        swept_at = shipped_at
+        while (has_shipped := await shipper.ship()) is not None:
+            now = time.monotonic()
+            shipped_at = now if has_shipped else shipped_at
+            # A flush also waits for a frame that a killed process has cut short, until it is gone.
+            if now > swept_at + _WATCH_S or (self._waiters and not has_shipped):
+                swept_at = now
+                self.spool.sweep()
+            self._notify()
+            if now > shipped_at + _LINGER_S or self._is_finished():
+                return 0.0
+            if not shipper.is_behind:
+                await self._pause(_POLL_S)
+            if shipper.is_asked_to_yield:
+                return 2 * _FOLLOW_S
+        return _RETRY_S
+
+    # The end.
+
+    def _end(self, lost: list[Row], doubtful: int) -> None:
+        self.on_end()
+        self._release(lost, doubtful)  # first: a caller that sees the end may exit the process
+        self.ended = True
+        self._release([], 0)
+        self._notify()
+
+    def _release(self, lost: list[Row], doubtful: int) -> None:
+        """Give up the slot, and count what no file has; once the task has ended, any thread may."""
+        self.writer.release()
+        rows = lost + self.writer.take_memory(math.inf)[0]
+        if count := sum(dropped_in(each) or 1 for each in rows):
+            doubt = f", of which {doubtful} may have been stored" if doubtful else ""
+            why = self.trouble or "the handler was closed before a relay had answered"
+            report(f"{count} log records for {self._topic} were dropped{doubt}: {why}")
+
+    def _notify(self) -> None:
+        for each in tuple(self._waiters):
+            each.set()

@@ -1,0 +1,112 @@
+"""The files of the logging handler: cut, damaged, full and foreign ones."""
+
+import logging
+import os
+from datetime import UTC, datetime
+
+import pytest
+
+from luxrelay.bus._pack import decode_attributes, encode_attributes
+from luxrelay.client._logs.records import RecordEncoder, as_repeated, dropped_in
+from luxrelay.client._logs.segment import FRAME_BYTES, SEGMENT_BYTES
+from luxrelay.client._logs.spool import LogDestination, LogSpool
+from luxrelay.client._logs.writer import SpoolWriter
+
+DESTINATION = LogDestination(topic="/audit/1/web", relays=["127.0.0.1:1"])
+FRAME = FRAME_BYTES + 1
+
+
+@pytest.fixture
+def spool(tmp_path):
+    return LogSpool(tmp_path / "logs" / "spool")
+
+
+def write(spool, *texts, bytes_max=10**9):
+    """Do as a process that logs and ends."""
+    writer = SpoolWriter(spool, DESTINATION, bytes_max)
+    for text in texts:
+        if writer.has_room():
+            writer.put((text, b""))
+        else:
+            writer.drop(full=True)
+    writer.release()
+    return writer
+
+
+def ship(spool):
+    """Return the texts, and the count in place of each notice."""
+    rows, ends = spool.read(10**9)
+    spool.mark_stored(ends)
+    spool.sweep()
+    assert not spool.slots()
+    return [dropped_in(each) or each[0] for each in rows]
+
+
+def test_a_write_that_was_cut_costs_no_other_record(spool):
+    for cut in range(1, FRAME):
+        write(spool, b"a", b"b")
+        (file,) = spool.folder.glob("*.records")
+        os.truncate(file, file.stat().st_size - cut)
+        write(spool, b"c")
+        assert ship(spool) == [b"a", b"c"]
+
+
+def test_a_damaged_byte_costs_at_most_its_record_which_is_counted(spool):
+    for at in range(48 + FRAME):
+        write(spool, b"a", b"b")
+        (file,) = spool.folder.glob("*.records")
+        (data := bytearray(file.read_bytes()))[at] ^= 0x41
+        file.write_bytes(data)
+        assert ship(spool) == [b"a" if at < 48 else 1, b"b"]
+
+
+def test_successive_processes_share_one_file_and_one_limit(spool):
+    for _ in range(50):
+        write(spool, b"a", bytes_max=10 * FRAME)
+    assert len(list(spool.folder.glob("*.records"))) == 1
+    assert ship(spool) == [b"a"] * 10 + [40]
+
+
+def test_a_busy_writer_keeps_only_what_is_not_stored(spool):
+    writer = SpoolWriter(spool, DESTINATION, SEGMENT_BYTES)
+    for number in range(20):
+        assert writer.has_room()
+        writer.put(row := (bytes([number]) * (SEGMENT_BYTES // 3), b""))
+        rows, ends = spool.read(10**9)
+        spool.mark_stored(ends)
+        spool.sweep()
+        assert (rows, len(spool.slots()[0])) == ([row], 1)
+    writer.maintain()
+    assert not spool.slots()
+
+
+def test_records_move_from_memory_to_a_folder_that_works_again(spool):
+    spool.folder.parent.touch()
+    writer = write(spool, b"a", b"b")
+    spool.folder.parent.unlink()
+    writer.put((b"c", b""))
+    writer.release()
+    assert (ship(spool), writer.has_memory) == ([b"a", b"b", b"c"], False)
+
+
+def test_another_user_s_folder_is_neither_read_nor_written(spool, monkeypatch, capfd):
+    write(spool, b"theirs")
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    assert write(spool, b"ours").has_memory
+    assert spool.read(10**9) == ([], {})
+    assert "belongs to user" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("created", [0.0, 1_777_777_777.000_001, 1_777_777_777.999_999])
+def test_attributes_are_encoded_as_in_any_pack(created):
+    record = logging.makeLogRecord({"name": "000000", "levelname": "INFO", "created": created})
+    moment = datetime.fromtimestamp(created, UTC).isoformat(timespec="microseconds")
+    expected = encode_attributes({"level": "INFO", "logger": "000000", "time": moment})
+    assert RecordEncoder((), host=False).row(record, "") == (b"", expected)
+
+
+def test_the_largest_attributes_fit_an_envelope():
+    names, huge = [f"{number:0255}" for number in range(32)], "\U0001f600" * 2**19
+    record = logging.makeLogRecord(dict.fromkeys([*names, "name", "levelname"], huge))
+    row = as_repeated(RecordEncoder(names, host=huge).row(record, huge))
+    assert len(decode_attributes(row[1])) == 32 + 6
