@@ -15,7 +15,13 @@ from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.shipper import LogRoute
-from luxrelay.client._logs.spool import LogDestination, LogSpool, relay_places, spools_folder
+from luxrelay.client._logs.spool import (
+    LogDestination,
+    LogSpool,
+    relay_places,
+    spools_folder,
+    spools_in,
+)
 from luxrelay.client.connection import Connection
 from luxrelay.client.publisher import _sender
 from luxrelay.errors import InputError, LuxRelayError, PublishError
@@ -64,9 +70,9 @@ def _ship(arguments: argparse.Namespace) -> int:
 def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     """List the spools, after shipping them if there are relays. One failure stops no other."""
     root, status, rows = spools_folder(), 0, list[dict[str, Any]]()
-    folders = arguments.folders or (sorted(root.iterdir()) if root.exists() else [])
-    for folder in map(Path.absolute, folders):
-        spool, row = LogSpool(folder), {"topic": "", "relays": [], "folder": str(folder)}
+    for spool in [LogSpool(each.absolute()) for each in arguments.folders] or spools_in(root):
+        folder = spool.folder
+        row = {"topic": "", "relays": [], "folder": str(folder)}
         try:
             has_files = spool.slots()
             if not (has_files or arguments.folders):

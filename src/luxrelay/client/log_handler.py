@@ -158,7 +158,7 @@ class LogHandler(logging.Handler):
         queue = self._queue(process := this_process())
         if not queue.flush(process.wait_s(queue)):
             queue.report_rest()
-            process.note_wait(in_time=False)
+            process.note_wait(queue, in_time=False)
             self._gave_up_at = time.monotonic()
         if process.is_uwsgi_master:
             queue.prepare_for_fork()
@@ -178,7 +178,9 @@ class LogHandler(logging.Handler):
             OPEN_HANDLERS.discard(self)
             if queue is not None:
                 has_waited = time.monotonic() - self._gave_up_at < _SAME_SHUTDOWN_S
-                process.note_wait(in_time=queue.close(0 if has_waited else process.wait_s(queue)))
+                process.note_wait(
+                    queue, in_time=queue.close(0 if has_waited else process.wait_s(queue))
+                )
         super().close()
 
     def _spool(self) -> LogSpool:

@@ -6,11 +6,14 @@ import signal
 import subprocess
 import sys
 import textwrap
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from ports import held_port
 
 from luxrelay import Client
+from luxrelay.client._core.lanes.submitter import Submitter
 
 from .conftest import started
 from .test_host_programs import WINDOWS, run
@@ -67,8 +70,11 @@ def test_workers_that_are_killed_at_random_lose_nothing(run, relay, topic, tmp_p
     code = """
         import itertools, random, time
         from luxrelay import LogHandler
+        LogHandler(topic, relay).close()  # so that no worker has to import anything
         def start(name):
             if pid := os.fork():
+                while not os.path.exists(f"{name}.logged"):
+                    time.sleep(0.01)
                 return pid
             configure(key="key.pem")
             logged, sizes = os.open(f"{name}.logged", os.O_WRONLY | os.O_CREAT), random.Random(name)
@@ -95,6 +101,48 @@ def test_workers_that_are_killed_at_random_lose_nothing(run, relay, topic, tmp_p
             numbers(count + 1),
         )
     assert_one_sequence(relay, topic)
+
+
+def test_handlers_with_one_key_and_different_addresses_sign_no_sequence_twice(
+    audit, relay, topic, tmp_path, monkeypatch
+):
+    sent, submit = defaultdict(set), Submitter.submit
+
+    def noting(self, relay, batch, **options):
+        for each in batch:
+            sent[each.seq].add(each.header)
+        return submit(self, relay, batch, **options)
+
+    monkeypatch.setattr(Submitter, "submit", noting)
+    for host in ("127.0.0.1", "localhost"):
+        url = relay.url.replace("127.0.0.1", host)
+        logger, _ = audit(topic, url, relay.token, key=tmp_path / "key.pem", host=host)
+    with ThreadPoolExecutor() as threads:
+        for text in numbers(10):
+            logger.info(text)
+            list(threads.map(lambda each: each.flush(), logger.handlers))
+    assert list(map(len, sent.values())) == [1] * 20
+    assert_one_sequence(relay, topic)
+
+
+def test_it_completes_the_batch_that_a_handler_of_0_5_0_left_in_the_outbox(
+    run, relay, topic, state
+):
+    code = """
+        from luxrelay import Client
+        from luxrelay.client._core.lanes import sender, submitter
+        sender.guards_sequences = lambda _: True  # as with replicas=2
+        def earlier():
+            submitter.Submitter.submit = lambda *_, **__: os._exit(0)
+            with Client(relay, key="key.pem", pack=True) as client:
+                client.send(topic, "0")
+        in_child(earlier)
+        configure(key="key.pem")
+        logging.info("1")
+    """
+    assert run(program(code)) == ""
+    assert texts_in(relay, topic) == numbers(2)
+    assert not list(state.glob("*/outbox/*/*.json"))
 
 
 @pytest.mark.parametrize("where", ["parent", "job"])

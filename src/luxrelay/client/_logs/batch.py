@@ -9,24 +9,30 @@ have to be saved in one step.
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from hashlib import sha3_256
 from pathlib import Path
 from typing import Any, Final
 
+import anyio
+
 from luxrelay._os.files import DISK, move_whole, read_bounded
+from luxrelay._os.system import FileLock
 from luxrelay._parsing.text import parse_json
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.saved import decode_state, encode_state
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._logs.reports import report
 from luxrelay.client._logs.segment import SEGMENT_NAME, SegmentPosition
-from luxrelay.client._logs.spool import Positions, write_private
+from luxrelay.client._logs.spool import Positions, try_lock, write_private
+from luxrelay.client._state.outbox import PublisherOutbox
 from luxrelay.client._state.recorder import Recorder
 from luxrelay.client._state.state_file import STATE_BYTES_MAX
 
 _FILE: Final = "batch.json"
 _DRAFT: Final = "batch.new"
+_LOCK_POLL_S: Final = 0.01
 
 
 @dataclass(slots=True, eq=False)
@@ -86,6 +92,7 @@ class BatchRecorder(Recorder):
         super().__init__(backlog)
         self._durably, self._is_open, self.has_files = durably, False, True
         self.batch: SpoolBatch | None = None
+        self._lane_lock: FileLock | None = None
 
     def open(self, network: NetworkIdentity) -> None:
         """Continue the sequence of a restored batch, unless it was signed for something else."""
@@ -101,9 +108,40 @@ class BatchRecorder(Recorder):
             backlog.signer.next_seq = 1
 
     async def remember(self, network: NetworkIdentity, *, record: bool) -> None:
-        """Keep the last sequence, but open no outbox."""
-        del record
+        """Keep the last sequence, and take over what a handler of 0.5.0 has left in the outbox."""
         await super().remember(network, record=False)
+        with closing(PublisherOutbox(self._backlog.signer.namespace_id, network)) as outbox:
+            if record and outbox.has_records() and await outbox.take_over(self._backlog.restore):
+                await self.record()
+                if self.batch is not None and not self.batch.is_private:
+                    await outbox.save(None)
+
+    async def admit(self) -> None:
+        """Wait until no other spool has a batch in this lane; the caller's wait has the deadline.
+
+        Handlers that list different relays of one network have a spool each, but one sequence.
+        """
+        if self.batch is not None and self._mark is not None and self._lane_lock is None:
+            lane = self._backlog.signer.namespace_id + str(self._network).encode(errors="replace")
+            # Few lanes share one of 4,096 files, and no file has to be deleted.
+            path = self.batch.folder.with_name(f"lane-{sha3_256(lane).hexdigest()[:3]}.lock")
+            with suppress(OSError):
+                while (lock := try_lock(path)) is None:  # noqa: ASYNC110  another process has it
+                    await anyio.sleep(_LOCK_POLL_S)
+                self._lane_lock = lock
+
+    def end_batch(self) -> None:
+        """Let other spools sign in the lane."""
+        lock, self._lane_lock, self.batch = self._lane_lock, None, None
+        if lock is not None:
+            lock.release()
+
+    async def close(self) -> None:
+        """Leave the batch to the next turn."""
+        try:
+            await self.record()
+        finally:
+            self.end_batch()
 
     def knows_last_run(self) -> bool:
         """Return whether there is a mark; what was signed beyond it is in the batch."""

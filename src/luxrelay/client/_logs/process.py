@@ -19,7 +19,7 @@ from luxrelay.client._blocking.threads import patching_gevent
 from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.reports import SHIPPING
 
-SHORT_WAIT_S: Final = 1.0
+_SHORT_WAIT_S: Final = 1.0
 """The wait of an exit that has already waited in vain, or that has no records of its own."""
 OPEN_HANDLERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
@@ -52,15 +52,17 @@ class LoggingProcess:
             self._hooks = ExitHooks(lambda: None, forked=False)
             self._hooks.flush_at_exit(self._close_queues)
 
+    def _has_own_records(self, queue: LogQueue) -> bool:
+        return queue.has_logged or self._has_forked
+
     def wait_s(self, queue: LogQueue) -> float:
         """Return how long to wait for a queue now."""
-        is_own = queue.has_logged or self._has_forked
-        is_short = self.is_exiting and (self._gave_up or not is_own)
-        return min(queue.wait_s, SHORT_WAIT_S) if is_short else queue.wait_s
+        is_short = self.is_exiting and (self._gave_up or not self._has_own_records(queue))
+        return min(queue.wait_s, _SHORT_WAIT_S) if is_short else queue.wait_s
 
-    def note_wait(self, *, in_time: bool) -> None:
+    def note_wait(self, queue: LogQueue, *, in_time: bool) -> None:
         """Note how a wait has ended: an exit waits in vain only once."""
-        self._gave_up |= self.is_exiting and not in_time
+        self._gave_up |= self.is_exiting and not in_time and self._has_own_records(queue)
 
     def exit(self) -> None:
         """Flush and close all queues."""
@@ -70,7 +72,7 @@ class LoggingProcess:
 
     def _close_queues(self) -> None:
         for queue in reversed(list(self.queues)):
-            self.note_wait(in_time=queue.close(self.wait_s(queue)))
+            self.note_wait(queue, in_time=queue.close(self.wait_s(queue)))
 
     def watch_children(self) -> None:
         """Ship what forked children leave: a job may end before it has connected."""

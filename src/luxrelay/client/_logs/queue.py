@@ -273,7 +273,7 @@ class LogQueue:
                 return True
 
     def _is_finished(self) -> bool:
-        return self._finishing is not None and self._finishing()
+        return self.ended or (self._finishing is not None and self._finishing())
 
     async def _pause(self, pause_s: float) -> None:
         await self._woken.wait(pause_s)

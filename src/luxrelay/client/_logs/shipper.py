@@ -183,8 +183,8 @@ class LogShipper:
             lane.take([*rows])
             await lane.drain()
             rows = self._resolve(lane)
-        self._batch = recorder.batch = None
-        self._trouble = ""
+        recorder.end_batch()
+        self._batch, self._trouble = None, ""
         self._spool.mark_stored(batch.ends)
         batch.delete()
         self._writer.shipped(batch.memory_size)
@@ -242,8 +242,11 @@ class LogShipper:
             path = self._spool.folder / "key.pem"
             with suppress(OSError):  # Kubernetes opens a volume's files to its fsGroup
                 path.chmod(0o600)
-            with suppress(KeyFileError):
+            try:
                 return sender_key(path)
+            except KeyFileError as error:
+                if self._own_key is None and path.exists():  # else the writer reports a full disk
+                    report(f"{path}: {error.what}; this process signs with a key of its own")
         self._own_key = self._own_key or SigningKey.generate()
         return self._own_key
 
@@ -251,7 +254,6 @@ class LogShipper:
         if (lane := self._lane) is not None:
             self._trouble = self.trouble
             await lane.stop()
-            await lane.courier.recorder.record()
             self._lane = None
 
     async def close(self) -> tuple[list[Row], int]:

@@ -50,6 +50,9 @@ _VERSION: Final = 1
 _DESCRIPTION: Final = "spool.json"
 _DESCRIPTION_BYTES_MAX: Final = 64 * 1024
 _TURN: Final = "turn.lock"
+_IDLE_SPOOLS_MAX: Final = 64
+"""Beyond so many, empty spools are deleted after `_IDLE_S`: a topic may be named for its day."""
+_IDLE_S: Final = 86_400
 
 Positions: TypeAlias = dict[str, SegmentPosition]
 """By the name of the segment."""
@@ -68,6 +71,23 @@ def spools_folder() -> Path:
 def relay_places(urls: Sequence[str]) -> set[str]:
     """Return addresses in a form in which two spellings of one are equal."""
     return {each.place + each.prefix for each in (Endpoint.of(url, "") for url in urls)}
+
+
+def try_lock(path: Path) -> FileLock | None:
+    """Return the lock of a file, which is made if missing; None while another has it."""
+    handle, held = open_file(path, os.O_RDWR | os.O_CREAT, follow_links=False), False
+    lock = FileLock(handle, path)
+    try:
+        held = lock.acquire()
+    finally:
+        if not held:
+            lock.close()
+    return lock if held else None
+
+
+def spools_in(folder: Path) -> list[LogSpool]:
+    """Return the spools in a `spools_folder`."""
+    return [LogSpool(each) for each in sorted(folder.glob("*")) if each.is_dir()]
 
 
 def write_private(path: Path, data: bytes) -> None:
@@ -120,6 +140,7 @@ class LogSpool:
         """Make or repair the folder; raises OSError."""
         if not self.folder.is_absolute():
             raise OSError(errno.ENOENT, "there is no home folder")
+        is_new = not self.folder.exists()
         for folder in (self.folder.parent, self.folder):
             folder.mkdir(0o700, parents=True, exist_ok=True)
             self._require_own(folder)
@@ -135,6 +156,27 @@ class LogSpool:
         with os.fdopen(open_file(path, os.O_WRONLY | os.O_CREAT, follow_links=False), "wb") as file:
             file.write(data)
             file.truncate()
+        if is_new:
+            self._review_others(destination.topic)
+
+    def _review_others(self, topic: str) -> None:
+        """Point out what a change of the settings has left behind, and delete unused spools."""
+        others = [each for each in spools_in(self.folder.parent) if each.folder != self.folder]
+        others.sort(key=LogSpool.progress_stamp, reverse=True)
+        for index, other in enumerate(others):
+            idle_s = time.time() - (other.progress_stamp() or time.time_ns()) / 1e9
+            with suppress(OSError, ClientFileError):
+                files = list(other.folder.iterdir())  # first, so that no new segment is among them
+                if other.pending():
+                    if LogDestination.read(other.folder).topic == topic:
+                        self._report(
+                            f"{other.folder} has log records for {topic} with other relays or "
+                            "another key; if no handler uses those, run `luxrelay logs ship`"
+                        )
+                elif index >= _IDLE_SPOOLS_MAX and idle_s > _IDLE_S:
+                    for each in files:
+                        each.unlink()
+                    other.folder.rmdir()
 
     @staticmethod
     def _require_own(folder: Path) -> None:
@@ -147,14 +189,7 @@ class LogSpool:
 
     def _lock(self, name: str) -> FileLock | None:
         self._require_own(self.folder)
-        path, held = self.folder / name, False
-        lock = FileLock(open_file(path, os.O_RDWR | os.O_CREAT, follow_links=False), path)
-        try:
-            held = lock.acquire()
-        finally:
-            if not held:
-                lock.close()
-        return lock if held else None
+        return try_lock(self.folder / name)
 
     def lock_slot(self, slot: int) -> FileLock | None:
         """Return the lock of a slot; None while another has it. Raises OSError."""

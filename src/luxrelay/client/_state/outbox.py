@@ -113,6 +113,12 @@ class PublisherOutbox:
         """Names that are not looked at again: held here, damaged, or of another network."""
         self.has_failed = False
 
+    def has_records(self) -> bool:
+        """Return whether any publisher of the lane has one; it creates nothing."""
+        with suppress(OSError):
+            return any(self._folder.glob(f"{self._lane.hex()}.*.json"))
+        return False
+
     async def open(self) -> None:
         """Take a lock, which shows whether the folder can be written."""
 

@@ -89,6 +89,18 @@ def test_records_move_from_memory_to_a_folder_that_works_again(spool):
     assert (ship(spool), writer.has_memory) == ([b"a", b"b", b"c"], False)
 
 
+def test_a_new_spool_points_out_left_records_and_deletes_unused_spools(spool, capfd):
+    others = [LogSpool(spool.folder.with_name(str(number))) for number in range(67)]
+    write(others[0], b"left")
+    for number, other in enumerate(others):
+        other.folder.mkdir(exist_ok=True)
+        other.create(DESTINATION)
+        os.utime(other.folder / "turn.lock", (1, 1 + number))
+    write(spool, b"new")
+    assert f"{others[0].folder} has log records" in capfd.readouterr().err
+    assert [each.folder.name for each in others if not each.folder.exists()] == ["1", "2"]
+
+
 def test_another_user_s_folder_is_neither_read_nor_written(spool, monkeypatch, capfd):
     write(spool, b"theirs")
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
