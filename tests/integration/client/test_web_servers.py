@@ -91,7 +91,7 @@ OTHER_SERVERS = {
 }
 COMMANDS = {(x, y): WSGI_SERVERS[x] for x in WSGI_SERVERS for y in ("django", "flask")}
 COMMANDS |= OTHER_SERVERS
-SHORT = {("gevent", "django"), ("sync-preload", "flask")}
+SHORT = {("gevent", "django")}
 HARM = r"SIG(SEGV|ABRT|KILL)|Fatal|TIMEOUT|Traceback|NO MERCY|DAMN|Segmentation|dropp"
 
 
