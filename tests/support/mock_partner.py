@@ -32,6 +32,8 @@ from luxrelay._cluster.replicas import wire as storage
 from luxrelay._cluster.revocations import REVOCATIONS
 from luxrelay._model.fitness import Service
 from luxrelay._relay.groups import exchange as groups
+from luxrelay._relay.resolved.codec import encode_position
+from luxrelay._relay.resolved.values import MarkCursor, MarkPosition, Source
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
@@ -135,6 +137,8 @@ class MockPartner:
         self.ignored: set[PeerId] = set()
         """The relays whose subscriptions it never answers."""
         self.forges_receipts = False
+        self.marks: list[bytes] | None = None
+        """With a list, it asks for marks and all losses, and keeps them there."""
         self.received: list[Received] = []
         self.subscriptions: dict[PeerId, Selection] = {}
         """What each relay has asked of it."""
@@ -231,7 +235,10 @@ class MockPartner:
                 held = bytes([self.forges_receipts]) * len(claims)
                 return wire.encode(Kind.STORED, [answer, held, b"s" * 64 * any(held)])
         elif kind is Kind.CURSOR:
-            answer = bytes([Kind.ROUTES])
+            answer = bytes([Kind.ROUTES, *[Kind.MARK] * (self.marks is not None)])
+        elif kind is Kind.MARK:
+            self.marks += fields
+            answer = encode_position(MarkPosition(MarkCursor(), {Source("any", is_member=True): 1}))
         elif kind is Kind.OFFER:
             answer = b"\x01" * len(fields)
         elif kind is Kind.COMPARE:

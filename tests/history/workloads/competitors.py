@@ -102,7 +102,7 @@ class Competitors(Workload):
                 add(f"{name}-at-{x + 1}", program("firm"), x, topic=topic) for x in sites
             ]
         for mock in self.mocks:
-            mock.guesses = NORTH, SOUTH
+            mock.guesses, mock.marks = (NORTH, SOUTH), []
             for relay in self.relays:
                 mock.visit(relay.direct, 0.2 if mock is self.recorder else 2.0)
         self._confirm()

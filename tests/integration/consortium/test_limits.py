@@ -7,13 +7,14 @@ from random import Random
 
 import pytest
 from mock_partner import MockPartner
-from partner_lies import send_every_way, signed
+from partner_lies import frame, now_ms, send_every_way, signed
 from partner_questions import Target, ask_everything
 from tests.history.firms import SHARED
 from tests.history.relays import wait_for
 from traces import Traces
 
 from luxrelay._cluster.consortium.versions import BRANCHES, ROSTER
+from luxrelay._cluster.link.terms_exchange import TERMS
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.client import Outgoing
 from luxrelay.errors import RequestTimeoutError
@@ -62,6 +63,36 @@ def test_a_member_outside_a_limit_obtains_only_its_entry_and_cannot_write(firms,
     firms.steward("limit", NORTH, "--lift")
     firms.hand_to(north)
     wait_for(lambda: secret in south.payloads(), "the stored past")
+
+
+@pytest.mark.long
+def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
+    (shipper,) = firms.found("shipper", share=(ORDERS, NEWS))
+    north, south, traces = new_partner("north"), new_partner("south"), Traces()
+    firms.steward("limit", NORTH, "--to", "shipper", "north")
+    shipper.set("store", namespace_quota_bytes=4 * 2**20)
+    start(firms, shipper)
+    for topic in (ORDERS, NEWS) * 5:  # the quotas evict before anybody has subscribed
+        publish(shipper, topic, bytes(2**20))
+    claim = json.dumps({NORTH: ["north", "shipper"]}).encode() + b"\0" + firms.roster.read_bytes()
+    for mock in (north, south):
+        mock.marks = []
+        mock.ask(shipper.address, BRANCHES, [claim])
+        mock.visit(shipper.address)
+        mock.call(shipper.address, frame([signed(ORDERS, b"early", timestamp=2**45)]))
+
+    def is_told(mock, topic):
+        terms = b"".join(mock.recording().get(TERMS, ()))
+        return all(topic.encode() in each for each in (terms, b"".join(mock.marks)))
+
+    wait_for(lambda: is_told(north, ORDERS) and is_told(south, NEWS), "the losses and the terms")
+    traces.add_topic(ORDERS)
+    assert traces.found_in(south.recording()) == {}
+    with shipper.application() as client:
+        period = now_ms(), now_ms() + 10**6
+        asked = (ORDERS, "south"), (ORDERS, "north"), (NEWS, "south")
+        states = [client.resolved(x, *period, members=[y], timeout_s=0).state for x, y in asked]
+    assert states == ["open", "unknown", "unknown"]  # a mock sends no marks
 
 
 @pytest.mark.long

@@ -28,8 +28,9 @@ def test_a_carrier_answers_and_its_competitor_sees_nothing(tmp_path):
         firms.wait_for_version(*firms.relays)
 
         def program(code, relay):
-            variables = {"LUXRELAY_GATEWAY": relay.gateway, "LUXRELAY_TOKEN": firms.token}
-            words = sys.executable, "-c", code
+            assert "Client()" in code
+            variables = {"LUXRELAY_TOKEN": firms.token}
+            words = sys.executable, "-c", code.replace("Client()", f"Client({relay.gateway!r})")
             return subprocess.Popen(words, env=os.environ | variables, stdout=subprocess.PIPE)
 
         with program(serve, north) as server:
