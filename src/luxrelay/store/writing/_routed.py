@@ -88,8 +88,8 @@ class RoutedWrites:
         routes = {k: v for k, v in routes.items() if after[k][0] or v not in {OWN, UNKNOWN}}
         quotas.foreign, held = set(routes), quotas.partner_bytes(None)
         try:
-            for lane, each in after.items():  # the write's evictions must see them
-                quotas.reroute(lane, each)
+            for lane in lanes:  # the write's evictions must see them
+                quotas.reroute(lane, after[lane])
             refused = self._make_room(messages, routes, firms) if routes else ()
             others = iter(put([x for at, x in enumerate(messages) if at not in refused]))
             outcomes = []
