@@ -275,6 +275,11 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-3 'ARGS=--workloads competitors'",
         "SEEDS=1",
     ),
+    "history-closing": Part(
+        "no closed period lacks a message unreported, among three firms of which one lies",
+        "history SEEDS=1-3 'ARGS=--workloads closing --settle 150'",
+        "SEEDS=1",
+    ),
     "history-archive": Part(
         "the archive has every acknowledged message once after faults and kills; needs Java",
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'",

@@ -54,6 +54,11 @@ from luxrelay._relay.groups.lane import GroupLaneState
 assert GroupLaneState.awaited
 GroupLaneState.awaited = lambda self, seq: ()
 """
+PRELUDES["losses"] = """
+from luxrelay._relay.resolved.book import ResolvedBook
+assert ResolvedBook.lose
+ResolvedBook.lose = lambda self, source, spans, now_ms: None
+"""
 PRELUDES["fitness"] = """
 from luxrelay._relay.fitness.rules import RULES
 assert RULES
@@ -82,7 +87,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=names,
         default=[],
         help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof, "
-        "attempts, handover, hold",
+        "attempts, handover, hold, losses",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")

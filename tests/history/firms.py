@@ -49,9 +49,10 @@ class FirmRelay(Relay):
         """The address at which it listens."""
         return f"/ip4/127.0.0.1/tcp/{self.ports[0]}/p2p/{self.peer_id}"
 
-    def carry(self, topic: str, *versions: SignedPolicy) -> None:
+    def carry(self, topic: str, *versions: SignedPolicy, **keys: object) -> None:
         """Give a topic an entry of its own in the configuration."""
         entry = f'\n[[namespace]]\ncontent_topic = "{topic}"\n'
+        entry += "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
         if versions:
             file = self.folder / f"{topic_namespace(topic).hex()}.policy"
             file.write_text("\n".join(each.encode().hex() for each in versions))

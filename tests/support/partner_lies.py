@@ -15,6 +15,17 @@ from mock_partner import MockPartner
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._cluster.replicas.wire import STORAGE, Ask, Copy
+from luxrelay._relay.resolved.codec import encode_mark
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    Mark,
+    MarkCursor,
+    Source,
+    SourceRow,
+    Topics,
+)
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus._storage_receipt import NONCE_BYTES
 from luxrelay.bus.answers import DisplacedLoss
@@ -84,6 +95,16 @@ def false_loss(topic: str, lane_id: bytes, last: int) -> bytes:
     """Return the frame which says that a lane's messages were displaced and dropped."""
     loss = DisplacedLoss(lane_id, topic_namespace(topic), 1, last, now_ms() + 3_600_000)
     return wire.encode(Kind.LOSSES, [wire.loss_field(loss)])
+
+
+def mark(sources: Sequence[str], time_ms: int, lost: Sequence[str] = (), **fields) -> bytes:
+    """Return a mark for members or relays; ``lost`` has topics that lack all up to now."""
+    named = [Source(each, is_member=not each.startswith("12D3")) for each in sources]
+    topics = (ANY if each == "**" else Topics.named(each) for each in lost)
+    spans = tuple(LostSpan(each, LossReason.DELETED, 0, now_ms()) for each in topics)
+    rows, losses = dict.fromkeys(named, SourceRow(time_ms)), dict.fromkeys(named, spans)
+    said = Mark(MarkCursor(time_ms, time_ms), rows, losses, **fields)
+    return wire.encode(Kind.MARK, [encode_mark(said)])
 
 
 # Floods: each yields frames without end, for a topic whose neighbours are shared too.

@@ -55,8 +55,8 @@ export type SubscriberEvent =
   | Withheld
   /** All stored messages have been delivered. It comes again after a reconnect. */
   | { readonly type: "live" }
-  /** The subscriber was away for so long that messages since this time may have gone without a known gap. */
-  | { readonly type: "missed"; readonly sinceMs: number }
+  /** Messages since this time may have gone without a known gap: in a long absence, or at the member `source`. */
+  | { readonly type: "missed"; readonly sinceMs: number; readonly source?: string }
   /** An outage has begun; the subscriber keeps trying. */
   | { readonly type: "disconnected"; readonly error: Error }
   | { readonly type: "reconnected"; readonly relay: string }

@@ -118,6 +118,8 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       return { type, lane: lane(), held: number("held"), position: number("position"), anew: frame["anew"] === true };
     case "displaced":
       return { type, lane: lane(), seq: number("seq"), contentId: hex(frame["contentId"], 32) };
+    case "missed":
+      return { type, sinceMs: number("sinceMs"), source: string(frame["source"]) };
     case "dropped":
       return { type, lanes: number("lanes"), late: number("late"), blobs: optional("blobs") };
     case "error": {

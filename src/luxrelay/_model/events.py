@@ -39,11 +39,14 @@ class Dropped:
 class Missed:
     """Messages may have been deleted unread, in lanes of which the relay knows no gap any more.
 
-    A client raises it once, after it or its relay was away beyond the time to live.
+    A client raises it once, after it or its relay was away beyond the time to live. In a
+    consortium, subscribers and workers also get it when a partner's messages may never arrive.
     """
 
     since_ms: int
-    """When the subscriber was last up to date, Unix milliseconds."""
+    """When the subscriber was last up to date, or the loss begins; Unix milliseconds."""
+    source: str = ""
+    """The member whose messages may be lost, if the relay has named one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from luxrelay.bus._closure import Closure
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._policy_pages import PolicyPage, page_of
 from luxrelay.bus.answers import Head
-from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.registry import PolicyRecord
 from luxrelay.bus.seq_ranges import begins_too_early
@@ -267,7 +267,9 @@ class Queries:
         """
         authorize(self._caller, Scope.READ, topics=[topic])
         await self.require_history()
-        config, fitness = self._parts.config, self._parts.fitness.of_topic(topic)
+        partners, newest_ms = self._parts.partners, int.from_bytes(before[:8]) or MAX_U64
+        owed = partners.impairment(topic, newest_ms) if partners else None
+        config, fitness = self._parts.config, self._parts.fitness.of_topic(topic, owed)
         query = TopicQuery(
             topic=topic,
             before=before,

@@ -95,6 +95,7 @@ class Relay:
             in_order=parts.in_order,
             hosts=parts.hosted.asked,
             history=self.history,
+            losses=parts.losses,
         )
         self._topics = TopicSubscriptions(self.subscriptions)
         self._patterns = PatternSubscriptions(self.subscriptions, parts.names)

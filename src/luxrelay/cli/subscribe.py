@@ -293,8 +293,8 @@ def _beside(event: Event) -> dict[str, Any]:
     match event:
         case Gap(name):
             return {"gap": "0x" + name.hex(), **event.to_json()}
-        case Missed(since_ms):
-            return {"missed": True, "sinceMs": since_ms}
+        case Missed(since_ms, source):
+            return {"missed": True, "sinceMs": since_ms, **({"source": source} if source else {})}
         case Refused(name, seq, content, code, reason):
             shown = {"refused": "0x" + name.hex(), "seq": seq, "contentId": "0x" + content.hex()}
             return {**shown, "code": code, "reason": reason}

@@ -49,6 +49,7 @@ from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.resolved.keeper import ResolvedKeeper
+from luxrelay._relay.resolved.notices import LossNotices
 from luxrelay._relay.rounds import Rounds
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -139,6 +140,7 @@ class Parts:
     membership: PeerMembership
     links: PeerLinks
     resolved: ResolvedKeeper
+    losses: LossNotices
     consortium: MemberTable | None
     onward: OnwardGossip
     network: NetworkHealth
@@ -293,6 +295,7 @@ def assemble(
         revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         links=links,
         resolved=ResolvedKeeper(base.resolved, store, ingest, base.hosted),
+        losses=LossNotices(base.resolved),
         consortium=consortium_of(base, links),
         feed=feed,
         peer_heads=peer_heads,
@@ -327,6 +330,7 @@ def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
             catch_up.expects(topic)
             or base.repair.expects(topic)
             or base.links.expects(base.hosted.by_pattern(topic))
+            or base.resolved.behind(topic)
         ),
         credit=base.meters.stored,
     )

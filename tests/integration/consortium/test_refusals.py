@@ -99,9 +99,7 @@ def test_a_new_store_waits_for_each_member_and_then_names_the_absent(firms):
 @pytest.mark.long
 def test_a_queue_runs_older_jobs_after_newer_ones_have_filled_it_many_times(firms, new_partner):
     (carrier,), shipper = firms.found("carrier"), new_partner("shipper")
-    carrier.carry(ORDERS)
-    with carrier.config.open("a") as file:
-        file.write('queue_groups = ["drivers"]\nquota_bytes = 1048576\n')
+    carrier.carry(ORDERS, queue_groups=["drivers"], quota_bytes=2**20)
     carrier.set("gateway", gap_wait_ms=100)
     firms.start(carrier)
     senders, began_ms = [new_sender() for _ in range(16)], now_ms()

@@ -307,6 +307,7 @@ export class Member implements AsyncIterable<Job> {
         }
         const event = parseFrame(http.url, frame);
         if (event?.type === "gap") this.#onEvent({ ...event, topic: this.topic });
+        if (event?.type === "missed") this.#onEvent(event);
         const value = object(JSON.parse(frame));
         parsing(http.url, () => {
           if (value["type"] === "joined") this.#joined(stream, value);

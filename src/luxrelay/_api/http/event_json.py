@@ -12,6 +12,7 @@ from luxrelay._model.events import (
     Displaced,
     Dropped,
     Live,
+    Missed,
     Notice,
     Progress,
     Refused,
@@ -68,7 +69,7 @@ def progress_json(event: Progress) -> dict[str, Any]:
     return {"type": "progress", "completeMs": event.complete_ms, "horizonMs": event.horizon_ms}
 
 
-def notice_json(event: Notice) -> dict[str, Any]:
+def notice_json(event: Notice | Missed) -> dict[str, Any]:  # noqa: C901  a case for each event
     """Return any other event but a message."""
     value: dict[str, Any]
     match event:
@@ -80,6 +81,8 @@ def notice_json(event: Notice) -> dict[str, Any]:
                 value["notCarried"] = sorted(map(to_hex, not_carried))
         case Dropped(lanes, late, blobs):
             value = {"type": "dropped", "lanes": lanes, "late": late, "blobs": blobs}
+        case Missed(since_ms, source):
+            value = {"type": "missed", "sinceMs": since_ms, "source": source}
         case Beyond(lane, held, position, anew):
             value = _of_lane("beyond", lane, held=held, position=position)
             if anew:

@@ -171,6 +171,7 @@ class WebSocketMemberSink:
         if saved_id is not None:
             values.append({"type": "saved", "id": saved_id})
         values += map(notice_json, output.gaps)
+        values += map(notice_json, output.missed)
         values += ({"type": "blocked", **blocked_json(each)} for each in output.blocked)
         frames = [framed(x) for x in (*map(json_text, values), *self._encode(output.deliveries))]
         if not frames:

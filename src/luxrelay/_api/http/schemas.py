@@ -112,6 +112,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                     "waiting",
                     "displaced",
                     "dropped",
+                    "missed",
                     "inexact",
                     "ping",
                     "end",

@@ -37,6 +37,8 @@ from luxrelay.bus.answers import Gap
 class _HttpSink(Sink):
     """Encodes events, each message once for all subscribers that share a cache."""
 
+    takes_missed = True
+
     def __init__(
         self,
         counters: StreamCounters,

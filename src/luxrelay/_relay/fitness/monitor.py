@@ -72,9 +72,9 @@ class FitnessMonitor:
                 self._token.run_sync_soon(self._enforce)
         return found
 
-    def of_topic(self, topic: NamespaceId) -> Fitness:
-        """Return `current` as it holds for the history of one topic."""
-        found, why = self.current, self._incomplete(topic)
+    def of_topic(self, topic: NamespaceId, of_page: Impairment | None = None) -> Fitness:
+        """Return `current` as it holds for a page of one topic's history."""
+        found, why = self.current, self._incomplete(topic) or of_page
         if why is None:
             return found
         return replace(found, impaired={Service.HISTORY: why, **found.impaired})

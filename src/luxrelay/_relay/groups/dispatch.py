@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import Blocked
 from luxrelay._relay.groups.records import Delivery, GroupJob, JobQueue, MemberRecord, Output
 from luxrelay._relay.groups.values import Counts, GroupSettings, LaneKey
@@ -220,6 +221,12 @@ class Dispatcher:
         """Return how many of the latest losses no member has been sent."""
         gaps = min((each.output.gaps for each in self.members), key=len, default=self._untold)
         return sum(each.expired for each in gaps)
+
+    def tell_missed(self, events: list[Missed]) -> None:
+        """Report the losses of partners to every member."""
+        for member in self.members:
+            member.output.missed += events[: GAPS_MAX - len(member.output.missed)]
+            self.woken.add(member)
 
     def block(self, job: GroupJob, reason: str, detail: str) -> None:
         """Report, once, that a job can be neither delivered nor finished."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from hashlib import sha3_256
 from pathlib import Path
@@ -75,6 +75,8 @@ class SavedGroup:
     """See `GroupOffer.old_member_changes`."""
     attended_ms: int = 0
     """When it last had a member at any relay; 0 in the file of a release before 0.4.0."""
+    losses_told: Mapping[str, int] = field(default_factory=dict)
+    """Up to when its workers have heard of each partner's losses."""
     reported: Sequence[LostJobs] = ()
     """The losses that are remembered for a peer that was away; in a line, only the new ones."""
     unsent_losses: int = 0
@@ -166,6 +168,7 @@ def read_group(path: Path) -> SavedGroup:
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
             attended_ms=int(last.get("attended_ms", 0)),
             unsent_losses=int(last.get("unsent_losses", 0)),
+            losses_told={str(k): int(v) for k, v in dict(last.get("losses_told", {})).items()},
             old_member_changes=int(last.get("old_member_changes", 0)),
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
@@ -254,6 +257,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "details": details,
         "table": saved.table,
         "attended_ms": saved.attended_ms,
+        "losses_told": saved.losses_told,
         "old_member_changes": saved.old_member_changes,
         "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
         "unsent_losses": saved.unsent_losses,

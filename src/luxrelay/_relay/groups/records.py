@@ -8,6 +8,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import Blocked
 from luxrelay._relay.groups.values import JobId, LaneKey
 from luxrelay.bus import ContentId, NamespaceId
@@ -137,6 +138,7 @@ class Output:
     timed_out: list[ContentId] = field(default_factory=list)
     """These deliveries are void, and its window is 0."""
     gaps: list[Gap] = field(default_factory=list)
+    missed: list[Missed] = field(default_factory=list)
     blocked: list[Blocked] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list)
     size_bytes: int = 0

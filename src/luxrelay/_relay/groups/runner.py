@@ -167,7 +167,7 @@ class GroupRunner:
         """Since when it has a due job and no member anywhere."""
         self.attended_ms = saved.attended_ms or parts.clock_ms()
         """When it last had a member at any relay."""
-        self._attended_saved_ms = saved.attended_ms
+        self._attended_saved_ms, self._losses_told = saved.attended_ms, saved.losses_told
         self._old_member_changes = saved.old_member_changes
         self._work_due = trio.Event()
         self._timer = trio.CancelScope()
@@ -243,6 +243,7 @@ class GroupRunner:
             self._attended(self._parts.clock_ms())
         self._members[member], self.unattended_since_ms = wake, 0
         self._state.join(member, request.holding, now)
+        self._tell_partners_losses()
         self._note_old_members()
         self._peers.changed(self.record, (), ())
         self.step()
@@ -475,7 +476,11 @@ class GroupRunner:
             pages = await self._waiting.read(turn)
         finally:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
-            gaps = state.read(turn.reads, pages, now, parts.clock_ms(), catching_up=catching_up)
+            partners = parts.partners if self.record.settings.ordered else None
+            owed = partners.awaited(self._topic, list(pages)) if partners else ()
+            gaps = state.read(
+                turn.reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
+            )
             self.warnings.gaps(gaps)
 
     async def _expire(self) -> None:
@@ -496,6 +501,7 @@ class GroupRunner:
         await self._in_slices(survey.news, self._expiry.account)
         self.warnings.gaps(state.expire_jobs(gone, trio.current_time()))
         self._check_losses()
+        self._tell_partners_losses()
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes
         await self.letters.check_evictions()
@@ -513,6 +519,17 @@ class GroupRunner:
         self._state.check_held(trio.current_time(), delivers=delivers)
         if losses.lanes:
             self._ask(losses.lanes)
+
+    def _tell_partners_losses(self) -> None:
+        """Report them once, when the group has a worker; each relay of a cluster knows them."""
+        notices = self._parts.losses
+        if notices and (self._members or self.overview.members_elsewhere()):
+            events, told = notices.missed([self._topic], self._losses_told, self.record.created_ms)
+            if events:
+                self._losses_told = told
+                self._state.dispatcher.tell_missed(events)
+                self.warnings.warn("a partner's jobs may be lost", member=events[0].source)
+                self.saver.request()
 
     async def _check_attendance(self, lag: int, now_ms: int) -> None:
         attended = self._members or self.overview.members_elsewhere()
@@ -541,8 +558,8 @@ class GroupRunner:
 
     async def _follow_peers(self, now_ms: int) -> None:
         connected, listed = self._peers.connected()
-        if self._release:
-            self._release.partners_ms = 0 if self._parts.is_shared(self.record.topic) else None
+        if self._release and self._parts.partners:
+            self._release.partners_ms = self._parts.partners.settled_ms(self._topic)
         if self._release and connected == listed and not self._parts.feed.expects(self._topic):
             wait_ms = round(1000 * CATCH_UP_WAIT_S) if listed else self._parts.config.gap_wait_ms
             self._release.settled_ms = now_ms - wait_ms
@@ -627,6 +644,7 @@ class GroupRunner:
             counts=replace(state.counts),
             lanes=self._saved.copy() if whole else changed,
             forgotten=lanes.forgotten,
+            losses_told=self._losses_told,
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],

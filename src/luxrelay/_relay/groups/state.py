@@ -418,6 +418,7 @@ class GroupMachine:
         now_ms: int,
         *,
         catching_up: bool = False,
+        owed: Container[NamespaceId] = (),
     ) -> list[Gap]:
         """Make jobs of the store's answers; return the gaps that they have shown.
 
@@ -427,6 +428,7 @@ class GroupMachine:
             now: Monotonic seconds.
             now_ms: Unix milliseconds, the clock of ``received_at``.
             catching_up: A catch-up may bring what is missing.
+            owed: The lanes of an ordered group whose earlier jobs a partner may be bringing.
 
         """
         self._schedule.taken_are_read()
@@ -435,7 +437,7 @@ class GroupMachine:
             if (page := pages.get(read.namespace_id)) is None:
                 self._schedule.add(read.namespace_id, read.from_ms)
             else:
-                gaps += self._page(read, page, now, now_ms, long)
+                gaps += self._page(read, page, now, now_ms, long, owed=read.namespace_id in owed)
         return self._after_pages(gaps, now)
 
     def _after_pages(self, gaps: list[Gap], now: float) -> list[Gap]:
@@ -444,7 +446,14 @@ class GroupMachine:
         return told
 
     def _page(
-        self, read: GroupRead, page: GroupPage, now: float, now_ms: int, long: bool
+        self,
+        read: GroupRead,
+        page: GroupPage,
+        now: float,
+        now_ms: int,
+        long: bool,
+        *,
+        owed: bool = False,
     ) -> list[Gap]:
         """Take the page of one lane; with ``long`` a hole is waited for while a catch-up runs."""
         name, ordered = read.namespace_id, self.dispatcher.settings.ordered
@@ -457,7 +466,7 @@ class GroupMachine:
         def waits(message: StoredMessage) -> bool:
             # No catch-up fills the hole below a lane that all relays had forgotten.
             is_first = message.seq <= progress.extent.first and not page.head.floor
-            most_ms = 1000 * CATCH_UP_WAIT_S if long and not is_first else wait_ms
+            most_ms = 1000 * CATCH_UP_WAIT_S if owed or (long and not is_first) else wait_ms
             return 0 <= now_ms - message.received_at < most_ms
 
         messages, gaps = progress.advance(read, page, waits)

@@ -168,11 +168,10 @@ class ResolvedTime:
         closed = list(map(parsed, membership.closed_to(member)))
         return any(not any(x.covers(each) for x in closed) for each in common if each)
 
-    def members_ms(self, topic: NamespaceId) -> dict[str, int]:
-        """Return the time of each member that sends marks, and with which a topic crosses."""
-        asked, rows = self.topic(topic), self.book.table.rows.items()
-        members = ((x.name, row) for x, row in rows if x.is_member and not row.unknown)
-        return {name: row.at(asked) for name, row in members if self.crosses(name, asked)}
+    def links_through(self, source: Source) -> list[bool]:
+        """Return `is_through` for each open link with marks from the relays of a source."""
+        peers = (x for x in self._through_at if (link := self.links.get(x)) and link[0] == source)
+        return list(map(self.is_through, peers))
 
     def behind(self, topic: NamespaceId) -> bool:
         """Return whether a partner's open link has a backlog, which may be of this topic."""

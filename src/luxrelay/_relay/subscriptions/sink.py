@@ -45,6 +45,8 @@ class Sink:
     """Set for a subscriber by pattern, who needs the name of each message's topic."""
     forgets = False
     """Its client takes a lane that begins again without a `Beyond`, even without `Progress`."""
+    takes_missed = False
+    """Its protocol has an event for the losses of partners."""
 
     async def subscribed(
         self,

@@ -22,17 +22,18 @@ import trio
 
 from luxrelay._limits.cost import Price
 from luxrelay._limits.metering import PAYER
-from luxrelay._model.events import Live, Progress
+from luxrelay._model.events import Live, Missed, Progress
 from luxrelay._model.requests import BulkPositions, SubscribeRequest, positions_max
 from luxrelay._relay.feed import CommitFeed, CommitNotice, volume
 from luxrelay._relay.history.store_and_archive import StoreAndArchive
 from luxrelay._relay.limits.cpu_account import CpuAccount
 from luxrelay._relay.limits.work import SharedReads, WorkerPool
+from luxrelay._relay.resolved.notices import Followed, LossNotices, Told
 from luxrelay._relay.subscriptions.archived import send_archived
 from luxrelay._relay.subscriptions.budget import PositionBudget, PositionClaim
 from luxrelay._relay.subscriptions.contested import ContestedCursor
 from luxrelay._relay.subscriptions.displacements import DisplacementCursor
-from luxrelay._relay.subscriptions.horizon import Horizon, interval_s
+from luxrelay._relay.subscriptions.horizon import INTERVAL_S, Horizon, StartTimes, interval_s
 from luxrelay._relay.subscriptions.lane_table import Heads, SharedLanes
 from luxrelay._relay.subscriptions.live_feed import Notices
 from luxrelay._relay.subscriptions.live_runs import EncodingCache, LiveRuns
@@ -93,6 +94,7 @@ class SubscriptionContext:
         in_order: Validates messages for ordered views.
         hosts: Whether the relay accepts messages of a namespace; may block.
         history: Adds what an archive has; None reads the store alone.
+        losses: Those of partners.
 
     """
 
@@ -107,8 +109,9 @@ class SubscriptionContext:
         in_order: InOrder,
         hosts: Callable[[NamespaceId], bool],
         history: StoreAndArchive | None = None,
+        losses: LossNotices | None = None,
     ) -> None:
-        self.store = store
+        self.store, self.losses = store, losses
         self.feed = feed
         self.work = work
         self.limits = limits
@@ -135,6 +138,7 @@ class SubscriptionDriver:
         confined: It may learn nothing of other topics than its own.
         tables: The positions that it shares with others.
         selects: Which topics are subscribed, if the request does not name them.
+        followed: The same by their names.
 
     """
 
@@ -148,7 +152,11 @@ class SubscriptionDriver:
         confined: bool,
         tables: SharedLanes | None = None,
         selects: Callable[[NamespaceId], bool] | None = None,
+        followed: Followed = (),
     ) -> None:
+        self._followed = followed or request.namespaces
+        self._told: Told = shared.losses.missed(self._followed, {})[1] if shared.losses else {}
+        self._missed: dict[str, Missed] = {}
         self._shared, self._request, self._sink = shared, request, sink
         self._claim, self._confined = claim, confined
         store, payer = shared.store, PAYER.get()
@@ -230,6 +238,11 @@ class SubscriptionDriver:
                     unknown.append(name)
         return unknown
 
+    def _with_losses(self, times: StartTimes) -> StartTimes:
+        """Let a client that resumes find the partners' losses of its absence."""
+        lost_ms = self._shared.losses.latest_ms(self._followed) if self._shared.losses else 0
+        return times._replace(forgotten_ms=max(times.forgotten_ms, lost_ms))
+
     def _apply_lacking(self) -> None:
         request = self._request
         for notice in self._lacking():
@@ -263,6 +276,26 @@ class SubscriptionDriver:
 
     async def run(self) -> None:
         """Read and send whatever is due, then sleep until there is more; for ever."""
+        losses = self._shared.losses
+        listeners = losses.listeners if losses else set()
+        listeners.add(self._note_losses)
+        try:
+            self._note_losses()
+            await self._run()
+        finally:
+            listeners.discard(self._note_losses)
+
+    def _note_losses(self) -> None:
+        if self._shared.losses and self._sink.takes_missed:
+            events, self._told = self._shared.losses.missed(self._followed, self._told)
+            for each in events:
+                waiting = self._missed.get(each.source, each)
+                self._missed[each.source] = min(each, waiting, key=lambda x: x.since_ms)
+                # A `Progress` must follow, or the client would report the loss again on resuming.
+                self._tick_at = min(self._tick_at, trio.current_time() + INTERVAL_S[0])
+                self._wake_up()
+
+    async def _run(self) -> None:
         state = self._state
         state.replaying = self._contested.due
         await self._send_displaced()  # before `Live`, where a client may stop reading
@@ -526,6 +559,8 @@ class SubscriptionDriver:
     async def _send(self, cache: EncodingCache | None = None) -> bool:
         """Send the pending events; return False when there are none."""
         events = self._state.drain()
+        if self._missed:
+            events, self._missed = [*self._missed.values(), *events], {}
         if self._start_size and self._state.live:
             self._release_start()
         self._count()

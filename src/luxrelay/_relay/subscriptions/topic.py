@@ -199,7 +199,7 @@ class TopicSubscriber(SubscriptionDriver):
         if not self._request.progress:
             return None
         ttl_ms = max(map(self._shared.store.config.ttl_ms_of, self._feeds))
-        return self._horizon.start_times(self._shared.clock_ms(), ttl_ms)
+        return self._with_losses(self._horizon.start_times(self._shared.clock_ms(), ttl_ms))
 
     async def _search(self) -> None:
         """Look up the lanes that the request names and the tables lack."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from luxrelay._model.events import Notice, Progress
+from luxrelay._model.events import Missed, Notice, Progress
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.subscriptions.live_runs import RunEvent
 from luxrelay.bus import MsgHeader, NamespaceId, Verdict, VerifyKey, sender_address
@@ -72,7 +72,7 @@ class MessageEvent:
     """It is one of two contents of its slot, and moves no position."""
 
 
-Event = MessageEvent | Notice | Progress
+Event = MessageEvent | Notice | Progress | Missed
 
 
 def singly(events: Iterable[Event | RunEvent]) -> Iterator[Event]:

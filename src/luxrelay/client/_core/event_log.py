@@ -44,13 +44,8 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
             why = _EVICTED if reason == "evicted" else _escaped(reason)
             why = "erased by an operator" if event.erased else why
             words = f"gap in lane {_short(lane)}: {first} to {last}, {why}"
-        case Missed(since_ms):
-            moment = datetime.fromtimestamp(min(since_ms, _TIME_MAX_MS) // 1000, UTC)
-            words = (
-                f"you may have missed messages: this reader was last up to date at "
-                f"{moment:%Y-%m-%d %H:%M:%S} UTC, and the relay has since forgotten senders whose "
-                "messages it had deleted"
-            )
+        case Missed():
+            words = _missed(event)
         case Waiting(lane, first, last):
             words = f"the relay lacks {first} to {last} of lane {_short(lane)}, which its peers"
             words += " report"
@@ -71,6 +66,20 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
     if isinstance(event, Gap | Withheld | Refused) and event.topic:
         topic = _escaped(event.topic)
     return f"{words} ({topic})" if words and topic else words
+
+
+def _missed(event: Missed) -> str:
+    moment = datetime.fromtimestamp(min(event.since_ms, _TIME_MAX_MS) // 1000, UTC)
+    since = f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+    if event.source:
+        return (
+            f"you may have missed messages: some of the member {event.source} from {since} on may "
+            "never reach the relay; `luxrelay resolved` gives the period and the reason"
+        )
+    return (
+        f"you may have missed messages: this reader was last up to date at {since}, and the relay "
+        "has since forgotten senders whose messages it had deleted, or learned of a loss"
+    )
 
 
 def _beyond(event: Beyond) -> str:

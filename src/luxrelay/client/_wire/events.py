@@ -12,12 +12,14 @@ from luxrelay._model.events import (
     Displaced,
     Dropped,
     Live,
+    Missed,
     Notice,
     Progress,
     Refused,
     Waiting,
 )
 from luxrelay._model.topics import ReportedHead
+from luxrelay._parsing.text import clean
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
@@ -197,13 +199,15 @@ class EventDecoder:
         return began
 
 
-def _notice(value: dict[str, Any]) -> Notice | None:
+def _notice(value: dict[str, Any]) -> Notice | Missed | None:
     """Return an event that does not change the session; None for one of a newer relay."""
     match value["type"]:
         case "gap":
             return replace(Gap.of(value), namespace_id=_namespace(value["namespaceId"]))
         case "dropped":
             return Dropped(int(value["lanes"]), int(value["late"]), int(value.get("blobs", 0)))
+        case "missed":
+            return Missed(max(0, int(value["sinceMs"])), clean(str(value["source"]), 80))
         case "beyond":
             namespace_id = _namespace(value["namespaceId"])
             held, position = int(value["held"]), int(value["position"])

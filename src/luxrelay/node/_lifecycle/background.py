@@ -99,6 +99,7 @@ class Background:
                     ("policies loop", parts.policy_streams.keep),
                     ("links", parts.links.keep),
                     ("resolved time", parts.resolved.keep),
+                    ("loss notices", parts.losses.keep),
                     ("onward gossip", parts.onward.keep),
                     ("announcements", parts.announce_backlog),
                     ("finality loop", self._keep_finality),

@@ -23,6 +23,7 @@ from luxrelay._relay.groups.file import GROUPS_FOLDER
 from luxrelay._relay.history.archive_fallback import OlderMessages
 from luxrelay._relay.parts import BannedPeer, GroupPeers, PeerControl, RelayParts
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.resolved.outlook import PartnerOutlook
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Erasures
@@ -68,6 +69,8 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         hosted=node.hosted,
         names=node.names,
         resolved=node.resolved.time,
+        partners=PartnerOutlook(node.resolved.time, node.store) if node.consortium else None,
+        losses=node.losses if node.consortium else None,
         policies=node.policies.store,
         meter=node.server.meter,
         config=config.gateway,

@@ -29,6 +29,8 @@ from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.errors import CATALOGUE, FrameError, GatewayError, LuxRelayError
 
 MEMBERS: Final = "/lux/relay/members/1.0.0"
+MEMBERS_WITH_MISSED: Final = "/lux/relay/members/1.1.0"
+PROTOCOLS: Final = MEMBERS_WITH_MISSED, MEMBERS
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 OUTPUTS_MAX: Final = 2
 """`OutputFrame`s of one member that are not answered by a `TakenFrame`. A member that does not read
@@ -173,7 +175,10 @@ def ended_by(number: int, error: LuxRelayError) -> EndFrame:
 def encode(frame: MemberFrame) -> bytes:
     """Return the bytes of a frame."""
     name = _NAMES[type(frame)]
-    return json.dumps([name, _CONVERTERS[name].write(frame)], separators=(",", ":")).encode()
+    fields = _CONVERTERS[name].write(frame)
+    if isinstance(frame, OutputFrame) and not frame.output.missed:
+        del fields["output"]["missed"]  # a relay before 0.6.0 would reset the stream
+    return json.dumps([name, fields], separators=(",", ":")).encode()
 
 
 def decode(data: bytes) -> MemberFrame:

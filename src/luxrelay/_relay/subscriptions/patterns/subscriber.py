@@ -86,7 +86,15 @@ class PatternSubscriber(SubscriptionDriver):
     ) -> None:
         self.selection, self._names = TopicSelection.of(caller, request.patterns), names
         confined = caller.topics is not None
-        super().__init__(shared, request, sink, claim, confined=confined, selects=self._selects)
+        super().__init__(
+            shared,
+            request,
+            sink,
+            claim,
+            confined=confined,
+            selects=self._selects,
+            followed=self.selection,
+        )
         self._search_all = False
         self._named: dict[NamespaceId, None] = {}
         """The topics whose earlier lanes are still to be found."""
@@ -124,7 +132,8 @@ class PatternSubscriber(SubscriptionDriver):
         while found_ms := await self._read(read):
             ttl_ms = max(ttl_ms, found_ms)
         beginnings = [each.beginning for each in self._request.patterns]
-        return self._horizon.start_times(self._shared.clock_ms(), ttl_ms, beginnings)
+        times = self._horizon.start_times(self._shared.clock_ms(), ttl_ms, beginnings)
+        return self._with_losses(times)
 
     async def _search(self) -> None:
         topics = self._all_topics() if self._search_all else iter(self._named)

@@ -32,6 +32,7 @@ from typing import Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
 from luxrelay._model.dead_letter import REFUSED_JOB
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import WINDOW_MAX, JoinRequest, member_name
 from luxrelay.bus import ContentId
 from luxrelay.bus._kzg_blob import unverifiable
@@ -433,6 +434,8 @@ class GroupMember(Activity):
             self._revoke(event.ids)
         elif isinstance(event, GroupStalled):
             self._on_event(event.blocked)
+        elif isinstance(event, Missed):
+            self._on_event(event)
         elif isinstance(event, Gap):
             self._on_event(replace(event, topic=self._topics.name_of(None)))
 

@@ -406,7 +406,7 @@ class ClientSubscription(Activity):
                 (self.acks.add if self.acks and self.acks.holds_position else self._apply)(event)
             case Beyond():
                 return replace(event, file=self._log.name)
-            case Missed(since_ms):
+            case Missed(since_ms, source=""):
                 if since_ms >= self._missed_until_ms:  # or another stream has reported this absence
                     self._missed_until_ms = self._forgotten_ms
                     return event

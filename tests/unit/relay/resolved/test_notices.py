@@ -1,0 +1,73 @@
+"""Which readers hear of a member's losses, and how often."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from luxrelay import Missed
+from luxrelay._relay.groups.coordination import frames
+from luxrelay._relay.groups.records import Output
+from luxrelay._relay.resolved.notices import PAUSE_MS, LossNotices
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, Topics
+from luxrelay._relay.topics.selection import TopicSelection
+from luxrelay.bus._patterns import TopicPattern
+
+ORDERS, PRIVATE = map(Topics.named, ("/freight/orders", "/payroll/salaries"))
+
+
+class Relay:
+    def __init__(self):
+        self.now_ms, self.losses, self.woken = 1_000_000, {}, []
+        resolved = SimpleNamespace(
+            book=SimpleNamespace(table=self),
+            clock_ms=lambda: self.now_ms,
+            topic={each.id: each for each in (ORDERS, PRIVATE)}.get,
+            crosses=lambda _, topics: topics.overlaps(Topics(pattern="/freight/**")),
+        )
+        self.notices = LossNotices(resolved)
+        self.notices.listeners.add(lambda: self.woken.append(self.now_ms))
+
+    def lose(self, name, topics=ORDERS, reason=LossReason.DELETED, *, is_member=True):
+        self.now_ms += 1
+        span = LostSpan(topics, reason, 5, self.now_ms, self.now_ms)
+        self.losses[Source(name, is_member)] = (span,)
+        self.notices.look()
+
+
+def test_a_liar_wakes_readers_seldom_and_delays_no_other_member():
+    relay = Relay()
+    for _ in range(100):
+        relay.lose("liar")
+    _, told = relay.notices.missed([ORDERS.id], {})
+    relay.lose("shipper")
+    events, told = relay.notices.missed([ORDERS.id], told)
+    assert (len(relay.woken), events) == (2, [Missed(5, "shipper")])
+
+    relay.now_ms += PAUSE_MS
+    relay.notices.look()
+    assert relay.notices.missed([ORDERS.id], told)[0] == [Missed(5, "liar")]
+    assert relay.notices.latest_ms([ORDERS.id]) > relay.now_ms  # for a reader that has just left
+
+
+@pytest.mark.parametrize(("prefix", "hears"), [("/freight/or", True), ("/freight/sc", False)])
+def test_a_reader_hears_only_of_topics_that_its_token_allows(prefix, hears):
+    relay = Relay()
+    relay.lose("shipper")
+    selection = TopicSelection(frozenset({TopicPattern.parse("/freight/*")}), prefixes=(prefix,))
+    assert bool(relay.notices.latest_ms(selection)) == hears
+
+
+def test_a_private_topic_a_later_group_and_what_is_no_members_loss_get_no_notice():
+    relay = Relay()
+    relay.lose("newcomer", ANY, LossReason.JOINED)
+    relay.lose("relay", ANY, LossReason.RESET, is_member=False)
+    assert not relay.woken
+    relay.lose("liar", ANY)
+    assert not relay.notices.latest_ms([PRIVATE.id])
+    assert not relay.notices.missed([ORDERS.id], {}, since_ms=relay.now_ms + 1)[0]
+
+
+@pytest.mark.parametrize("missed", [[], [Missed(5, "shipper")]])
+def test_an_output_without_a_loss_has_no_field_that_an_earlier_relay_would_refuse(missed):
+    encoded = frames.encode(sent := frames.OutputFrame(1, Output(missed=missed), None))
+    assert (frames.decode(encoded), b"missed" in encoded) == (sent, bool(missed))
