@@ -55,12 +55,19 @@ class History:
         self.calm(2, 10_000)
         self.backups = {each: each.disk.copy() for each in self.relays}
         self.calm(2, 10_000)
+        # While one link stays cut, its rows and messages must take a detour.
+        broken = self.rng.sample(self.links, self.rng.randrange(3))
         for _ in range(20):
             for fault in self.rng.choices(self.faults, k=self.rng.randrange(3)):
                 self.now_ms += 10
                 relay = self.rng.choice(self.relays)
                 self.story.append((self.now_ms, fault, relay.name))
                 getattr(self, fault)(relay)
+            for relay in self.relays:  # a link's losses are in memory alone
+                if relay.up and relay.has_lost and self.rng.random() < 0.4:
+                    self.restart(relay)
+            for link in broken:
+                link.is_cut = True
             self.round(self.rng.choice([1000, 5000, 20_000]), self.rng.choice([0.2, 0.6, 0.9]))
         for relay in self.relays:
             self.heal(relay)
@@ -140,6 +147,8 @@ class History:
             for each in self.relays if self.rng.random() < 0.5 else [relay]:
                 if message in each.disk.copies:
                     each.delete(message)
+        if self.rng.random() < 0.3:
+            self.restart(relay)
 
     def wipe(self, relay, disk=None):
         # Only a peer that has one of its later marks can tell a relay of its loss.

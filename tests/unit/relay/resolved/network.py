@@ -66,6 +66,7 @@ class Relay:
     def start(self):
         self.book = ResolvedBook(Source(self.name), self.disk.table, self.now_ms)
         self.follow()
+        self.has_lost = False
         self.book.carry([ANY], self.now_ms)
         self.book.publish(self.book.seal(self.book.draft(self.now_ms), {}))
         self.up, self.tables, self.draft, self.validated = True, deque(maxlen=16), None, []
@@ -214,6 +215,7 @@ class Link:
             receiver.store(message, self.sender, whole=self.to_partner or not message.large)
         if is_answered:
             self.queue.pop(message, None)
+            self.sender.has_lost |= reason is not None and message.firm != LIAR
             self.owed.lose([message], reason) if reason else self.owed.settle([message])
 
     def mark(self):
