@@ -13,6 +13,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.store import layout
 from luxrelay.store._routes import AcceptedBy
 from luxrelay.store.config import RelayStoreConfig
@@ -44,6 +45,8 @@ class Deletions:
     def __init__(self, config: RelayStoreConfig) -> None:
         self._rules = config.topic_rules
         self.times: dict[DeletedKey, DeletedTimes] = {}
+        self.limits: tuple[TopicPattern, ...] = ()
+        """Patterns that only some partners get; their topics join rows of their own."""
 
     def load(self, database: Database) -> None:
         """Read the rows."""
@@ -71,7 +74,7 @@ class Deletions:
         for topic in {*leaving, *(x for x, _ in deleted if not isinstance(x, str))}:
             if listed.get(topic, 0) <= leaving[topic] and topic not in self._rules.exempt:
                 name = database.get(layout.META, layout.TOPIC_PREFIX + topic) or b""
-                pattern = self._rules.pattern_of(name.decode(errors="replace"))
+                pattern = self._pattern_of(name.decode(errors="replace"))
                 for key in ((topic, by) for by in AcceptedBy):
                     gone += [key] * (key in self.times)
                     for times in filter(None, (self.times.get(key), raised.pop(key, None))):
@@ -82,6 +85,12 @@ class Deletions:
         for each in gone:
             batch.delete(layout.META, _row_key(each))
         return {**raised, **dict.fromkeys(gone)}
+
+    def _pattern_of(self, name: str) -> str:
+        pattern = TopicPattern.parse(self._rules.pattern_of(name))
+        for limit in (each for each in self.limits if each.matches(name)):
+            pattern = pattern.common(limit) or pattern
+        return pattern.text
 
     def publish(self, changes: Mapping[DeletedKey, DeletedTimes | None]) -> None:
         """Make the result of `stage` visible."""

@@ -6,6 +6,7 @@ import pytest
 from forked import run_command
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
+from tests.interop.test_old_node import source_of
 
 from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
@@ -165,3 +166,23 @@ def test_a_payload_that_the_receiver_does_not_keep_is_a_loss(firms):
     assert ("shipper", ORDERS, "refused") in reasons(resolved(carrier, since, until))
     assert (first.peer_id, ORDERS, "payload") in reasons(resolved(second, since, until))
     assert resolved(first, since, until).complete
+
+
+@pytest.mark.long
+def test_a_member_of_the_last_release_is_unknown_until_its_upgrade(firms):
+    (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
+    carrier.source = source_of("625272d3")
+    firms.start(shipper, carrier)
+    since = now_ms()
+    publish(shipper, b"order"), publish(carrier, b"offer")
+    period = since, now_ms()
+    wait_for(lambda: all(len(x.payloads(ORDERS)) == 2 for x in firms.relays), "both messages")
+    assert [resolved(x, *period).resolved_ms for x in firms.relays] == [None, None]
+    assert resolved(shipper, *period, members=[]).complete
+    carrier.end()
+    carrier.source = shipper.source
+    firms.start(carrier)
+    since = now_ms()
+    exchange_marks(shipper, carrier)
+    assert resolved(shipper, since).complete
+    assert resolved(shipper, *period).state == "unknown"

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.client import LaneSigner
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.store._routes import AcceptedBy, Provenance
@@ -59,15 +60,17 @@ def test_an_expired_message_is_gone_before_and_after_its_deletion(tmp_path, late
             store.expire(NOW + later_ms)
 
 
-def test_forgotten_topics_share_the_row_of_their_pattern(tmp_path):
+@pytest.mark.parametrize(("limit", "row"), [("/other/**", "/freight/**"), ("/*/*", "/freight/*")])
+def test_forgotten_topics_share_the_row_of_their_pattern_and_limit(tmp_path, limit, row):
     names = {topic_namespace(x): x for x in map("/freight/{}".format, range(30))}
     with opened(tmp_path, lasting_heads_max=1) as store:
+        store._deliveries.divide([TopicPattern.parse(limit)])
         store.topic_rows.write(names, ())
         store.put_many([each for topic in names for each in messages(1, topic)], NOW)
         store.expire(NOW + 10 * TTL_MS)
     with opened(tmp_path) as store:
         gone = store._deliveries.gone(0, 0, NOW)
-        assert (len(gone), gone["/freight/**", AcceptedBy.SELF]) == (2, NOW)
+        assert (len(gone), gone[row, AcceptedBy.SELF]) == (2, NOW)
 
 
 def test_a_restart_finds_the_headers_that_lack_their_payloads(tmp_path):

@@ -61,6 +61,7 @@ class ResolvedBook:
             cursors={},
             losses={},
             carried={},
+            closed={},
         )
         """The last one that was saved. Answers and marks come from it alone."""
         if saved is not None and not self._is_new:
@@ -70,7 +71,8 @@ class ResolvedBook:
             runs = (runs[0][0], runs[1][1]), *runs[2:]
         self._runs, self._run = runs, (now_ms, now_ms)
         self._since_ms, self._losses = self.table.since_ms, self.table.losses
-        self._carried, self._linked = self.table.carried, frozenset[Source]()
+        self._carried, self._closed = self.table.carried, self.table.closed
+        self._linked = frozenset[Source]()
         self._rows = {k: v for k, v in self.table.rows.items() if k != own}
         self._cursors = dict(self.table.cursors)
 
@@ -91,6 +93,12 @@ class ResolvedBook:
             self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
         self._cursors = {k: v for k, v in self._cursors.items() if k in links}
         self._linked = frozenset(links.values())
+
+    def limit(self, closed: Mapping[Source, tuple[Topics, ...]]) -> None:
+        """Take the limits that leave out each present member; call `follow` first."""
+        former = {source: each for source, each in self._closed.items() if source in self._losses}
+        if (joined := {**former, **closed}) != self._closed:
+            self._closed = joined
 
     def carry(self, topics: Iterable[Topics], now_ms: int) -> None:
         """Take what the relay carries; the rows say nothing of a topic's time before that."""
@@ -164,6 +172,7 @@ class ResolvedBook:
             rows={**self._rows, self.table.own: SourceRow(now_ms - LIVE_TOLERANCE_MS)},
             cursors=dict(self._cursors),
             carried=self._carried,
+            closed=self._closed,
         )
 
     def _forget_before(self, time_ms: int) -> None:

@@ -82,7 +82,11 @@ def encode_times(table: ResolvedTable) -> bytes:
 
 def encode_records(table: ResolvedTable) -> bytes:
     """Return the rest of a table."""
-    return _json(losses=_by_source(table.losses, _spans), carried=_dates(table.carried))
+    return _json(
+        losses=_by_source(table.losses, _spans),
+        carried=_dates(table.carried),
+        closed=_by_source(table.closed, lambda each: list(map(_topics, each))),
+    )
 
 
 def decode_table(times: bytes, records: bytes) -> ResolvedTable:
@@ -99,6 +103,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             cursors={relay: _cursor_in(each) for relay, each in found["cursors"].items()},
             losses=_sources_in(rest["losses"], _spans_in),
             carried=_dates_in(rest["carried"]),
+            closed=_sources_in(rest["closed"], lambda each: tuple(map(_topics_in, each))),
         )
 
 

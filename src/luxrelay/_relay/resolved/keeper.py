@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter, is_
 from typing import Final
 
 import trio
@@ -25,6 +26,8 @@ from luxrelay.store import RelayStore
 from luxrelay.store._routes import AcceptedBy
 
 INTERVAL_S: Final = 1.0
+_RECORDS: Final = attrgetter("losses", "carried", "closed")
+"""The book replaces each of these only when it changes."""
 _LOOK_S: Final = 0.01, 0.25
 """The first and the longest pause while commits are under way."""
 
@@ -118,7 +121,7 @@ class ResolvedKeeper:
 
     async def _save(self, table: ResolvedTable) -> None:
         saved, values = self._saved, {}
-        if saved is None or saved.losses is not table.losses or saved.carried is not table.carried:
+        if saved is None or not all(map(is_, _RECORDS(saved), _RECORDS(table))):
             values[RECORDS_KEY] = codec.encode_records(table)
         # The only row of a relay without peers follows from its clock, so its disk can rest.
         if values or len(table.rows) > 1:

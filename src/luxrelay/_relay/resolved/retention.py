@@ -43,14 +43,19 @@ class TopicRetention:
         """Return whether a message from a date on has expired or was evicted."""
         deleted = self._store._deliveries.deleted()  # noqa: SLF001  no user needs it
         keys = {key for (key, _), times in deleted.items() if times.expired_ms >= max(1, since_ms)}
-        if any(each.id in keys or not keys.isdisjoint(self._rules_of(each)) for each in asked):
+        shared = [key for key in keys if isinstance(key, str)]
+        if any(x.id in keys or any(self._is_in(x, key) for key in shared) for x in asked):
             return True
         patterns = [each for each in asked if not each.id]
         topics = (Topics(x, self._names.name_of(x)) for x in keys if not isinstance(x, str))
         return bool(patterns) and any(x.overlaps(each) for x in topics for each in patterns)
 
+    def _is_in(self, topics: Topics, pattern: str) -> bool:
+        """Return whether a pattern's row has the deletions of such topics that are forgotten."""
+        rules = self._rules_of(topics) if topics.overlaps(Topics(pattern=pattern)) else ()
+        return any(parsed(each).covers(parsed(pattern)) for each in rules)
+
     def _rules_of(self, topics: Topics) -> list[str]:
-        """Return the patterns whose rows have the deletions of such topics that are forgotten."""
         rules = self._store.config.topic_rules
         if topics.id:
             return [] if topics.id in rules.exempt else [rules.pattern_of(topics.name)]

@@ -76,7 +76,8 @@ class ResolvedTime:
         self._membership, self._names, self._own = membership, names, own
         self.carried, self.headers_only = carried, headers_only
         self._is_open, self.clock_ms = is_open, clock_ms
-        self._retention = TopicRetention(store, names)
+        self._store, self._retention = store, TopicRetention(store, names)
+        store.reopened.subscribe(self._divide_deletions)
         self.book = book = ResolvedBook(Source(peer_text(own)), _saved(store), now_ms := clock_ms())
         self.links: Mapping[bytes, tuple[Source, str]] = {}
         """The source and the id as text of each relay that may have a link to this one."""
@@ -106,6 +107,12 @@ class ResolvedTime:
             sources |= {Source(each.name, is_member=True) for each in others}
         self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
         self.book.follow(sources, {text: source for source, text in self.links.values()}, now_ms)
+        closed = {each: membership.closed_to(each.name) for each in sources if each.is_member}
+        self.book.limit({k: tuple(Topics(pattern=x) for x in v) for k, v in closed.items()})
+        self._divide_deletions()
+
+    def _divide_deletions(self) -> None:
+        self._store._deliveries.divide(map(parsed, self._membership.limits))  # noqa: SLF001
 
     def publish(self, table: ResolvedTable) -> None:
         """Put a saved table in force."""
@@ -161,7 +168,11 @@ class ResolvedTime:
         """Return whether any of some topics crosses with a member, or did before its removal."""
         membership = self._membership
         if not any(each.name == member for each in membership.members):
-            member = membership.own_firm  # its limits have gone with it
+            asked = TopicPattern.exactly(topics.name) if topics.id else parsed(topics.pattern)
+            former = self.book.table.closed.get(Source(member, is_member=True), ())
+            if any(parsed(each.pattern).covers(asked) for each in former):
+                return False
+            member = membership.own_firm  # no limit of today names it
         if topics.id:
             return membership.shares_with(member, topics.name)
         common = (parsed(each).common(parsed(topics.pattern)) for each in membership.crossing)

@@ -182,6 +182,8 @@ class ResolvedTable:
     losses: Mapping[Source, tuple[LostSpan, ...]]
     carried: Mapping[Topics, int]
     """Since when the relay has carried each topic and pattern; 0 for all the time."""
+    closed: Mapping[Source, tuple[Topics, ...]]
+    """The limits that leave out each member; they outlast its removal while it has losses."""
 
     def reset(self, marked_ms: int) -> list[LostSpan]:
         """Return what is lost if a peer has a mark that this store has not made.

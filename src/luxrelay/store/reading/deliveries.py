@@ -7,6 +7,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.store import layout
 from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
 from luxrelay.store._locks import CallBarrier
@@ -67,6 +68,10 @@ class DeliveryRecords:
                 else:
                     found.append(None)
         return found
+
+    def divide(self, limits: Iterable[TopicPattern]) -> None:
+        """See `Deletions.limits`; call it again after the store was reopened."""
+        self._ledger().deletions.limits = tuple(limits)
 
     def deleted(self) -> dict[DeletedKey, DeletedTimes]:
         """Return the times of all that has been deleted; reads no disk."""

@@ -1,0 +1,88 @@
+"""How the answers follow the roster's limits, and what the store has deleted."""
+
+from dataclasses import replace
+
+import pytest
+from tests.unit.store.test_deletions import NOW, TTL_MS, messages, opened
+
+from luxrelay._relay.membership import Firm, PeerMembership
+from luxrelay._relay.resolved.service import ResolvedTime
+from luxrelay._relay.resolved.values import ANY
+from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay.bus import topic_namespace
+from luxrelay.bus._patterns import TopicPattern
+from luxrelay.gossip import peer_id_of
+
+FIRMS = [
+    Firm(name, (), frozenset({peer_id_of(bytes([number]) * 32)}))
+    for number, name in enumerate(("shipper", "north", "south"))
+]
+SHARE, ORDERS, OF_NORTH = ["/freight/**"], "/freight/orders", "/freight/north/orders"
+
+
+class Shipper:
+    def __init__(self, store):
+        (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
+        self.store, self.membership = store, PeerMembership(own, (), SHARE)
+        self.take_roster(FIRMS)
+        self.resolved = ResolvedTime(
+            store,
+            self.membership,
+            self.names,
+            own=own,
+            carried=lambda: [ANY],
+            headers_only=(),
+            is_open=lambda: False,
+            clock_ms=lambda: self.now_ms,
+        )
+        self.now_ms += 60_000
+
+    def take_roster(self, firms):
+        to = frozenset(each.name for each in firms) - {"south"}
+        self.membership.update(firms, SHARE, limits={"/freight/north/**": to})
+
+    def ask(self, topic, since_ms=NOW):
+        book = self.resolved.book
+        book.publish(book.seal(book.draft(self.now_ms), {}))
+        return self.resolved.ask([TopicPattern.parse(topic)], (since_ms, since_ms + 1))
+
+
+@pytest.fixture
+def shipper(tmp_path):
+    with opened(tmp_path, namespace_quota_bytes=10_000, lasting_heads_max=1) as store:
+        yield Shipper(store)
+
+
+@pytest.mark.parametrize(
+    ("topic", "members"),
+    [
+        (ORDERS, {"north", "south"}),
+        ("**", {"north", "south"}),
+        (OF_NORTH, {"north"}),
+        ("/freight/north/*", {"north"}),
+        ("/own/**", set()),
+    ],
+)
+def test_only_the_members_of_a_topic_hold_it_back_or_leave_a_loss(shipper, topic, members):
+    assert {each.source for each in shipper.ask(topic).holders} == members
+    shipper.take_roster(FIRMS[:1])
+    assert {each.source for each in shipper.ask(topic).losses} == members
+
+
+def test_a_period_has_expired_by_eviction_or_by_age(shipper):
+    shipper.names.learn([ORDERS])
+    shipper.store.put_many(messages(20), NOW)
+    topics = ORDERS, "/freight/*", OF_NORTH, "/freight/north/*"
+    assert [shipper.ask(each).expired for each in topics] == [True, True, False, False]
+    assert not shipper.ask(ORDERS, NOW + 19).expired
+    shipper.now_ms = NOW + TTL_MS
+    assert all(shipper.ask(each).expired for each in topics)
+
+
+def test_a_forgotten_topic_has_expired_although_the_time_to_live_is_longer_now(shipper):
+    shipper.names.learn(names := [f"/freight/north/{each}" for each in range(5)])
+    stored = [each for name in names for each in messages(1, topic_namespace(name))]
+    shipper.store.put_many([replace(each, expires_at=NOW + 1) for each in stored], NOW)
+    shipper.store.expire(NOW + 10 * TTL_MS)
+    assert all(shipper.ask(each).expired for each in (*names, "**"))
+    assert not shipper.ask(ORDERS).expired
