@@ -102,6 +102,7 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("sub",): [TOPIC, *gateway, *once],
         ("peers",): gateway,
         ("topics",): gateway,
+        ("logs", "ship"): gateway,
         ("blocks", "announce"): ["finalized", "7", "ab" * 32, *gateway],
         ("blocks", "follow"): [*gateway, *once],
         ("doctor",): gateway,
@@ -134,7 +135,8 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
 
 
 COMMANDS = {path: asking(parser) for path, parser in leaves(build_parser()) if asking(parser)}
-ASKING = sorted(set(COMMANDS) - LISTENS - SPARK)
+ASKING = sorted(set(COMMANDS) - LISTENS - SPARK - {("logs", "ship")})
+"""That one asks nobody without a spool; test_log_spool.py gives it one."""
 
 
 @pytest.fixture

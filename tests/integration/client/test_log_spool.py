@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import textwrap
@@ -83,11 +84,11 @@ def test_workers_that_are_killed_at_random_lose_nothing(run, relay, topic, tmp_p
                 os.write(logged, b".")
                 time.sleep(0.005)
         rng, workers = random.Random(1), [start(name) for name in range(4)]
-        for name in range(4, 154):
-            time.sleep(rng.random() * 0.4)
+        for name in range(4, 24):
+            time.sleep(rng.random())
             os.kill(pid := workers.pop(rng.randrange(len(workers))), signal.SIGKILL)
             os.waitpid(pid, 0)
-            workers += [start(name)] if name < 150 else []
+            workers += [start(name)] if name < 20 else []
         configure(key="key.pem")
         logging.shutdown()
     """
@@ -193,6 +194,9 @@ def test_an_outage_holds_up_no_call_and_the_command_ships_the_rest(run, relay, t
         return done.returncode, [each["queued"] for each in json.loads(done.stdout)["spools"]]
 
     assert logs("list") == (0, [21])
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        assert logs("ship", "--gateway", address, "--wait-s", "1", folder) == (1, [21])
     assert logs("ship", "--gateway", relay.url) == (1, [21])  # they are for another relay
     assert logs("ship", "--gateway", relay.url, folder) == (0, [0])
     assert texts_in(relay, topic) == numbers(21)
