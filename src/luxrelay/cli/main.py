@@ -1,7 +1,7 @@
 """The parser, the exit codes, and the one place that turns an error into a line.
 
 Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage, 130 interrupted,
-143 terminated.
+143 terminated. `resolved` has 3 to 5 for a period that is not complete.
 """
 
 from __future__ import annotations
