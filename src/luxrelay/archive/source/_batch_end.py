@@ -37,6 +37,7 @@ from luxrelay.archive.source.offsets import (
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus.constants import MAX_U64
 
 _LOG = logging.getLogger("luxrelay.archive")
 
@@ -57,6 +58,8 @@ class BatchEnd:
     """Lanes that stand at an obstacle; those that are given are not looked at."""
     bytes_max: int | None = None
     """The limit in bytes, which needs one in sequences beside it."""
+    until_ms: int | None = None
+    """With a resolved time: only messages that were signed earlier are read."""
     _late_bytes: int = 0
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
@@ -91,7 +94,7 @@ class BatchEnd:
         # With failOnDataLoss=false they become owed, so that a later strict run does not fail.
         refuse_loss(self.options, self.survey, deleted)
         lasts, passed = self._advance(begin | {x.namespace.hex(): x.last for x in deleted}, target)
-        if ends := self._earlier_ends():
+        if ends := self._earlier_ends(begin, target, passed):
             passed, lasts = beside(passed, spans_between(ends, lasts)), lasts | ends
             lasts = {name: last for name, last in lasts.items() if last or name in begin}
             self.waiting -= ends.keys()  # they have not reached their obstacles
@@ -144,6 +147,8 @@ class BatchEnd:
 
     def _takes_late(self, message: Measures) -> bool:
         """Return whether an owed message that has come fits into the batch, and count it if so."""
+        if self.until_ms is not None and message.signed_ms >= self.until_ms:
+            return False
         size = self._late_bytes + message.size_bytes
         if self.bytes_max is not None and self._late_bytes and size > self.bytes_max:
             self.room = 0
@@ -156,11 +161,26 @@ class BatchEnd:
         taken = {seq: x for seq, x in found.measures.items() if found.span.first <= seq <= last}
         self._measures.setdefault(found.span.namespace.hex(), {}).update(taken)
 
-    def _earlier_ends(self) -> Offsets:
+    def _earlier_ends(self, begin: Offsets, target: Offsets, passed: Sequence[Span]) -> Offsets:
+        """Return the ends of the lanes that the resolved time or the limit in bytes cuts short."""
+        ends: Offsets = {}
+        if self.until_ms is not None:
+            if self.waiting and self.finder.faults:  # no lane may overtake one that was not listed
+                return {name: begin.get(name, 0) for name in self._measures}
+            for name, lane in self._measures.items():  # a relay may have hidden these from `target`
+                if newer := [seq for seq, x in lane.items() if x.signed_ms >= self.until_ms]:
+                    last = ends[name] = min(newer) - 1
+                    self._measures[name] = {seq: x for seq, x in lane.items() if seq <= last}
+            # A hole just below a message that waits may be newer than the resolved time itself.
+            for namespace, first, last in passed:
+                name = namespace.hex()
+                if first <= ends.get(name, target[name]) <= last:
+                    ends[name] = first - 1
         if self.bytes_max is None:
-            return {}
+            return ends
         room, least = self.bytes_max - self._late_bytes, 0 if self._late_bytes else 1
-        return cut_to_bytes(self.options, self._measures, room, least)
+        cut = cut_to_bytes(self.options, self._measures, room, least)
+        return ends | {name: min(last, ends.get(name, last)) for name, last in cut.items()}
 
     def _may_exceed(self, spans: Sequence[Span]) -> bool:
         """Return whether the lanes of some spans have more bytes stored than the batch takes."""
@@ -172,6 +192,8 @@ class BatchEnd:
         """Return the last sequences of the batch, and what it passes unread."""
         lasts, passed = dict(begin), list[Span]()
         is_final = self.options.rows == "raw" and self.options.deliver == "rows"
+        # Nothing can still arrive before the resolved time, so no lane waits at an obstacle.
+        now_ms = self.now_ms if self.until_ms is None else 2 * MAX_U64
         while self.room != 0:
             going = {
                 name: last
@@ -185,9 +207,9 @@ class BatchEnd:
                     self._measure(found, found.span.last)
                 return lasts | {span.namespace.hex(): span.last for span in spans}, passed
             waiting = len(self.waiting)
-            for found in self.finder.arrivals(spans, self.now_ms):
+            for found in self.finder.arrivals(spans, now_ms):
                 name = found.span.namespace.hex()
-                passage = found.passage(self.now_ms, is_final=is_final)
+                passage = found.passage(now_ms, is_final=is_final)
                 last = min(passage.last, target[name])
                 self._measure(found, last)
                 if last >= found.span.first:

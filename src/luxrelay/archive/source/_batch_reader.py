@@ -16,7 +16,7 @@ from pyspark.sql.datasource import (
     InputPartition,
 )
 
-from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._absence import Coverage, not_served
 from luxrelay.archive.source._arrivals import await_payloads
 from luxrelay.archive.source._bounds import last_offsets, require_known
@@ -34,6 +34,7 @@ from luxrelay.archive.source._partitions import (
     with_offers,
     with_policies,
 )
+from luxrelay.archive.source._period import Period
 from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
 from luxrelay.archive.source._ranges import refuse_unconfirmed
 from luxrelay.archive.source._restarts import view_of
@@ -42,6 +43,7 @@ from luxrelay.archive.source.offsets import (
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.errors import ArchiveArgumentError
 
 if TYPE_CHECKING:
     from pyspark.sql.datasource import Filter
@@ -55,6 +57,9 @@ class RelayBatchReader(DataSourceReader):
     def __init__(
         self, options: SourceOptions, columns: pa.Schema, clock: Clock | None = None
     ) -> None:
+        if options.wait_for_resolved:
+            what, hint = "waitForResolved is an option of streams", "give endingTimestamp"
+            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
         self._options = options
         self._clock = clock or Clock()
         self._columns = columns
@@ -62,12 +67,18 @@ class RelayBatchReader(DataSourceReader):
     def partitions(self) -> list[InputPartition]:
         """Return the tasks; none when there is nothing to read."""
         options = self._options
+        period = None if options.ending_ms is None else Period(options, options.ending_ms)
         with carried():
+            if period:
+                period.await_close()
             surveyor, outage = Surveyor(options), Outage(0)
             survey = outage.outlast(lambda: self._survey(surveyor, outage))
             begin, survey = view_of(options, first_position(options, survey), survey)
             start = dict(begin.lasts)
             end = last_offsets(options, survey.reach, start, survey.doubted)
+            if period:
+                end = period.last_offsets(survey, end)
+                period.check(survey)
             refuse_unconfirmed(options, survey, begin)
             spans = spans_between(start, end)
             if not spans and options.ending is None:

@@ -24,6 +24,7 @@ from luxrelay.archive.source._late_contents import (
 )
 from luxrelay.archive.source._messages import SEQUENCES_AT_ONCE, messages
 from luxrelay.archive.source._owners import OwnerPolicies, Policies, RowScreen, await_policies
+from luxrelay.archive.source._period import within
 from luxrelay.archive.source._position import Content, Newness, Position
 from luxrelay.archive.source._ranges import readable
 from luxrelay.archive.source._raw_rows import raw_rows
@@ -224,6 +225,8 @@ def read_partition(
     if options.deliver == "tasks":
         return deliver(task)
     found = _messages_of(task) if options.rows != "raw" else task.rows()
+    if options.ending_ms is not None:
+        found = (within(rows, options.starting_ms or 0, options.ending_ms) for rows in found)
     if options.rows == "records":
         found = (each for rows in found for each in records(rows))
     return (_shaped(rows, columns, partition) for rows in found)

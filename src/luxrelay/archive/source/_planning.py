@@ -54,6 +54,7 @@ def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, in
 def newness_at_first(
     options: SourceOptions, start: Mapping[str, int], survey: Survey
 ) -> dict[str, Newness]:
-    """Return how namespaces stand to a first read: only an offset that was given can be too old."""
-    given = () if options.starting == "earliest" else start
+    """Return how namespaces stand to a first read: only a start that was given can be too old."""
+    is_period = options.starting_ms is not None and options.ending_ms is not None
+    given = () if options.starting == "earliest" and not is_period else start
     return {name: Newness.KNOWN if name in given else Newness.ADDED for name in survey.reach}

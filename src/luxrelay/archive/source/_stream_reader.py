@@ -72,10 +72,12 @@ from luxrelay.archive.source._pyspark import (
 from luxrelay.archive.source._reading import Window
 from luxrelay.archive.source._replay import corrected, corrected_first, stored_count
 from luxrelay.archive.source._reporting import Reporter, backlog
+from luxrelay.archive.source._resolved_stream import ResolvedBound
 from luxrelay.archive.source._restarts import as_planned, current, view_of
 from luxrelay.archive.source._standings import standings_by_heads
 from luxrelay.archive.source._survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
+    Offsets,
     Span,
     beside,
     described,
@@ -123,8 +125,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     """
 
     def __init__(self, options: SourceOptions, columns: pa.Schema | None = None) -> None:
-        if options.ending is not None:
-            what, hint = "a stream has no endingOffsets", "use trigger(availableNow=True) to end it"
+        if options.ending is not None or options.ending_ms is not None:
+            what = "a stream has no endingOffsets and no endingTimestamp"
+            hint = "use trigger(availableNow=True) to end it"
             raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
         if (
             options.fail_on_unknown is None
@@ -160,6 +163,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._left_out: list[str] = []  # the relays that the last planning has gone without
         self._has_read = self._has_failed = False
         self._first_size = 0
+        self._bound = ResolvedBound(options) if options.wait_for_resolved else None
+        self._rests_at: Position | None = None  # where the last planning found nothing to read
         self._initial: dict[str, int] | None = None
         self._reporter, self._unserved = Reporter(self._surveyor), Outage(options.outage_ms)
         self._behind = self._notices = 0  # the lag; the batches that only had a new status
@@ -181,7 +186,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return dict(self._initial)
 
     def _first_offsets(self) -> dict[str, int]:
-        survey = self._take_survey()
+        survey = self._take_survey() if self._end else self._resolved_survey()
         if not survey.reach and (self._end or self._options.fail_on_unknown):
             self._surveyor.refuse_stalled(survey.down, {})
         require_known(self._options, survey.stated)
@@ -190,7 +195,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         unseen = unseen_starts(self._options, survey, first.lasts)
         if (survey.doubted or unseen) and isinstance(self._options.starting, str):
             # Should the other relays confirm these deletions, they were before the query began.
-            now_ms = horizon.now_ms if horizon else time.time_ns() // 1_000_000
+            now_ms = horizon.now_ms if horizon else _now_ms()
             first = replace(first, horizon_ms=now_ms, owed=tuple(unseen))
         return first.offset()
 
@@ -237,6 +242,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _next_of_stream(self, start: Position, limit: ReadLimit | None) -> Position:
         """Return the end of the next batch in a query that keeps running."""
+        if self._bound and self._rests_at is start and not self._bound.is_due(_now_ms()):
+            return start
         if self._unserved.is_over:
             self._resting.clear()  # the relay may be back
         try:
@@ -247,6 +254,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
                 self._outage.pause(error)
             return self._with_status(start, start, {*self._surveyor.faults, *self._resting})
         self._outage.end()
+        self._rests_at = start if self._bound and end == start else None
         if unserved := self._unserved_topics(start, survey):
             with carried():
                 self._unserved.note(unserved)  # the other topics go on meanwhile
@@ -286,8 +294,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         # A relay that comes and goes must not keep a run from ending.
         if self._options.deliver == "tasks" or (self._end and self._notices and not has_batch):
             return end if has_batch else start
-        status = self._reporter.status(start.status, down, time.time_ns() // 1_000_000)
+        status = self._reporter.status(start.status, down, _now_ms())
         status = replace(status, behind=self._behind, planned=self._first_size if has_batch else 0)
+        resolved_ms = (self._bound.resolved_ms or status.resolved_ms) if self._bound else 0
+        status = replace(status, resolved_ms=resolved_ms)
         if not self._reporter.is_due(start.status, status, time.monotonic(), has_batch=has_batch):
             return start
         self._notices += not has_batch
@@ -300,7 +310,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         )
         if not idle and self._surveyor.keep(start.matching(options.pattern_texts)) and self._end:
             self._fix_end()  # it was fixed before Spark named the start
-        listed = self._end or self._take_survey()
+        listed = self._end or self._resolved_survey()
         self._watch(listed, start)
         if idle and idle.listed is listed:
             end, survey = start, idle.survey
@@ -338,18 +348,19 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
         self._available = target
         room, bytes_max = _limits(options, limit)
-        retry = bool(self._end) or began >= self._retry_at
+        retry = bool(self._end or self._bound) or began >= self._retry_at
         waiting = set() if retry else self._waiting
         # `ingest` needs no proof of each message: its account finds what a batch has lacked.
         verifies = len(options.relays) > 1 and options.deliver == "rows"
         finder = ArrivalFinder(options, survey.heads, self._surveyor.verifier if verifies else None)
         horizon = self._surveyor.horizon
         horizon_ms = horizon.horizon_ms if horizon and survey.tell_horizons else 0
-        now_ms, horizon_ms = time.time_ns() // 1_000_000, 0 if survey.down else horizon_ms
+        now_ms, horizon_ms = _now_ms(), 0 if survey.down else horizon_ms
         batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting, bytes_max)
         with carried():
             newness, deleted = self._newness(start, survey), self._deleted(begin, survey)
-            end = batch.position(begin, target, newness, retry=retry, deleted=deleted)
+            allowed, batch.until_ms = self._allowed(begin, target, listed, survey)
+            end = batch.position(begin, allowed, newness, retry=retry, deleted=deleted)
         self._copies, self._parents = finder.copies, survey.parents
         self._left_out = [*finder.faults, *survey.down]
         self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
@@ -366,6 +377,17 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if retry and took_s > _QUICK_S:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
         return end, survey
+
+    def _allowed(
+        self, start: Position, target: Offsets, listed: Survey, survey: Survey
+    ) -> tuple[Offsets, int | None]:
+        """Return `ResolvedBound.limit`, if the options ask for one."""
+        if self._bound is None:
+            return target, None
+        # The rows of a topic whose relay is away would come behind the watermark.
+        if self._unserved_topics(start, listed) or self._unserved_topics(start, survey):
+            return {}, 0
+        return self._bound.limit(start, target, survey, listed.down, _now_ms())
 
     def _deleted(self, start: Position, survey: Survey) -> list[Span]:
         """Return the losses in topics that not every relay carries."""
@@ -424,7 +446,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             end,
             self._contests,
             survey.down,
-            now_ms=time.time_ns() // 1_000_000,
+            now_ms=_now_ms(),
             patience_ms=self._options.hole_patience_ms,
             first=self._first is not None,
         )
@@ -445,7 +467,20 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._outlast(self._fix_end)
 
     def _fix_end(self) -> None:
-        self._end = self._take_survey()
+        self._end = self._resolved_survey()
+
+    def _resolved_survey(self) -> Survey:
+        """Return a survey that has everything before the resolved time, if the options need one."""
+        if self._bound:
+            began, since_ms = time.monotonic(), self._parsed[1].status.resolved_ms
+            resting = [relay for relay, end in self._resting.items() if end > began]
+            try:
+                self._rest(self._bound.refresh(resting, since_ms, _now_ms()), began)
+            except SyncUnreachableError:
+                self._resting.clear()
+                self._surveyor.survey()  # so that the status names the relays that are away
+                raise
+        return self._take_survey()
 
     def partitions(self, start: dict[str, int], end: dict[str, int]) -> list[InputPartition]:
         """Return the tasks of a micro-batch; the same sequences each time it is planned."""
@@ -602,6 +637,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if warning and warning != self._warned.get(subject):
             _LOG.warning("source luxrelay: %s", warning)
         self._warned[subject] = warning
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _limits(options: SourceOptions, limit: ReadLimit | None) -> tuple[int | None, int | None]:

@@ -47,9 +47,10 @@ TIMEOUT_MAX_MS: Final = 600_000
 _EXCLUSIVE: Final = (
     *combinations(("subscribe", "subscribePattern", "topicPattern", "topics", "namespaces"), 2),
     ("startingTimestamp", "startingOffsets"),
+    ("endingTimestamp", "endingOffsets"),
 )
 _VERIFIED: Final = ("messages", "records")
-_OF_MESSAGES: Final = ("boundNetwork", "includeAttributes", "owners")
+_OF_MESSAGES: Final = ("boundNetwork", "includeAttributes", "owners", "waitForResolved")
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
 _REGULAR_EXPRESSION: Final = re.compile(r"\.[*+]|^\^|\$$|[|\\]|\[.+\]")
@@ -164,6 +165,12 @@ class SourceOptions:
     """``includeRefused``: keep the rows that ``owners`` refuses, with the column ``refused``."""
     compare_payloads: bool = False
     """``comparePayloads``: `ingest` fetches large payloads from every relay too."""
+    ending_ms: int | None = None
+    """``endingTimestamp``: a batch read waits for all that was signed before this time."""
+    wait_for_resolved: bool = False
+    """``waitForResolved``: a stream delivers only what was signed before the resolved time."""
+    members: tuple[str, ...] | None = None
+    """``members``: the other members of a consortium for which those two wait; None for all."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -221,6 +228,7 @@ class SourceOptions:
         parsed = cls(**values)  # type: ignore[arg-type]  # each parser returns its own fields
         _check_files(given, parsed.relays)
         _check_owners(parsed)
+        _check_resolved(parsed, given)
         return parsed
 
 
@@ -241,6 +249,19 @@ def _check_files(given: Mapping[str, str], relays: tuple[str, ...]) -> None:
         option, parser = _PARSERS[key]
         if isinstance(parser, _PathText) and not _by_relay(value).keys() <= {*relays}:
             raise _wrong_file(option, "a JSON object whose keys are addresses in relays")
+
+
+def _check_resolved(options: SourceOptions, given: Mapping[str, str]) -> None:
+    """Refuse what would keep a wait for the resolved time from meaning anything."""
+    if options.ending_ms is None and not options.wait_for_resolved:
+        if options.members is not None:
+            raise _wrong("members", given["members"], "it with endingTimestamp or waitForResolved")
+    elif options.ending_ms is not None and options.ending_ms <= (options.starting_ms or 0):
+        raise _wrong("endingTimestamp", given["endingtimestamp"], "a time after startingTimestamp")
+    elif options.namespaces:
+        raise _wrong("namespaces", given["namespaces"], "topics: only they have a resolved time")
+    elif options.wait_for_resolved and options.heads == "latest":
+        raise _wrong("heads", "latest", "either that or waitForResolved")
 
 
 def _check_owners(options: SourceOptions) -> None:
@@ -448,7 +469,7 @@ def _ending(option: str, value: str) -> dict[str, object]:
 
 
 def _timestamp(option: str, value: str) -> dict[str, object]:
-    expected = "a time in the past: Unix milliseconds, or ISO 8601 with a zone"
+    expected = "a time: Unix milliseconds, or ISO 8601 with a zone"
     if re.fullmatch(r"0|[0-9]{12,15}", value):  # fewer digits are seconds, or a date
         time_ms = int(value)
     else:
@@ -459,7 +480,13 @@ def _timestamp(option: str, value: str) -> dict[str, object]:
         time_ms = since // timedelta(milliseconds=1)
     if time_ms < 0:
         raise _wrong(option, value, expected)
-    return {"starting_ms": time_ms}
+    return {"ending_ms" if option == "endingTimestamp" else "starting_ms": time_ms}
+
+
+def _members(option: str, value: str) -> dict[str, object]:
+    if not all(names := _names(option, value)):
+        raise _wrong(option, value, "names from the roster, or [] for the relays' own cluster")
+    return {"members": tuple(names)}
 
 
 def _size(option: str, value: str) -> dict[str, object]:
@@ -513,6 +540,9 @@ _TABLE: Final = (
     ("startingOffsets", _starting),
     ("startingTimestamp", _timestamp),
     ("endingOffsets", _ending),
+    ("endingTimestamp", _timestamp),
+    ("waitForResolved", _Flag("wait_for_resolved")),
+    ("members", _members),
     ("rows", _ChoiceOption("rows", ("raw", *_VERIFIED))),
     ("boundNetwork", _network),
     ("owners", _owners),

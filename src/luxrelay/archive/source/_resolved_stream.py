@@ -1,0 +1,105 @@
+"""The option ``waitForResolved``: a stream delivers a row only when no older one can still come.
+
+Spark derives a watermark from the rows that it has seen, so holding newer rows back is the only way
+in which a source can hold the watermark back.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from luxrelay._model.resolution import PossibleLoss
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._asking import Faults
+from luxrelay.archive.source._bounds import firsts_at_relays
+from luxrelay.archive.source._headers import First
+from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._resolved import Answers, ask_resolved, loss_text
+from luxrelay.archive.source._survey import Survey
+from luxrelay.archive.source.offsets import Offsets
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import due_ms
+from luxrelay.errors import ArchiveError
+
+_ASK_EVERY_MS: Final = 1_000
+"""The relays' times move about once a second, and Spark plans far more often."""
+_STALL_MS: Final = 120_000
+"""A time that trails the clock by this much is worth a warning, and again after as long."""
+_LOG: Final = logging.getLogger("luxrelay.archive")
+
+
+class ResolvedBound:
+    """The resolved time of one stream; pickles as its options."""
+
+    def __init__(self, options: SourceOptions) -> None:
+        self._options = options
+        self._answers = Answers({}, {})
+        self._asked_ms = self._warned_ms = 0
+        self._losses: list[PossibleLoss] = []
+        self.resolved_ms = 0
+        """As of the last `limit`."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._options,)
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return whether the time may have moved since the last `refresh`."""
+        return abs(now_ms - self._asked_ms) >= _ASK_EVERY_MS
+
+    def refresh(self, resting: Collection[str], since_ms: int, now_ms: int) -> Faults:
+        """Ask the relays, before their heads are listed; return the faults.
+
+        Raises:
+            SyncUnreachableError: no relay answers, or none states a time for one of the topics.
+
+        """
+        relays = [x for x in self._options.relays if x not in resting] or self._options.relays
+        answers = ask_resolved(self._options, relays, since_ms)
+        error = answers.unknown()
+        is_away = bool(resting or answers.faults) and answers.resolved_ms > 0
+        if error and (self._options.fail_on_data_loss or not is_away):
+            raise error
+        # A partner's word ends no stream; only a read of a period fails for it.
+        known = {(x.source, x.topic, x.since_ms) for x in self._losses}
+        for loss in answers.losses:
+            if (loss.source, loss.topic, loss.since_ms) not in known:
+                _LOG.warning("source luxrelay: %s", loss_text(loss))
+        if now_ms - max(answers.resolved_ms, self._warned_ms) >= _STALL_MS:
+            self._warned_ms = now_ms
+            _LOG.warning("source luxrelay: %s", answers.waiting())
+        self._answers, self._losses, self._asked_ms = answers, answers.losses, now_ms
+        return answers.faults
+
+    def limit(
+        self, start: Position, target: Offsets, survey: Survey, absent: Collection[str], now_ms: int
+    ) -> tuple[Offsets, int | None]:
+        """Return how far the lanes may go, and the time before which their rows must be signed.
+
+        Raises:
+            ArchiveError: ``archive.data_loss``: a row that waits has used half of its time to live.
+            SyncUnreachableError: every relay fails.
+
+        """
+        answers = self._answers.among(survey.heads.keys() - absent)
+        if answers.unknown() and (self._options.fail_on_data_loss or not answers.resolved_ms):
+            return {}, 0  # the relay that stated the time has gone since
+        until_ms = self.resolved_ms = answers.resolved_ms
+        unread = (name for name, last in target.items() if last > start.lasts.get(name, 0))
+        lanes = {name for name in unread if survey.dates.get(name, until_ms) >= until_ms}
+        firsts, _ = firsts_at_relays(self._options, survey.heads, lanes, until_ms)
+        if not _is_overdue(firsts.values(), now_ms):
+            shown = {x: [y.seq - 1 for y in found if y.message] for x, found in firsts.items()}
+            return {x: min([last, *shown.get(x, ())]) for x, last in target.items()}, until_ms
+        what = f"rows have waited for half of their time to live; {answers.waiting()}"
+        if self._options.fail_on_data_loss:
+            hint = "leave that member out with the option members, or give failOnDataLoss=false"
+            raise ArchiveError(what, where="waitForResolved", hint=hint, code="archive.data_loss")
+        _LOG.warning("source luxrelay: %s. They are delivered, and older rows may follow", what)
+        return target, None
+
+
+def _is_overdue(lanes: Iterable[Sequence[First]], now_ms: int) -> bool:
+    """Return whether some lane's first waiting message is half expired at all of its relays."""
+    return any(all(x.message and due_ms(x.message, MAX_I64) <= now_ms for x in y) for y in lanes)

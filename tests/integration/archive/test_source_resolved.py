@@ -1,0 +1,183 @@
+"""Reads that wait for the resolved time, which the test states for each relay; needs no JVM.
+
+manual/test_spark_guides.py has the times of real relays, and Spark's own watermark.
+"""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+from planned_stream import PlannedStream, batch, rows
+
+from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source._client import SourceClient
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
+
+from .test_source_absent_relays import LENIENT, available_now, clock  # noqa: F401  a fixture
+from .test_source_beside_liar import TTL_MS, A, B, said, world  # noqa: F401  a fixture
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.slow
+UNKNOWN = Resolution(state="unknown", reason="it runs 0.5.0")
+LOSS = PossibleLoss("carrier", A, 1_000, 2_000, "deleted")
+
+
+@pytest.fixture
+def state(world, monkeypatch):
+    """Sets the answer of both relays, or ``at`` one, for all or ``only`` a topic."""
+    answers = {}
+
+    def resolved(client, parents, *_, **__):
+        answer, only = answers[client.address]
+        return UNKNOWN if only and parents != [topic_namespace(only)] else answer
+
+    def set_to(time_ms, at=None, only=None, **more):
+        holders = (Holder("carrier", time_ms),)
+        for each in [at] if at else [world.honest, world.liar]:
+            answers[each.address] = (
+                replace(UNKNOWN, resolved_ms=time_ms, holders=holders, **more),
+                only,
+            )
+
+    monkeypatch.setattr(SourceClient, "resolved", resolved)
+    return set_to
+
+
+def publish_at(world, time_ms, topic, seq, at=None):
+    for relay in world.relays:
+        relay.signed_ms = time_ms
+    world.publish(topic, seq, at=at)
+
+
+@pytest.fixture
+def day(world):
+    """Return the options and the end of a period with 2, 3 and 5; that sender's clock went back."""
+    since_ms = world.honest.now_ms - 100_000
+    for seq, after_ms in enumerate([-1, 0, 999, 1_000, 998, 70_000], 1):
+        publish_at(world, since_ms + after_ms, A, seq)
+    period = {"startingTimestamp": since_ms, "endingTimestamp": since_ms + 1_000}
+    return world.options(subscribePattern="/fleet/*", **period), since_ms + 1_000
+
+
+def test_a_period_waits_for_the_slowest_relay_and_has_exactly_its_rows(world, state, day, clock):
+    options, until_ms = day
+    state(until_ms - 1)
+    state(2**64 - 1, at=world.liar)
+    with pytest.raises(SyncUnreachableError, match=r"still open.*carrier.*retried for 300 s"):
+        batch(options | LENIENT)
+
+    clock.meanwhile = lambda: (publish_at(world, until_ms - 1, B, 1), state(until_ms))
+
+    assert batch(options) == sorted(said(A, 2, 3, 5) + said(B, 1))
+    reader = LuxRelaySource(options | {"rows": "raw"}).reader(None)
+    parts = (part for task in reader.partitions() for part in reader.read(task))
+    assert {seq for part in parts for seq in part["seq"].to_pylist()} == {1, 2, 3, 5}
+
+
+def test_a_period_that_may_lack_rows_fails_unless_that_is_accepted(world, state, day, caplog):
+    options, until_ms = day
+    for time_ms, more, words in (
+        (until_ms, {"losses": (LOSS,)}, "messages of carrier in /fleet/a"),
+        (until_ms, {"expired": True}, "has expired"),
+        (until_ms, {"known_since_ms": until_ms - 999}, "no records"),
+        (None, {}, "it runs 0.5.0"),
+    ):
+        state(time_ms, **more)
+        with pytest.raises(ArchiveError, match=words):
+            batch(options)
+        assert batch(options | LENIENT) == said(A, 2, 3, 5)
+        assert words in caplog.text
+        state(until_ms, at=world.honest)
+        assert "losses" in more or batch(options) == said(A, 2, 3, 5)
+
+
+def test_a_period_that_expires_before_its_tasks_run_fails(world, state, day):
+    options, until_ms = day
+    state(until_ms)
+    reader = LuxRelaySource(options).reader(None)
+    tasks = reader.partitions()
+    world.wait(TTL_MS + 60_000)
+
+    with pytest.raises(ArchiveError, match="were deleted"):
+        rows(reader, tasks)
+
+
+def test_each_topic_needs_a_time_from_some_relay(world, state):
+    now_ms = world.honest.now_ms
+    publish_at(world, now_ms, A, 1, [world.honest])
+    publish_at(world, now_ms, B, 1, [world.behind])
+    stream = PlannedStream(world.options(subscribe=f"{A},{B}", waitForResolved="true"))
+    state(now_ms + 1, only=A)
+    with pytest.raises(
+        SyncUnreachableError, match="no relay states a resolved time for '/fleet/b'"
+    ):
+        stream.run()
+
+    state(now_ms + 1, at=world.liar, only=B)
+
+    assert available_now(stream) == said(A, 1) + said(B, 1)
+    assert stream.status.resolved_ms == now_ms + 1
+
+
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(x, marks=pytest.mark.long) for x in range(2, 30))]
+)
+def test_no_row_is_older_than_one_of_an_earlier_batch(world, state, seed):
+    """Messages arrive in any order, one never does, and the stream restarts after each step."""
+    rng, began_ms = Random(seed), world.honest.now_ms - 50_000
+    limit = [{}, {"maxRowsPerTrigger": 2}, {"maxBytesPerTrigger": 600}][seed % 3]
+    more = {"waitForResolved": "true", "holePatienceMs": rng.choice([1, 60_000])}
+    stream = PlannedStream(world.options(subscribePattern="/fleet/*", **more, **limit))
+    topics = rng.choices([A, B], k=12)
+    sent = [(began_ms + n, x, topics[: n + 1].count(x)) for n, x in enumerate(topics)]
+    del sent[rng.randrange(6)]
+    under_way = [(*each, [relay]) for each in sent for relay in world.relays]
+    under_way.sort(key=lambda each: each[0] + rng.randrange(8))
+    times, found = {f"{topic}{seq}": time_ms for time_ms, topic, seq in sent}, []
+    while under_way:
+        for each in under_way[:5]:
+            publish_at(world, *each)
+        del under_way[:5]
+        state(min([began_ms + 12, *(each[0] for each in under_way)]))
+        reader, stream.batches = stream.reader(), []
+        stream.run(reader.getDefaultReadLimit(), reader)
+        for each in stream.batches:
+            found += sorted(times[text] for _, text in rows(reader, reader.partitions(*each)))
+        assert found == [x for x in times.values() if all(x < each[0] for each in under_way)]
+
+
+def test_rows_do_not_wait_until_they_expire_and_a_loss_only_warns(world, state, caplog):
+    state(world.honest.now_ms, losses=(LOSS,))
+    world.publish(A, 1)
+    stream = PlannedStream(world.options(subscribe=A, waitForResolved="true"))
+    assert (stream.run(), stream.status.lag) == ([], 1)
+    assert caplog.text.count("messages of carrier") == 1
+
+    world.wait(TTL_MS // 2 + 30_000)
+
+    with pytest.raises(ArchiveError, match=r"half of their time to live.*carrier"):
+        stream.run()
+    stream.options |= LENIENT
+    assert stream.run() == said(A, 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        ("reader", {"members": "carrier"}),
+        ("reader", {"waitForResolved": "true"}),
+        ("reader", {"endingTimestamp": "2026-01-02"}),
+        (
+            "reader",
+            {"endingTimestamp": "2026-01-01T00:00Z", "startingTimestamp": "2026-01-02T00:00Z"},
+        ),
+        ("streamReader", {"endingTimestamp": "2026-01-02T00:00Z"}),
+        ("streamReader", {"waitForResolved": "true", "rows": "raw"}),
+        ("streamReader", {"waitForResolved": "true", "heads": "latest"}),
+    ],
+)
+def test_an_option_that_could_not_keep_its_promise_is_refused(kind, given):
+    with pytest.raises(ArchiveArgumentError, match=next(iter(given))):
+        getattr(LuxRelaySource({"relays": "a:1", "subscribe": A} | given), kind)(None)
