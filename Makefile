@@ -251,7 +251,7 @@ archive-whole: setup s3  ## 20,000 messages against an independent check, and ev
 	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS))
 
 .PHONY: spark-versions
-spark-versions: $(STAMPS)/packages $(STAMPS)/pyspark-4.0 $(STAMPS)/pyspark-4.1  ## source and sink in a plain session of PySpark 4.0, 4.1 and 4.2; the example, killed and restarted
+spark-versions: $(STAMPS)/packages $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2 4.3)  ## source and sink in a plain session of PySpark 4.0 to 4.3, with kills and restarts
 	$(LONG) $(VERSION_TESTS)
 
 .PHONY: archive-versions
@@ -261,6 +261,11 @@ archive-versions: setup s3 $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2)  ## the a
 .PHONY: installation
 installation: $(STAMPS)/packages $(STAMPS)/pyspark-4.1  ## from wheels: the upgrade over 0.5.0, and real chat into Delta beside PySpark 4.1; ARGS="-k upgrade"
 	$(PYTEST) -o faulthandler_timeout=0 -rPs tests/installation $(ARGS)
+
+.PHONY: model-source
+model-source: HISTORIES = 1000
+model-source: $(STAMPS)/packages  ## 1,000 histories of a Spark stream beside a liar, without a JVM; HISTORIES=50 for fewer
+	LUXRELAY_SOURCE_HISTORIES=$(HISTORIES) $(PYTEST) -n $(JOBS) tests/integration/archive/test_source_histories.py
 
 .PHONY: archive long
 archive: archive-whole archive-upkeep archive-faults cluster spark-versions archive-versions  ## all six: the long tests with Spark

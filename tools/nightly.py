@@ -310,8 +310,13 @@ PARTS: dict[str, Part] = {
     "cluster": Part(
         "the archive works on a standalone Spark cluster and through Spark Connect", "cluster"
     ),
+    "model-source": Part(
+        "a Spark stream gets each message once through lies, kills, refused tokens and dead relays",
+        "model-source",
+        "HISTORIES=50",
+    ),
     "spark-versions": Part(
-        "the Spark source and sink work on PySpark 4.0, 4.1 and 4.2; fetches the older two",
+        "the Spark source and sink work on PySpark 4.0 to 4.3, also when killed; fetches them",
         "spark-versions",
     ),
     "archive-versions": Part(

@@ -1,6 +1,6 @@
 """A user's job with the source and the sink, in a plain session; prints what it saw as JSON.
 
-Arguments: a sync port, and the sink's options as JSON. It imports nothing of LuxRelay.
+Arguments: a sync port, and the sink's options as JSON. It registers no source.
 """
 
 import json
@@ -9,11 +9,13 @@ import sys
 import pyspark
 from pyspark.sql import SparkSession
 
+from luxrelay.archive import stream_status
+
 relays, sink = sys.argv[1], json.loads(sys.argv[2])
 spark = SparkSession.builder.master("local[2]").config("spark.sql.shuffle.partitions", 2)
 spark = spark.config("spark.driver.host", "127.0.0.1").config("spark.ui.enabled", "false")
 spark = spark.getOrCreate()
-source = {"relays": relays, "topics": "/in", "rows": "messages"}
+source = {"relays": relays, "subscribe": "/in"}
 seen = {"version": [pyspark.__version__, spark.version]}
 
 
@@ -67,7 +69,7 @@ seen["table"] = outcome(lambda: spark.sql("SELECT count(header) FROM raw").colle
 job = spark.sql("SELECT 'job' AS payload, map('k', 'v') AS attributes, 'one' AS id, 1.5 AS delay_s")
 names = {"attributesColumn": "attributes", "idColumn": "id", "delayColumn": "delay_s"}
 job.write.format("luxrelay").options(**sink, **names, topic="/jobs").mode("append").save()
-of_jobs = source | {"topics": "/jobs", "includeAttributes": "true"}
+of_jobs = source | {"subscribe": "/jobs", "includeAttributes": "true"}
 jobs = spark.read.format("luxrelay").options(**of_jobs).load()
 (row,) = jobs.collect()
 for name, rows in ("copied", jobs), ("derived", jobs.withColumn("payload", jobs.id.substr(1, 2))):
@@ -76,8 +78,14 @@ for name, rows in ("copied", jobs), ("derived", jobs.withColumn("payload", jobs.
     )
 seen["job"] = [row.payload.decode(), row.attributes, row.id, row.delay_s]
 seen["overwrite"] = outcome(lambda: publish(0, 1, "overwrite"))
-limited = copy("limited", maxRowsPerTrigger=5).trigger(availableNow=True)
-seen["limited"] = outcome(lambda: limited.start().awaitTermination())
+limited = copy("limited", maxRowsPerTrigger=5).start()
+limited.processAllAvailable()
+limited.stop()
+batches = (each for each in limited.recentProgress if each["numInputRows"])
+seen["limited"] = [[each["numInputRows"], stream_status(each).lag] for each in batches]
 spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
-seen["filtered"] = outcome(lambda: len(read(pushFilters=True).where("seq = 2").collect()))
+seen["filtered"] = [
+    sorted(row.seq for row in x.where("seq < 2").union(x.where("seq >= 2")).collect())
+    for x in (read(pushFilters=True), read())
+]
 print("\nSEEN", json.dumps(seen))

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from sink_relay import SinkRelay
 
+from luxrelay import Client
 from luxrelay.archive import task_key
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
@@ -24,7 +25,8 @@ from luxrelay.keyfile import create_key_file
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 ROOT = Path(__file__).resolve().parents[3]
-WAIT_S = 600
+VERSIONS = ["4.0", "4.1", "4.2", "4.3"]
+WAIT_S = 900
 NOT_INSTALLED = ("delta", "deltalake", "matplotlib", "obstore", "pandas")
 """What the extra archive brings, and a user's own Spark need not have."""
 LINK_HOME = """
@@ -34,14 +36,14 @@ assert _linked(pathlib.Path(sys.argv[1]))
 """
 
 
-def environment(folder, version="4.2"):
-    """Return the variables of a job on that PySpark; the newest is this environment's."""
+def environment(folder, version=None):
+    """Return the variables of a job on that PySpark; by default on this environment's."""
     hidden = folder / "hidden"
     hidden.mkdir()
     for name in NOT_INSTALLED:
         (hidden / f"{name}.py").write_text(f"raise ModuleNotFoundError(name={name!r})")
     path = [hidden]
-    if version != "4.2":
+    if version:
         path.append(ROOT / ".make" / f"pyspark-{version}")
         assert (path[-1] / "pyspark").is_dir(), "make spark-versions installs it"
     variables = os.environ | {
@@ -79,7 +81,7 @@ def log_of(folder):
     return (folder / "log").read_text(errors="replace")
 
 
-@pytest.mark.parametrize("version", ["4.0", "4.1", "4.2"])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_source_and_sink(version, new_node, tmp_path):
     relay = SinkRelay(new_node("relay"))
     arguments = (ROOT / "tests/support/own_spark_job.py", relay.sync, json.dumps(relay.options))
@@ -102,16 +104,32 @@ def test_source_and_sink(version, new_node, tmp_path):
     assert seen["job"] == ["job", {"k": "v"}, "one", 1.5]
     assert ("would not be sent" in seen["copied"], seen["derived"]) == (True, None)
     assert "a topic cannot be overwritten" in seen["overwrite"]
-    if version == "4.2":
-        assert relay.payloads("/limited") == numbers
-    else:
-        assert f"needs PySpark 4.2 or later, and this is {version}" in seen["limited"]
-    if version == "4.0":
-        assert "needs PySpark 4.1 or later, and this is 4.0" in seen["filtered"]
-    else:
-        assert seen["filtered"] == 2
+    assert relay.payloads("/limited") == numbers
+    assert seen["limited"] == [[5, 3], [3, 0]]
+    assert seen["filtered"][0] == seen["filtered"][1] != []
     assert relay.token not in log
     assert relay.key.seed.hex() not in log
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_failed_batches_and_a_killed_driver_lose_nothing(version, new_node, tmp_path, eventually):
+    relay, variables = SinkRelay(new_node("relay")), environment(tmp_path, version)
+    arguments = (ROOT / "tests/support/killed_spark_job.py", relay.sync, json.dumps(relay.options))
+    sent = [str(n).ljust(10_000) for n in range(8)]
+    with Client(relay.connection) as client:
+        for text in sent:
+            client.publish("/in", text)
+
+    with job(tmp_path, variables, *arguments) as process:
+        eventually(lambda: (tmp_path / "hangs").exists() or process.poll() is not None, WAIT_S)
+        assert process.poll() is None, log_of(tmp_path)[-6_000:]
+    with job(tmp_path, variables, *arguments) as process:
+        assert process.wait(WAIT_S) == 0, log_of(tmp_path)[-6_000:]
+
+    attempts = [json.loads(line) for line in (tmp_path / "attempts").read_text().splitlines()]
+    assert attempts == [[n, [2 * n, 2 * n + 1]] for n in (0, 0, 1, 1, 2, 2, 3)]
+    # The driver was killed after it had published batch 2.
+    assert relay.payloads("/out") == sorted(text.encode() for text in sent + sent[4:6])
 
 
 def test_the_example_loses_no_window_when_it_is_killed(new_node, tmp_path, monkeypatch, eventually):
