@@ -12,7 +12,6 @@ from planned_stream import PlannedStream, batch, rows
 from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._client import SourceClient
-from luxrelay.bus import topic_namespace
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 
 from .test_source_absent_relays import LENIENT, available_now, clock  # noqa: F401  a fixture
@@ -29,9 +28,9 @@ def state(world, monkeypatch):
     """Sets the answer of both relays, or ``at`` one, for all or ``only`` a topic."""
     answers = {}
 
-    def resolved(client, parents, *_, **__):
+    def resolved(client, _ids, names, **_):
         answer, only = answers[client.address]
-        return UNKNOWN if only and parents != [topic_namespace(only)] else answer
+        return UNKNOWN if only and names != [only] else answer
 
     def set_to(time_ms, at=None, only=None, **more):
         holders = (Holder("carrier", time_ms),)

@@ -17,6 +17,7 @@ from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._patterns import is_name, looks_like_pattern
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.faults import is_denied
@@ -81,10 +82,16 @@ def ask_resolved(
 
     """
     names = {bytes(topic_namespace(name)): name for name in options.topics}
-    subjects: dict[str, tuple[list[bytes], list[str]]]
-    subjects = {repr(names.get(x, x.hex())): ([x], []) for x in options.parents}
+    subjects: dict[str, tuple[list[bytes], list[str]]] = {}
+    for parent in options.parents:
+        # By name where possible: a relay learns the name of an id only with its first message.
+        name = names.get(parent, "")
+        is_plain = is_name(name) and not looks_like_pattern(name)
+        subjects[repr(name or parent.hex())] = ([], [name]) if is_plain else ([parent], [])
     subjects |= {repr(text): ([], [text]) for text in sorted(options.pattern_texts)}
     subjects = subjects or {"all topics": ([], [])}
+    all_ids = [each for ids, _ in subjects.values() for each in ids]
+    all_texts = [each for _, texts in subjects.values() for each in texts]
 
     def about(client: RelaySyncClient, parents: list[bytes], patterns: list[str]) -> Resolution:
         try:
@@ -98,7 +105,7 @@ def ask_resolved(
 
     def ask(_relay: str, client: RelaySyncClient) -> dict[str, Resolution]:
         of = partial(about, client)
-        whole = of([*options.parents], sorted(options.pattern_texts))
+        whole = of(all_ids, all_texts)
         if len(subjects) == 1 or (
             whole.resolved_ms is not None and not (until_ms and whole.expired)
         ):

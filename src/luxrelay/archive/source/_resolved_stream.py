@@ -12,6 +12,7 @@ from typing import Final
 
 from luxrelay._model.resolution import PossibleLoss
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import SKEW_MS
 from luxrelay.archive.source._asking import Faults
 from luxrelay.archive.source._bounds import firsts_at_relays
 from luxrelay.archive.source._headers import First
@@ -56,7 +57,8 @@ class ResolvedBound:
 
         """
         relays = [x for x in self._options.relays if x not in resting] or self._options.relays
-        answers = ask_resolved(self._options, relays, since_ms)
+        # A relay refuses a period that begins in its future, and the saved time may be false.
+        answers = ask_resolved(self._options, relays, min(since_ms, now_ms - SKEW_MS))
         error = answers.unknown()
         is_away = bool(resting or answers.faults) and answers.resolved_ms > 0
         if error and (self._options.fail_on_data_loss or not is_away):
