@@ -87,7 +87,7 @@ class Closing(Workload):
             rng, numbers = Random(f"{self.run.seed} {relay.name}"), count(1)
             self._repeat(partial(self._write, relay, rng, numbers, {}), 0.3, self._stopped)
             self._repeat(partial(self._ask, relay), 3, self._over)
-        wait_for(lambda: of_kind(self.worker.events(), "finished"), "the first job")
+        wait_for(lambda: self._raise_errors() or (self._finished() and self._last), "the first job")
 
     def _repeat(self, step: Callable[[], None], pause_s: float, until: threading.Event) -> None:
         def repeat() -> None:
@@ -106,7 +106,7 @@ class Closing(Workload):
         header = signed(topic, payload, key, seq=seq, timestamp=now_ms() + skew_ms).header
         self._words[header.namespace_id] = word
         with relay.client() as client:
-            sent = Outgoing(header.encode(), payload, topic_namespace(topic))
+            sent = Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(topic))
             (receipt,) = client.publish([sent])
         if receipt.stored:
             self.messages.append(Acknowledged(relay.name, topic, header.timestamp, word))
@@ -206,10 +206,13 @@ class Closing(Workload):
             time.sleep(AWAY_S)
             self._kill(site, wipe=True)
 
-    def _open(self, time_ms: int) -> list[tuple[str, str]]:
+    def _raise_errors(self) -> None:
         for task in self._tasks:
             if task.done():
                 task.result()
+
+    def _open(self, time_ms: int) -> list[tuple[str, str]]:
+        self._raise_errors()
         keys = (key for x in self.relays for key in product([x.name], self._topics(x)))
         return [key for key in keys if self._closed_ms.get(key, 0) <= time_ms]
 
