@@ -43,6 +43,7 @@ class MarkSender:
     async def open(self) -> None:
         """Learn what the peer has of this relay, before any message is sent."""
         marked_ms, book = (await self._exchange([])).cursor.marked_ms, self._resolved.book
+        self._owed.opened(self._parts.clock_ms())
         self._owed.report(book.table.reset(marked_ms))
         if (link := self._resolved.links.get(self._peer.id)) is not None:
             book.check_own(link[0], marked_ms, self._parts.clock_ms())

@@ -28,7 +28,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.store._routes import AcceptedBy
 
 BEHIND_MS: Final = 3000
-"""A link is behind while a message has waited this long."""
+"""A link is behind while a message has waited this long, or since before its stream."""
 COMPARED_TOPICS_MAX: Final = 64
 """Topics that wait for a comparison one by one; further ones hold back all topics."""
 _LAG_SAMPLE: Final = 64
@@ -80,6 +80,7 @@ class OwedMessages:
         self._found: dict[Dated, AcceptedBy] = {}
         self.position = MarkPosition(MarkCursor(), {})
         """The peer's last; it has no floors if the peer takes no marks."""
+        self._opened_ms = 0
         self.compare(0)
 
     def _topic(self, topic: NamespaceId) -> Topics:
@@ -193,6 +194,10 @@ class OwedMessages:
 
     # Marks.
 
+    def opened(self, now_ms: int) -> None:
+        """Note that a stream begins; the peer has missed what is queued, however briefly."""
+        self._opened_ms = now_ms
+
     def moved(self, position: MarkPosition, now_ms: int) -> None:
         """Take the peer's position, and forget the losses that all its rows have passed."""
         if position.cursor.answered_ms > now_ms:  # this relay's clock was set back
@@ -200,6 +205,7 @@ class OwedMessages:
         floor_ms = min(position.floors.values(), default=0)
         with self._lock:
             self.position = position
+            self._opened_ms = min(self._opened_ms, now_ms)
             for part in self._parts.values():
                 part.losses = tuple(each for each in part.losses if each.until_ms > floor_ms)
 
@@ -218,7 +224,8 @@ class OwedMessages:
         for topics, from_ms in compared:
             _lower(holds, topics, from_ms)
         queued_ms = min(part.queued.values(), default=now_ms)
-        behind = bool(compared) or now_ms - queued_ms > BEHIND_MS
+        has_waited = queued_ms < max(now_ms - BEHIND_MS, self._opened_ms)
+        behind = bool(compared or (part.queued and has_waited))
         return Debt(holds, 0 if compared or part.waiting else queued_ms, part.losses, behind)
 
     def lag(self, now_ms: int) -> tuple[int, int | None]:

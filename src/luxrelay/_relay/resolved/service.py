@@ -129,9 +129,8 @@ class ResolvedTime:
         """Take a mark, or with None the news that marks will follow; None for a former peer."""
         if (link := self.links.get(peer)) is None:
             return None
-        if mark is None or not mark.behind:
-            at = -math.inf if mark is None else time.monotonic()
-            self._through_at = {**self._through_at, peer: at}
+        at = -math.inf if mark is None or mark.behind else time.monotonic()
+        self._through_at = {**self._through_at, peer: at}
         if mark is not None:
             self.book.take(*link, self._believed(link[0], mark), self.clock_ms())
         return self.book.position(*link)

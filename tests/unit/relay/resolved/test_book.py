@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from luxrelay._cluster.link.wire import Entry
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.answer import Question, resolve
 from luxrelay._relay.resolved.book import KEPT_MS, RUNS_MAX, ResolvedBook
@@ -23,6 +24,7 @@ from luxrelay._relay.resolved.values import (
     SourceRow,
     Topics,
 )
+from luxrelay.store._routes import AcceptedBy
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
 OWN, PEER, NORTH = Source("own"), Source("peer"), Source("north", is_member=True)
@@ -153,3 +155,14 @@ def test_a_malformed_mark_is_refused_or_can_be_saved():
             assert (
                 codec.decode_table(codec.encode_times(table), codec.encode_records(table)) == table
             )
+
+
+def test_a_link_is_behind_until_it_has_sent_what_a_short_break_has_left():
+    owed, missed = OwedMessages(lambda _: ""), Entry(ORDERS.id, NOW, ORDERS.id, 1, b"")
+    owed.begin_comparison(), owed.end_comparison([])
+    owed.owe([missed], AcceptedBy.SELF, NOW)
+    seen = []
+    for step in lambda: None, lambda: owed.opened(NOW + 1), lambda: owed.settle([missed]):
+        step()
+        seen.append(owed.debts(NOW, NOW + 2)[AcceptedBy.SELF].behind)
+    assert seen == [False, True, False]
