@@ -160,7 +160,7 @@ class Closing(Workload):
 
     def faults(self):
         faults = {
-            "kill": lambda: self._kill(SHIPPER + CARRIER),
+            "kill": self._kill,
             "wipe-in-cluster": lambda: self._wipe(SHIPPER),
             "wipe-lone": lambda: self._wipe(CARRIER),
             "cut": lambda: self._last_cut([self.run.rng.randrange(3)], AWAY_S),
@@ -170,13 +170,10 @@ class Closing(Workload):
         # A wiped relay knows nothing of the time before, so periods must close between the faults.
         return {name: lambda _, x=x: (x(), self._until_closed()) for name, x in faults.items()}
 
-    def _kill(self, sites: Sequence[int], *, wipe: bool = False) -> None:
-        relay = self.relays[self.run.rng.choice(sites)]
-        self.run.note("wipe" if wipe else "kill", relay=relay.name)
+    def _kill(self) -> None:
+        relay = self.run.rng.choice(self.relays)
+        self.run.note("kill", relay=relay.name)
         relay.end()
-        if wipe:
-            self._wiped_at[relay.name] = time.monotonic()
-            relay.wipe()
         time.sleep(AWAY_S / 2)
         bring_back(self.run, relay)
 
@@ -198,13 +195,18 @@ class Closing(Workload):
     def _kill_in_cut(self) -> None:
         with self._cut(CARRIER):
             time.sleep(BRIEF_S + AWAY_S)
-            self._kill(SHIPPER + CARRIER)
+            self._kill()
 
     def _wipe(self, sites: Sequence[int]) -> None:
         """After a cut, so that the disk has the only copy of some messages."""
-        with self._cut(site := [self.run.rng.choice(sites)]):
+        relay = self.relays[site := self.run.rng.choice(sites)]
+        with self._cut([site]):
             time.sleep(AWAY_S)
-            self._kill(site, wipe=True)
+            self.run.note("wipe", relay=relay.name)
+            relay.end()
+            self._wiped_at[relay.name] = time.monotonic()
+            relay.wipe()
+        bring_back(self.run, relay)
 
     def _raise_errors(self) -> None:
         for task in self._tasks:
