@@ -9,6 +9,7 @@ import trio
 
 from luxrelay._relay.access import revocations
 from luxrelay._relay.access.revocations import user_id
+from luxrelay.client import RelayClient
 from luxrelay.errors import ClientRefusedError
 
 from .conftest import TOPIC, now_ms
@@ -46,6 +47,23 @@ def test_only_end_users_wait_for_the_revocations_of_peers(relay, issuer, monkeyp
     assert status(relay, relay.stand.token("read")) == 200
     fetched.set()
     assert [status(relay, each) for each in users] == [200, 200]
+
+
+def test_a_client_waits_with_a_revoked_token_and_gives_up_once_a_newer_one_is_refused(
+    relay, issuer
+):
+    tokens = [issuer.token("tester", iat=time.time())]
+    revoke(relay, user_id("tester"), DAY_MS)
+
+    def may_wait():
+        with pytest.raises(ClientRefusedError, match="revoked this user") as raised:
+            client.described("/v1/limits")
+        return raised.value.renewable
+
+    with RelayClient(relay.stand.address, token=lambda: tokens[-1]) as client:
+        assert [may_wait(), may_wait()] == [True, True]
+        tokens.append(issuer.token("tester", iat=time.time() + 1))
+        assert [may_wait(), may_wait()] == [True, False]
 
 
 def test_only_that_users_earlier_tokens_end(relay, issuer):
