@@ -78,7 +78,7 @@ class Relay:
 
     def __init__(self, home):
         self.at, self.token_file = read_runtime(home / "data"), home / "spark.token"
-        self._tokens = TokenFile(home / "data", 10)
+        self._tokens = TokenFile(home / "keys", 10)
         self.renew()
 
     def renew(self):
@@ -168,7 +168,7 @@ def driver(platform, words, log):
     with log.open("ab") as output:
         process = subprocess.Popen(
             [*command, f"--spark-log={log}"], env=platform.variables, cwd=log.parent,
-            stdout=output, stderr=output, start_new_session=True,
+            stdout=output, stderr=output,
         )  # fmt: skip
 
     def wait_until(reached, every_s=0.05):
