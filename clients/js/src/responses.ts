@@ -14,9 +14,9 @@ export function isRevocation(problem: JsonObject): boolean {
   return problem["where"] === "revoked user";
 }
 
-/** Whether a token has expired or may have been revoked. A relay forgets a revoked one, and names only its id. */
+/** Whether a token has expired, is too new, or may be revoked. A relay forgets a revoked one, and names its id. */
 export function hasLapsed(problem: JsonObject): boolean {
-  return isRevocation(problem) || /^(token |JWT exp)/.test(String(problem["where"]));
+  return isRevocation(problem) || /^(token |JWT (exp|nbf|kid))/.test(String(problem["where"]));
 }
 
 /** Returns the error for a problem document, or for a proxy's page. */

@@ -5,6 +5,8 @@ No error repeats a path or a name, because a user may have put the token in its 
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 import time
 from functools import lru_cache
@@ -17,8 +19,8 @@ from luxrelay.errors import ArchiveArgumentError
 
 _BYTES_MAX: Final = 64 * 1024
 _FILES_MAX: Final = 256
-_EMPTY_WAIT_S: Final = 5.0
-"""A new Python worker has no last token, so it waits for a file that is being rewritten."""
+_REWRITE_S: Final = 5.0
+"""How long a rewrite may take. A new Python worker has no last token, and waits as long."""
 _POLL_S: Final = 0.1
 _MAKE_ONE: Final = "`luxrelay node token new` makes a token"
 
@@ -28,6 +30,8 @@ class TokenFile:
 
     def __init__(self, path: Path, where: str) -> None:
         self._path, self._where, self._last = path, where, ""
+        self._warn_at: float | None = None
+        """None while the file has a token."""
 
     def read(self) -> str:
         """Return its token, or the last one while it has none.
@@ -35,25 +39,35 @@ class TokenFile:
         Raises:
             ArchiveArgumentError: it has never had one.
         """
-        try:
-            self._last = _checked(self._text(), "tokenFile", self._where, _MAKE_ONE)
-        except ArchiveArgumentError:
-            if not self._last:
-                raise
-        return self._last
-
-    def _text(self) -> str:
-        until = time.monotonic() + _EMPTY_WAIT_S
+        until = time.monotonic() + _REWRITE_S
         while True:
             try:
-                text = read_text(self._path, _BYTES_MAX).strip()
-            except OSError as error:
-                what = f"tokenFile cannot be read: {error.strerror}"
-                hint = "the file must be at this path on the driver and on every executor"
-                raise ArchiveArgumentError(what, where=self._where, hint=hint) from None
-            if text or self._last or time.monotonic() >= until:
-                return text
+                self._last, self._warn_at = self._token(), None
+            except ArchiveArgumentError as error:
+                if self._last:
+                    self._warn_if_lasting(error)
+                elif time.monotonic() >= until:
+                    raise
+            if self._last:
+                return self._last
             time.sleep(_POLL_S)
+
+    def _token(self) -> str:
+        try:
+            text = read_text(self._path, _BYTES_MAX).strip()
+        except OSError as error:
+            what = f"tokenFile cannot be read: {error.strerror}"
+            hint = "the file must be at this path on the driver and on every executor"
+            raise ArchiveArgumentError(what, where=self._where, hint=hint) from None
+        return _checked(text, "tokenFile", self._where, _MAKE_ONE)
+
+    def _warn_if_lasting(self, error: ArchiveArgumentError) -> None:
+        if self._warn_at is None:
+            self._warn_at = time.monotonic() + _REWRITE_S
+        if time.monotonic() >= self._warn_at:
+            self._warn_at = math.inf
+            words = "%s: %s; its last token stays in use"
+            logging.getLogger("luxrelay.archive").warning(words, self._where, error.what)
 
 
 _shared = lru_cache(_FILES_MAX)(TokenFile)

@@ -182,7 +182,7 @@ def test_one_relay_is_reached_with_tls_and_another_without(relay, certificate):
     [("", "is empty"), ("two words", "more than a token"), ("wrong", "UNAUTHENTICATED")],
 )
 def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, monkeypatch, text, says):
-    monkeypatch.setattr(_tokens, "_EMPTY_WAIT_S", 0)
+    monkeypatch.setattr(_tokens, "_REWRITE_S", 0)
     partner = relay()
     (tmp_path / "token").write_text(text)
 
@@ -193,7 +193,8 @@ def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, monkeypa
 
 
 @pytest.mark.parametrize("form", ["{token}", '{{"a:1": "{token}"}}', "{{{token}"])
-def test_a_token_in_place_of_its_file_is_not_repeated(relay, form):
+def test_a_token_in_place_of_its_file_is_not_repeated(relay, monkeypatch, form):
+    monkeypatch.setattr(_tokens, "_REWRITE_S", 0)
     partner = relay()
     token = partner.token("read")
 
@@ -203,7 +204,8 @@ def test_a_token_in_place_of_its_file_is_not_repeated(relay, form):
     assert token not in str(raised.value)
 
 
-def test_an_open_connection_follows_its_token_file(relay):
+def test_an_open_connection_follows_its_token_file(relay, monkeypatch, caplog):
+    monkeypatch.setattr(_tokens, "_REWRITE_S", 0)
     partner = relay()
     file = Path(token_file(partner, old := partner.token("read")))
     options = SourceOptions.parse({"relays": partner.grpc, "tokenFile": str(file)})
@@ -213,11 +215,12 @@ def test_an_open_connection_follows_its_token_file(relay):
         partner.revoke(old)
         with pytest.raises(SyncUnreachableError, match="revoked"):
             client.list_topics()
+        assert caplog.text.count("tokenFile is empty; its last token stays in use") == 1
         file.write_text(partner.token("read"))
         assert client.list_topics().topics
 
 
-@pytest.mark.parametrize("state", ["expired", "empty"])
+@pytest.mark.parametrize("state", ["expired", "empty", "half written", "missing"])
 def test_a_task_waits_for_a_late_token(relay, tmp_path, state):
     issuer = Issuer(tmp_path)
     partner = relay(replace(CONFIG, **issuer.settings))
@@ -229,7 +232,10 @@ def test_a_task_waits_for_a_late_token(relay, tmp_path, state):
     parts = reader.partitions()
 
     _tokens._shared.cache_clear()  # as in a new Python worker
-    file.write_text(issuer.token(seconds=-60, topics=[SHARED]) if state == "expired" else "")
+    texts = {"expired": issuer.token(seconds=-60, topics=[SHARED]), "half written": valid[:90]}
+    file.write_text(texts.get(state, ""))
+    if state == "missing":
+        file.unlink()
     threading.Timer(0.5, file.write_text, [valid]).start()
 
     assert sum(len(rows) for part in parts for rows in reader.read(part)) == len(expected)

@@ -67,7 +67,7 @@ def no_relay_answers(faults: Faults) -> SyncUnreachableError:
     causes = "; ".join(f"{x}: {y.what}" for x, y in faults.items()) if others else first.what
     for fault in faults.values():
         # The address of a relay that refuses or is busy is right, and its remedy is another.
-        if not isinstance(fault, SyncUnreachableError) or fault.retry_after_ms:
+        if not isinstance(fault, SyncUnreachableError) or fault.retry_after_ms or is_refusal(fault):
             return SyncUnreachableError(causes, where=where, hint=fault.hint)
     return SyncUnreachableError(f"no relay answers: {causes}", where=where)
 

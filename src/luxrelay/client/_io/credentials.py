@@ -12,9 +12,7 @@ import inspect
 import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Final, TypeAlias, TypeVar
 from urllib.parse import quote
 
@@ -22,6 +20,7 @@ import anyio
 
 from luxrelay._foreign import describe_at
 from luxrelay._model.tokens import REVOKED_USER, is_token
+from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.topics import NAMES_CHARS_MAX
 from luxrelay.client._io.transport import in_background
 from luxrelay.client.exchange import Endpoint
@@ -190,7 +189,7 @@ class RenewedToken:
     @classmethod
     def saved(cls, token: str, read: Callable[[], str]) -> RenewedToken:
         """Return the holder of a token that ``read`` has just taken from a file or a context."""
-        return cls(partial(_read_again, read), token)
+        return cls(_Rereader(read), token)
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle without the locks; a `Connection` may be handed to another process."""
@@ -267,11 +266,24 @@ class RenewedToken:
             lock.release()
 
 
-def _read_again(read: Callable[[], str]) -> str:
-    with suppress(OSError, LuxRelayError):  # the file is being replaced
-        if is_token(token := read()):
-            return token
-    return ""
+class _Rereader:
+    """The callback of a file or a context; it returns "" while that has no token."""
+
+    def __init__(self, read: Callable[[], str]) -> None:
+        self._read, self._warned = read, False
+
+    def __call__(self) -> str:
+        why = "its file or context has none for this relay, or has other text too"
+        try:
+            if is_token(token := self._read()):
+                self._warned = False
+                return token
+        except LuxRelayError as error:
+            why = error.what
+        if not self._warned:
+            self._warned = True
+            LOG.warning("the last token stays in use: %s", why)
+        return ""
 
 
 def _checked(token: object, last: str) -> str:

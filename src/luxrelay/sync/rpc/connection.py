@@ -16,7 +16,6 @@ from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 import grpc
 
 from luxrelay._limits.certificates import PROOF_METADATA
-from luxrelay._model.tokens import has_lapsed
 from luxrelay.errors import (
     LuxRelayError,
     SyncArgumentError,
@@ -375,9 +374,10 @@ class RelayConnection:
     def _translated(self, error: grpc.RpcError, began: float) -> LuxRelayError:
         waited_s = time.monotonic() - began
         fault = translated(error, self.address, waited_s, secure=self.tls is not None)
-        if self._read_token is not None and is_unauthenticated(fault) and has_lapsed(fault.what):
-            # Callers wait for the next token as they wait for a relay that is away.
-            hint = "put a valid token into its file"
+        if self._read_token is not None and is_unauthenticated(fault):
+            # Callers wait for the next token as they wait for a relay that is away. Whatever the
+            # cause: a new token may be half written, not valid yet, or ahead of the relay's keys.
+            hint = "put a valid token alone into its file, readable by this user"
             return SyncUnreachableError(fault.what, where=self.address, hint=hint)
         return fault
 
