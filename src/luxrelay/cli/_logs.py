@@ -13,13 +13,13 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_nu
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.quotas import add_quota, chosen_payer
+from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.shipper import LogRoute
 from luxrelay.client._logs.spool import (
     LogDestination,
     LogSpool,
     relay_places,
-    spools_folder,
     spools_in,
 )
 from luxrelay.client.connection import Connection
@@ -28,6 +28,7 @@ from luxrelay.errors import InputError, LuxRelayError, PublishError
 from luxrelay.keyfile import read_key_file
 
 _WAIT_S: Final = 30
+_SAME_FOLDER: Final = "run this as the application's user, and with its XDG_STATE_HOME"
 
 
 def register(commands: SubParsers) -> None:
@@ -70,7 +71,7 @@ def _ship(arguments: argparse.Namespace) -> int:
 def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     """List the spools, after shipping them if there are relays. One failure stops no other."""
     root, status, rows = spools_folder(), 0, list[dict[str, Any]]()
-    for spool in [LogSpool(each.absolute()) for each in arguments.folders] or spools_in(root):
+    for spool in [LogSpool(each.absolute()) for each in arguments.folders] or _spools(root):
         folder = spool.folder
         row = {"topic": "", "relays": [], "folder": str(folder)}
         try:
@@ -79,7 +80,7 @@ def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
                 continue
             destination = LogDestination.read(folder)
             row |= {"topic": destination.topic, "relays": destination.relays}
-            if relays is not None and spool.pending():
+            if relays is not None and spool.pending() != {}:
                 _ship_spool(arguments, relays, spool, destination)
             if relays is not None:
                 spool.sweep()
@@ -93,9 +94,20 @@ def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
         cells = [(x["topic"], x["queued"], ",".join(x["relays"]), x["folder"]) for x in rows]
         lines = [[printable(str(cell)) for cell in each] for each in cells]
         print(table(("topic", "queued", "relays", "folder"), lines))
-    else:
+    elif root.exists():
         print(printable(f"no log records are queued in {root}"))
+    else:
+        print(printable(f"{root} does not exist; if you expect records, {_SAME_FOLDER}"))
     return status
+
+
+def _spools(root: Path) -> list[LogSpool]:
+    try:
+        return spools_in(root)
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise InputError(f"{root} cannot be read: {error.strerror}", hint=_SAME_FOLDER) from error
 
 
 def _ship_spool(

@@ -20,6 +20,7 @@ from luxrelay.client._blocking.loop_thread import import_for_loop
 from luxrelay.client._core.topics import checked_topic, namespace_of
 from luxrelay.client._io.credentials import TokenCallback
 from luxrelay.client._io.references import when_unreferenced
+from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.process import (
     OPEN_HANDLERS,
     LoggingProcess,
@@ -31,7 +32,7 @@ from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.records import RecordEncoder
 from luxrelay.client._logs.reports import SHIPPING, report
 from luxrelay.client._logs.shipper import LogRoute
-from luxrelay.client._logs.spool import LogDestination, LogSpool, spools_folder
+from luxrelay.client._logs.spool import LogDestination, LogSpool
 from luxrelay.client.client import Relays, _connection
 from luxrelay.client.connection import Connection, RelayContext, Tokens
 from luxrelay.client.publisher import _sender
@@ -130,7 +131,7 @@ class LogHandler(logging.Handler):
         return bool(passed)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a record to the spool; only a full queue makes it wait, for ``block_s``.
+        """Write a record to the spool; a full queue makes it wait, for ``block_s``.
 
         The warnings of the handler's own work go to standard error instead.
         """
@@ -148,6 +149,8 @@ class LogHandler(logging.Handler):
         # A shipping thread may be the one that empties the queue, so it cannot wait.
         block_s = 0 if is_shipping else self._block_s
         queue.put(row, block_s, start=not (is_master or process.is_exiting))
+        if not (process.runs_exit_hooks or is_shipping) and queue.writer.has_memory:
+            queue.await_memory()  # os._exit may be next
         if is_master and not is_shipping:
             queue.prepare_for_fork()
 

@@ -20,12 +20,22 @@ import anyio
 from luxrelay._os.files import DISK, move_whole, read_bounded
 from luxrelay._os.system import FileLock
 from luxrelay._parsing.text import parse_json
+from luxrelay.bus._pack import Row, rows_of
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.saved import decode_state, encode_state
 from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._logs.location import spools_folder
+from luxrelay.client._logs.records import as_repeated
 from luxrelay.client._logs.reports import report
-from luxrelay.client._logs.segment import SEGMENT_NAME, SegmentPosition
-from luxrelay.client._logs.spool import Positions, try_lock, write_private
+from luxrelay.client._logs.segment import (
+    SEGMENT_NAME,
+    SegmentPosition,
+    SpoolSegment,
+    append,
+    encode_frame,
+)
+from luxrelay.client._logs.spool import LogSpool, Positions, try_lock, write_private
+from luxrelay.client._state.lane_mark import LaneMark
 from luxrelay.client._state.outbox import PublisherOutbox
 from luxrelay.client._state.recorder import Recorder
 from luxrelay.client._state.state_file import STATE_BYTES_MAX
@@ -33,6 +43,8 @@ from luxrelay.client._state.state_file import STATE_BYTES_MAX
 _FILE: Final = "batch.json"
 _DRAFT: Final = "batch.new"
 _LOCK_POLL_S: Final = 0.01
+_MEMORY_SLOT: Final = 9999
+"""Above those of the writers; only the holder of the turn adds segments to it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -78,6 +90,31 @@ class SpoolBatch:
                 (move_whole if durably else DISK.rename)(self.folder / _DRAFT, self.folder / _FILE)
                 self.is_private = False
 
+    def rows(self) -> tuple[list[Row], list[Row]]:
+        """Return the records that a relay may have, and the others."""
+        signed, unsigned = (
+            [row for each in messages for row in rows_of(each.payload) or ()]
+            for messages in decode_state(self.state, 1)[1:]
+        )
+        return signed, unsigned
+
+    def move_to(self, spool: LogSpool) -> None:
+        """Give records from memory a segment, so that any process can go on; raises OSError."""
+        assert self.state is not None
+        signed, unsigned = self.rows()
+        last = max(spool.slots().get(_MEMORY_SLOT, ()), default=None)
+        segment = SpoolSegment.following(self.folder, _MEMORY_SLOT, last)
+        # The frames are sent only if the batch's own file is lost, and then with new sequences.
+        frames = b"".join(map(encode_frame, [*map(as_repeated, signed), *unsigned]))
+        try:
+            with segment.create() as file:
+                append(file, frames)
+                self.ends = {segment.name: SegmentPosition(file.tell())}
+        except OSError:
+            segment.path.unlink(missing_ok=True)
+            raise
+        self.save(self.state, durably=False)
+
     def delete(self) -> None:
         """Remove its files, once its positions are marked."""
         for name in (_FILE, _DRAFT) if self.ends else ():
@@ -115,6 +152,11 @@ class BatchRecorder(Recorder):
                 await self.record()
                 if self.batch is not None and not self.batch.is_private:
                     await outbox.save(None)
+
+    def mark(self, network: NetworkIdentity) -> LaneMark:
+        """Return the mark beside the spools, which a user without a home has too."""
+        home, lane = spools_folder().parent, self._backlog.signer.namespace_id
+        return LaneMark(lane, str(network), home if home.is_absolute() else None)
 
     async def admit(self) -> None:
         """Wait until no other spool has a batch in this lane; the caller's wait has the deadline.

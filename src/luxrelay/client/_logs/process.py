@@ -21,6 +21,9 @@ from luxrelay.client._logs.reports import SHIPPING
 
 _SHORT_WAIT_S: Final = 1.0
 """The wait of an exit that has already waited in vain, or that has no records of its own."""
+_WEB_SERVERS: Final = ("gunicorn.arbiter", "uwsgi")
+"""Modules of servers whose forked workers run exit hooks."""
+_IMPORTING_PID: Final = os.getpid()
 OPEN_HANDLERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
@@ -31,6 +34,8 @@ class LoggingProcess:
         self.pid = os.getpid()
         self.queues: dict[LogQueue, None] = {}
         self.is_exiting = self._has_forked = self._gave_up = False
+        self.runs_exit_hooks = True
+        """As far as can be told; it matters only for records in memory."""
         self._hooks: ExitHooks | None = None
         self._uwsgi: Any = sys.modules.get("uwsgi")
 
@@ -49,8 +54,9 @@ class LoggingProcess:
             self.queues.pop(each, None)
         self.queues[queue] = None
         if self._hooks is None:  # for a child of multiprocessing, which runs no atexit hooks
-            self._hooks = ExitHooks(lambda: None, forked=False)
-            self._hooks.flush_at_exit(self._close_queues)
+            forked = self.pid != _IMPORTING_PID and sys.modules.keys().isdisjoint(_WEB_SERVERS)
+            self._hooks = ExitHooks(lambda: None, forked=forked)
+            self.runs_exit_hooks = self._hooks.flush_at_exit(self._exit_child)
 
     def _has_own_records(self, queue: LogQueue) -> bool:
         return queue.has_logged or self._has_forked
@@ -68,11 +74,14 @@ class LoggingProcess:
         """Flush and close all queues."""
         self.is_exiting = True
         OPEN_HANDLERS.clear()
-        self._close_queues()
-
-    def _close_queues(self) -> None:
         for queue in reversed(list(self.queues)):
-            self.note_wait(queue, in_time=queue.close(self.wait_s(queue)))
+            # The progress of a long backlog must not hold a process that has added nothing to it.
+            in_time = queue.close(self.wait_s(queue), extend=self._has_own_records(queue))
+            self.note_wait(queue, in_time=in_time)
+
+    def _exit_child(self) -> None:
+        self.exit()
+        self.is_exiting = self.runs_exit_hooks = False  # its other threads may still log
 
     def watch_children(self) -> None:
         """Ship what forked children leave: a job may end before it has connected."""

@@ -44,6 +44,7 @@ _SILENT_S: Final = 300.0
 _RELEASE_S: Final = 5.0
 """Time in which the task ends after it was told to."""
 _COUNTED_MAX: Final = 10_000
+_MEMORY_WAIT_S: Final = 2.0
 _CATCH_UP_S: Final = 2.0
 _CATCH_UP_PAUSES: Final = 5
 """After a new handler has waited in vain, others do not wait for so many times as long."""
@@ -67,7 +68,7 @@ class LogQueue:
         self._woken, self._stopped = AsyncioFlag(), AsyncioFlag()
         self._logged = self._is_idle = False
         self._finishing: Callable[[], bool] | None = None
-        self._blocked_at = self._changed_at = -math.inf
+        self._blocked_at = self._changed_at = self._memory_awaited_at = -math.inf
         self._stamp = spool.progress_stamp()
 
     # The application's calls.
@@ -121,10 +122,24 @@ class LogQueue:
             self._blocked_at = time.monotonic()
         return self._wait(self.writer.has_room, block_s, self._blocked_at) or self.ended
 
-    def flush(self, wait_s: float) -> bool:
+    def await_memory(self) -> None:
+        """Wait a moment for records that no file has; an outage costs that only once."""
+        if self._memory_awaited_at <= self.shipper.progress_at:
+            self._memory_awaited_at = time.monotonic()
+        writer, total = self.writer, self.writer.memory_total
+        self._wait(
+            lambda: writer.memory_settled >= total or bool(self.trouble),
+            min(self.wait_s, _MEMORY_WAIT_S),
+            self._memory_awaited_at,
+            extend=False,
+        )
+
+    def flush(self, wait_s: float, *, extend: bool = True) -> bool:
         """Return whether the records so far are stored before ``wait_s`` without progress."""
         reached, began = self._goal(), time.monotonic()
-        self._wait(lambda: reached() or self.shipper.refused_at > began, wait_s, began)
+        self._wait(
+            lambda: reached() or self.shipper.refused_at > began, wait_s, began, extend=extend
+        )
         return reached()
 
     def catch_up(self) -> None:
@@ -165,11 +180,11 @@ class LogQueue:
         self.writer.release()
         self._wake()
 
-    def close(self, wait_s: float) -> bool:
+    def close(self, wait_s: float, *, extend: bool = True) -> bool:
         """Flush and end the threads; return False if records are left, which it reports."""
         if self.ended:
             return True
-        in_time = self.flush(wait_s)
+        in_time = self.flush(wait_s, extend=extend)
         self.stop()
         if not in_time:
             self.report_rest()
@@ -205,7 +220,7 @@ class LogQueue:
                 "ship` sends them"
             )
         elif not self.ended:
-            say(f"log records for {self._topic} are still queued in memory ({why})")
+            say(f"log records for {self._topic} are still queued ({why})")
 
     def _goal(self) -> Callable[[], bool]:
         """Return a function that says whether all is stored that is queued now."""

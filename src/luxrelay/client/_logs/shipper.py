@@ -23,9 +23,7 @@ from luxrelay.bus import Code, SigningKey
 from luxrelay.bus._pack import Row, rows_of
 from luxrelay.client._config import PublisherConfig
 from luxrelay.client._core.lanes.lane import PublishLane
-from luxrelay.client._core.lanes.proof import EXCUSED
 from luxrelay.client._core.lanes.queued import QueuedMessage
-from luxrelay.client._core.lanes.saved import decode_state
 from luxrelay.client._core.lanes.sender import SenderContext, guards_sequences
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
@@ -78,7 +76,7 @@ class LogShipper:
         self._turn: FileLock | None = None
         self._request_stamp = self._progress_stamp = 0
         self._trouble = ""
-        self._report_refusal, self._report_doubt = ThrottledReport(), ThrottledReport()
+        self._report_refusal = ThrottledReport()
         self.refused_at = 0.0
         """When an attempt last failed for a reason that waiting does not remove."""
         self.is_behind = False
@@ -135,17 +133,28 @@ class LogShipper:
         except Exception as error:  # noqa: BLE001 - the records stay, and the queue tries again
             lane = self._lane
             cause = lane.failure if lane and lane.failure else error
-            if lane is not None and lane.gave_up and lane.failure is None:
-                self._trouble = lane.trouble
-            else:
+            is_stuck = lane is not None and lane.gave_up and lane.failure is None
+            await self._end_lane()
+            self._leave_batch()
+            if not is_stuck:
                 self._trouble = " ".join(str(cause).split()) or repr(cause)
                 topic = self._route.destination.topic
                 self._report_refusal(f"log records for {topic} stay queued: {self._trouble}")
                 self.refused_at = time.monotonic()
-            await self._end_lane()
-            if self._batch is not None and not self._batch.is_private:
-                self._batch = None
             return None
+
+    def _leave_batch(self) -> None:
+        """Leave an unfinished batch to whoever has the turn next, if the disk takes it."""
+        if (batch := self._batch) is None:
+            return
+        if self._turn is not None and batch.state is not None and not batch.ends:
+            with suppress(OSError):
+                if SpoolBatch.left_in(batch.folder) is None:
+                    batch.move_to(self._spool)
+                    self._writer.shipped(batch.memory_size)
+                    batch.memory_size = 0
+        if not batch.is_private:
+            self._batch = None
 
     async def _ship(self) -> bool:
         folder, has_turn = self._spool.folder, self._turn is not None
@@ -204,26 +213,19 @@ class LogShipper:
         for message in messages:
             rows = rows_of(message.payload) or []
             why = message.receipt.reason if message.receipt else ""
-            if _is_unacceptable(message):
+            is_erased = message.receipt is not None and message.receipt.code == Code.ERASED
+            if message.outcome == "refused" and len(rows) > 1 and not is_erased:
+                again += rows  # the lane cannot cut a pack below a stored message, but a new one
+            elif message.outcome == "refused" or is_erased:
                 counts = list(map(dropped_in, rows))
                 count = sum(each or 1 for each in counts)
                 if all(counts):  # a notice of a notice would be refused too
                     report(f"{count} log records for {topic} were dropped: {why}")
                 else:
                     again.append(drop_notice(count, why))
-            elif self._has_taken_its_slot(message):
-                self._report_doubt(
-                    f"{len(rows)} log records for {topic} count as stored without a receipt: "
-                    f"the relay has had sequence {message.seq}, but cannot show it"
-                )
-            else:
+            else:  # also if its sequence is in use: another spool or a client may have the key
                 again += map(as_repeated, rows)
         return again
-
-    def _has_taken_its_slot(self, message: QueuedMessage) -> bool:
-        """Return whether the relay has had a message that it cannot show, as after its expiry."""
-        # Nobody else signs during a turn, so the message that has used the sequence is this one.
-        return self._turn is not None and message.slot in EXCUSED and message.vacancy is None
 
     def _open_lane(self) -> PublishLane:
         if self._lane is None:
@@ -260,6 +262,7 @@ class LogShipper:
         """End; return the records that no file has, and how many of them a relay may have."""
         try:
             await self._end_lane()
+            self._leave_batch()
             self.end_turn()
         finally:
             self._release()
@@ -267,6 +270,5 @@ class LogShipper:
             await self._core.aclose()
         if (batch := self._batch) is None or batch.ends:
             return [], 0
-        _, signed, unsigned = decode_state(batch.state, 1)
-        rows = [row for each in (*signed, *unsigned) for row in rows_of(each.payload) or ()]
-        return rows, sum(each.count for each in signed)
+        signed, unsigned = batch.rows()
+        return signed + unsigned, len(signed)

@@ -21,6 +21,7 @@ import errno
 import heapq
 import json
 import os
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -39,7 +40,6 @@ from luxrelay.bus._pack import Row
 from luxrelay.client._logs.records import drop_notice
 from luxrelay.client._logs.reports import ThrottledReport
 from luxrelay.client._logs.segment import SEGMENT_NAME, SegmentPosition, SpoolSegment
-from luxrelay.client._state.lane_mark import state_folder
 from luxrelay.client.connection import file_errors
 from luxrelay.client.exchange import Endpoint
 from luxrelay.errors import ClientFileError
@@ -53,19 +53,13 @@ _TURN: Final = "turn.lock"
 _IDLE_SPOOLS_MAX: Final = 64
 """Beyond so many, empty spools are deleted after `_IDLE_S`: a topic may be named for its day."""
 _IDLE_S: Final = 86_400
+_PASSING: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO, errno.ESTALE})
+"""Errors of a folder that may well have records, unlike one that is missing or another user's."""
 
 Positions: TypeAlias = dict[str, SegmentPosition]
 """By the name of the segment."""
 _Entry: TypeAlias = tuple[int, Row, str, tuple[int, int]]
 """A record's time, the record, its segment's name and the position that follows it."""
-
-
-def spools_folder() -> Path:
-    """Return the folder of this user's spools; relative for a user without a home."""
-    # By user, since a command that root runs in the application's environment would else leave
-    # files that the application cannot open.
-    name = f"logs-{os.geteuid()}" if hasattr(os, "geteuid") else "logs"
-    return (state_folder() or Path("~")) / name
 
 
 def relay_places(urls: Sequence[str]) -> set[str]:
@@ -86,8 +80,8 @@ def try_lock(path: Path) -> FileLock | None:
 
 
 def spools_in(folder: Path) -> list[LogSpool]:
-    """Return the spools in a `spools_folder`."""
-    return [LogSpool(each) for each in sorted(folder.glob("*")) if each.is_dir()]
+    """Return the spools in a `spools_folder`; raises OSError."""
+    return [LogSpool(each) for each in sorted(folder.iterdir()) if each.is_dir()]
 
 
 def write_private(path: Path, data: bytes) -> None:
@@ -114,7 +108,11 @@ class LogDestination:
     @property
     def folder_name(self) -> str:
         """Equal for the handlers that share a spool."""
-        identity = [_VERSION, self.topic, sorted(relay_places(self.relays)), self.sender]
+        relays = sorted(relay_places(self.relays))
+        identity: list[object] = [_VERSION, self.topic, relays, self.sender]
+        # Whoever has the turn ships with its own settings, which must not weaken another's.
+        identity += [self.replicas, sorted(self.trusted_relays)]
+        identity += [self.withhold_topics, self.bound_network]
         return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]
 
     @classmethod
@@ -135,6 +133,7 @@ class LogSpool:
         self._unmarked: Positions = {}
         """What is stored although its segment could not be marked."""
         self._report = ThrottledReport()
+        self._was_listed = False
 
     def create(self, destination: LogDestination) -> None:
         """Make or repair the folder; raises OSError."""
@@ -167,11 +166,11 @@ class LogSpool:
             idle_s = time.time() - (other.progress_stamp() or time.time_ns()) / 1e9
             with suppress(OSError, ClientFileError):
                 files = list(other.folder.iterdir())  # first, so that no new segment is among them
-                if other.pending():
+                if other.pending() != {}:
                     if LogDestination.read(other.folder).topic == topic:
                         self._report(
-                            f"{other.folder} has log records for {topic} with other relays or "
-                            "another key; if no handler uses those, run `luxrelay logs ship`"
+                            f"{other.folder} has log records for {topic} with other "
+                            "settings; if no handler uses those, run `luxrelay logs ship`"
                         )
                 elif index >= _IDLE_SPOOLS_MAX and idle_s > _IDLE_S:
                     for each in files:
@@ -232,13 +231,21 @@ class LogSpool:
         for name in sorted(os.listdir(self.folder)):  # noqa: PTH208  no Path for each name
             if parts := SEGMENT_NAME.fullmatch(name):
                 found.setdefault(int(parts[1]), []).append(SpoolSegment(self.folder, name))
+        self._was_listed = True
         return found
 
-    def _readable_slots(self) -> dict[int, list[SpoolSegment]]:
+    def _known_slots(self) -> dict[int, list[SpoolSegment]] | None:
         try:
             return self.slots()
-        except OSError:  # the writer reports a folder that cannot be used
+        except (FileNotFoundError, NotADirectoryError):
             return {}
+        except OSError as error:
+            if self._was_listed or error.errno in _PASSING:  # else the writer reports it
+                self._report(f"log records may still be queued in {self.folder}: {error.strerror}")
+            return None if error.errno in _PASSING else {}
+
+    def _readable_slots(self) -> dict[int, list[SpoolSegment]]:
+        return self._known_slots() or {}
 
     def _positions(self, segment: SpoolSegment) -> tuple[SegmentPosition, SegmentPosition]:
         try:
@@ -247,22 +254,26 @@ class LogSpool:
             return SegmentPosition(), SegmentPosition()
         return max(stored, self._unmarked.get(segment.name, stored)), written
 
-    def pending(self) -> Positions:
-        """Return where each slot ends that has something to ship."""
+    def pending(self) -> Positions | None:
+        """Return where each slot ends that has something to ship; None if that is not known now."""
+        if (slots := self._known_slots()) is None:
+            return None
         ends = {}
-        for segments in self._readable_slots().values():
+        for segments in slots.values():
             for segment in reversed(segments):
                 try:
                     stored, written = self._positions(segment)
                 except OSError:  # reading reports it, and no flush may succeed meanwhile
-                    stored, written = SegmentPosition(0), SegmentPosition()
+                    stored, written = SegmentPosition(), SegmentPosition(sys.maxsize)
                 if not stored.covers(written):
                     ends[segment.name] = written
                     break
         return ends
 
-    def has_stored(self, ends: Mapping[str, SegmentPosition]) -> bool:
+    def has_stored(self, ends: Mapping[str, SegmentPosition] | None) -> bool:
         """Return whether all is stored that was `pending`."""
+        if ends is None:
+            return False
         try:
             for name, end in ends.items():
                 stored, written = self._positions(SpoolSegment(self.folder, name))

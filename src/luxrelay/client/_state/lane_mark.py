@@ -48,11 +48,12 @@ class LaneMark:
     Args:
         lane: The sender's lane.
         network: Its `NetworkIdentity`, as text; empty when the relay does not say.
+        home: Replaces the `state_folder`.
 
     """
 
-    def __init__(self, lane: NamespaceId, network: str) -> None:
-        home = state_folder()
+    def __init__(self, lane: NamespaceId, network: str, home: Path | None = None) -> None:
+        home = home or state_folder()
         self._folder = (home or Path("~")) / "lanes" / lane.hex()[:2] / lane.hex()
         encoded = network.encode(errors="replace")
         self._network = sha3_256(encoded).hexdigest()[:16] if network else _ANY
