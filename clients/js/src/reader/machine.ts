@@ -168,10 +168,11 @@ export class Reader {
     [stream.nowMs, stream.ttlMs, stream.beganExpiredMs] = [nowMs, expiredMs && nowMs - expiredMs, expiredMs];
     [stream.expiredMs, stream.forgottenMs] = [Math.min(expiredMs, table.clockMs), table.memory.retired.forgottenMs];
     table.relayHorizonMs = horizonMs;
-    // Later a relay chooses only by `since`, and passes over nothing that is newer.
-    const untilMs = Math.max(1, this.#hasBegun ? Math.min(this.since - 1, table.clockMs) : table.clockMs);
+    // Later, also in another run, a relay chooses only by `since`, and passes over nothing that is newer.
+    const untilMs = Math.max(1, this.#hasBegun || this.since ? Math.min(this.since - 1, table.clockMs) : table.clockMs);
+    const dated = (x: Mark): Mark => (this.since ? { ...x, timestamp: Math.min(x.timestamp, untilMs) } : x);
     const chosen = lanes.filter(([name, { seq }]) => stream.hasStart && seq && !table.find(name));
-    table.emit({ type: "started", lanes: chosen.map(([name, start]) => table.start(name, start, untilMs)) });
+    table.emit({ type: "started", lanes: chosen.map(([name, start]) => table.start(name, dated(start), untilMs)) });
     this.#hasBegun = true;
     // A later time would have the next relay pass over new lanes.
     this.since ||= Math.min(since, Math.max(1, table.clockMs - CLOCKS_APART_MS));

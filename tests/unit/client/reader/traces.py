@@ -40,7 +40,7 @@ SEEDS = (
     *(2437, 2782, 3825, 8512),
 )
 """Histories of one topic that reach many branches of the machine in few steps."""
-LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53
+LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53, 246
 SHIFT_MS = EPOCH_MS - 10**9
 """Is taken off every timestamp, to keep the file short."""
 
@@ -89,7 +89,8 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
             return {"type": "gap", **span(x), **more}
         case Began():
             times = {"nowMs": x.now_ms, "expiredMs": x.expired_ms, "horizonMs": x.horizon_ms}
-            times = {k: time(v) for k, v in (times | {"forgottenMs": x.forgotten_ms}).items()}
+            later = {"forgottenMs": x.forgotten_ms, "since": x.since_ms}
+            times = {k: time(v) for k, v in (times | later).items()}
             return {"type": "subscribed", "lanes": starts(x.positions, x.timestamps), **times}
         case Live():
             return {"type": "live", "lanes": starts(x.positions, {})}
@@ -155,6 +156,7 @@ class Recorded(Reader):
         given = {
             "places": settings.places,
             "periodMs": int(1000 * settings.period_s),
+            "since": time(settings.since_ms),
             "completeMs": time(settings.complete_ms),
             "horizonMs": time(settings.horizon_ms),
             "expectsOldest": settings.expects_oldest,

@@ -116,12 +116,14 @@ class Reader:
         stream.expired_ms = min(began.expired_ms, table.clock_ms)
         stream.forgotten_ms, table.relay_horizon_ms = table.forgotten_ms, began.horizon_ms
         self._lanes_max = max(self._lanes_max, began.positions_max)
-        # Later a relay chooses only by `since_ms`, and passes over nothing that is newer.
-        until_ms = min(self.since_ms - 1, table.clock_ms) if table.has_begun else table.clock_ms
+        # Later, also in another run, a relay chooses by `since_ms`, and passes over nothing newer.
+        is_later = table.has_begun or self.since_ms > 0
+        until_ms = min(self.since_ms - 1, table.clock_ms) if is_later else table.clock_ms
         starts = []
         for name, seq in began.positions.items() if stream.has_start else ():
             if 0 < seq <= MAX_U64 and table.find(name) is None:
                 newest_ms = max(0, began.timestamps.get(name, 0))
+                newest_ms = min(newest_ms, until_ms) if self.since_ms else newest_ms
                 starts.append(table.start(name, seq, newest_ms, max(1, until_ms)))
         starts += [table.start(each, 0, 0, 0) for each in table.topics if each not in table.lanes]
         self._emit(Started(starts))
