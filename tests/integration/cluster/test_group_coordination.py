@@ -194,21 +194,22 @@ def test_a_forwarded_member_has_the_rights_of_its_token(jobs, eventually):
     settings = {"maxAttempts": 1, "deadLetters": DEAD}
     jobs.submit(["renewed", "revoked"])
     first = jobs.worker(0, jobs.token(0, "read", topics=[jobs.topic])[0]).enter()
-    (old, old_id), (new, new_id) = jobs.token(1, **limits), jobs.token(1, **limits)
+    (own, own_id), (foreign, _) = jobs.token(1, **limits), jobs.token(1, **limits)
 
     other = jobs.worker(2)
     other.ask_to_join()
     assert other.wait_until_ended() == "gateway.scope"
 
-    worker = jobs.worker(1, old, **settings).enter(window=2)
+    worker = jobs.worker(1, own, **settings).enter(window=2)
     held = worker.jobs(2)
-    assert worker.ask("refresh", token=new)["type"] == "result"
-    jobs.tokens(1).revoke(old_id)
+    # Each token of the file is a user of its own, so only the same one renews a connection.
+    assert worker.ask("refresh", token=foreign)["problem"]["code"] == "gateway.conflict"
+    assert worker.ask("refresh", token=own)["type"] == "result"
     worker.report(reject=[held["renewed"]])
     with jobs.explained(first, worker):
         eventually(lambda: jobs.status(1)["deadLettered"] == 1)
 
-    jobs.tokens(1).revoke(new_id)  # that ends its connection, and so fails its job
+    jobs.tokens(1).revoke(own_id)  # that ends its connection, and so fails its job
     eventually(lambda: jobs.status(1)["blocked"] or jobs.status(1)["deadLettered"] > 1)
     with jobs.relays[0].client() as client:
         assert sum(each.messages for each in client.heads(topic_namespace(DEAD))) == 1
