@@ -78,7 +78,7 @@ class Hour:
         same(dev, "dev")
         typed(pub)
         same(typed(f"{sub} --count 1"), "hello\n")
-        (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+        program, _ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
         for first in (1, 4):
             expected = "".join(f"{first + number} order {number}\n" for number in range(3))
             same(output([sys.executable, "-c", program]), expected)

@@ -252,7 +252,7 @@ def manual_page() -> str:
     lines = [
         '.TH LUXRELAY 1 "" "LuxRelay" "User commands"',
         ".SH NAME",
-        "luxrelay \\- a message bus without a master: relays, their store, and their archive",
+        "luxrelay \\- a message bus with signed messages: relays, their store, and their archive",
         ".SH SYNOPSIS",
         ".B luxrelay",
         "COMMAND ...",

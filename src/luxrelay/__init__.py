@@ -1,4 +1,4 @@
-"""LuxRelay: a message bus without a master.
+"""LuxRelay: a message bus with signed messages.
 
 This module exports the names that most programs need. Each is imported on first use, so ``import
 luxrelay`` is fast. The other public names are in the subpackages.

@@ -111,12 +111,12 @@ def test_the_index_of_the_examples_has_every_program() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    """Below 120 lines, with one program of twenty at most; test_get_started.py runs it."""
+    """Below 120 lines, with two short programs, which the tests of the tutorials run."""
     text = (ROOT / "README.md").read_text()
-    (example,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    client, spark = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
 
     assert len(text.splitlines()) < 120
-    assert len(example.splitlines()) <= 20
+    assert len((client + spark).splitlines()) <= 20
 
 
 def test_pages_name_no_commit_but_the_releases() -> None:

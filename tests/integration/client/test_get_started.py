@@ -120,7 +120,7 @@ def test_the_page(
 def test_the_readme(run: Run, begin: Any, capsys: pytest.CaptureFixture[str]) -> None:
     """Its commands, and its program, whose second run goes on behind the first."""
     dev, pub, sub = (shlex.split(line)[1:] for line in typed("README.md"))
-    (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    program, _ = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 
     begin([*dev, "--port", "0"], "dev.log", "ready")
     new = topic_namespace("/never/1/used")
