@@ -72,7 +72,7 @@ OLD = "482efbd"
 frames got their bounds."""
 FIRST_RELEASES = (OLD, "ba98f2a9")
 """The releases without replicas, groups, batches and KZG."""
-LATER_RELEASES = ("e2253339", "f31dd203", "5c3ce7e3", "72fc6e31")
+LATER_RELEASES = ("e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3")
 RELEASES = (*FIRST_RELEASES, *LATER_RELEASES)
 WITHOUT_PATTERNS = (*FIRST_RELEASES, "e2253339")
 """Also without pages of history."""
@@ -458,7 +458,7 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
     line: list[RuntimeInfo] = []
     # Today's relays are beside those that know no batches.
     earlier = map(source_of, (OLD, "e2253339", "ba98f2a9"))
-    later = map(source_of, ("72fc6e31", "5c3ce7e3", "f31dd203"))
+    later = map(source_of, ("625272d3", "72fc6e31", "5c3ce7e3", "f31dd203"))
     for number, source in enumerate((None, *later, None, *earlier, None)):
         node = configured(new_node, f"relay-{number}", source)
         peers = [before.gossip[0] for before in line[-1:]]
@@ -466,7 +466,7 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
         node.sections["sync"] |= {"interval_ms": FAR_MS}
         line.append(node.start())
     topic = topic_for_namespace("test", PARENT)
-    for runtime, peers in zip(line, (1, 2, 2, 2, 2, 2, 2, 2, 1), strict=True):
+    for runtime, peers in zip(line, (1, *[2] * 8, 1), strict=True):
         eventually(lambda at=runtime, peers=peers: status(at)["mesh"].get(topic) == peers)
 
     for number, entry in enumerate((line[0], line[-1], line[5]), 1):

@@ -73,7 +73,9 @@ _WIDTH_MIN: Final = 40
 def overview(missing: Mapping[str, str], width: int) -> str:
     """Return the help below its usage line; ``missing`` is what commands need installed."""
     width, indent = max(width, _WIDTH_MIN), 4 + max(map(len, COMMANDS))
-    lines = textwrap.wrap("A message bus with signed messages: relays, their store and archive.", width)
+    lines = textwrap.wrap(
+        "A message bus with signed messages: relays, their store and archive.", width
+    )
     for title, commands in _SECTIONS.items():
         lines += ["", f"{title}:"]
         for name, _, summary in commands:

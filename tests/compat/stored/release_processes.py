@@ -19,7 +19,7 @@ def command(*arguments, status=0):
 @contextmanager
 def relay(end):
     """Run the relay until the signal ``end``; yield its addresses."""
-    runtime = Path("data/runtime.json")
+    runtime = Path("data/runtime.json").resolve()
     runtime.unlink(missing_ok=True)
     line = [sys.executable, "-m", "luxrelay", "node", "run", "--config", "relay.toml"]
     with subprocess.Popen(line, stderr=subprocess.DEVNULL) as process:

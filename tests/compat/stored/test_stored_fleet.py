@@ -12,7 +12,9 @@ from luxrelay.node.folder import DataFolder
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("stored", ["f31dd203", "5c3ce7e3", "72fc6e31"], indirect=True),
+    pytest.mark.parametrize(
+        "stored", ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"], indirect=True
+    ),
 ]
 JOBS, CLUB, ROOM, NOTES = "/jobs/1/work", "/club/1/talk", "/chat/1/room", "/visits/1/notes"
 

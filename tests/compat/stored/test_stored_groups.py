@@ -41,7 +41,9 @@ def jobs(*numbers):
     return [f"job {number}" for number in numbers]
 
 
-@pytest.mark.parametrize("stored", ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31"], indirect=True)
+@pytest.mark.parametrize(
+    "stored", ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"], indirect=True
+)
 @pytest.mark.parametrize("in_time", [True, False], ids=["finished", "expired"])
 def test_groups_go_on_and_drop_their_lanes(stored, eventually, monkeypatch, in_time):
     """If the upgrade comes too late for the waiting jobs, each counts as expired first."""

@@ -9,7 +9,7 @@ from luxrelay.errors import ClientRefusedError, PublishError
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("stored", ["5c3ce7e3", "72fc6e31"], indirect=True),
+    pytest.mark.parametrize("stored", ["5c3ce7e3", "72fc6e31", "625272d3"], indirect=True),
 ]
 JOBS, ROOM = "/jobs/1/work", "/chat/1/room"
 

@@ -7,7 +7,10 @@ import pytest
 
 from luxrelay.client import Client
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("stored", ["72fc6e31"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("stored", ["72fc6e31", "625272d3"], indirect=True),
+]
 LOG, JOBS, ROOM = "/logs/1/app", "/jobs/1/work", "/chat/1/room"
 
 
@@ -84,7 +87,7 @@ def test_a_restore_obeys_the_orders_of_the_relay_and_the_archive(expected, cli):
 
 
 def test_the_archive_keeps_its_order(expected, cli):
-    orders = select(cli, "SELECT target FROM erasures")
+    orders = select(cli, "SELECT target FROM erasures WHERE until_ms > 0")  # 0 marks a slot
     room = select(cli, f"SELECT text FROM chat WHERE room = '{ROOM}' ORDER BY text")  # noqa: S608
 
     assert orders == [{"target": "0x" + expected["secret"]}]

@@ -122,7 +122,9 @@ def test_subscribe_goes_on_from_its_place(stored, relay, cli):
 
 
 @pytest.mark.parametrize(
-    "stored", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31"], indirect=True
+    "stored",
+    ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"],
+    indirect=True,
 )
 def test_subscriber_and_publisher_go_on(stored, relay):
     """The relay lacks the publisher's sequence 4, which must not be signed a second time."""

@@ -27,6 +27,7 @@ import anyio
 import pyarrow.parquet as pq
 from release_processes import command, relay
 from write_applications import write_applications
+from write_firms import write_firms
 from write_fleet import write_fleet
 from write_jobs import write_jobs
 from write_logs import write_logs
@@ -256,6 +257,10 @@ def write_all():
         Path("logs").mkdir()
         with chdir("logs"):
             expected["logs"] = write_logs(CONFIG)
+    if hasattr(client, "LogHandler"):  # the release that also has rosters
+        Path("firms").mkdir()
+        with chdir("firms"):
+            expected["firms"] = write_firms(CONFIG)
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 
