@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from planned_stream import PlannedStream, batch
+from planned_stream import PlannedStream, batch, rows
 
 from luxrelay.archive import stream_status
 from luxrelay.archive.source import _outage, _stream_reader
@@ -109,6 +109,39 @@ def test_a_refusal_that_no_new_token_can_end_fails_at_once(world, clock):
     assert clock.now == 0
 
 
+def test_any_refusal_of_a_token_in_a_file_is_waited_for(world, clock, tmp_path):
+    (file := tmp_path / "token").write_text("half-written")
+    stream = world.begun(relays=world.liar.address, tokenFile=file)
+    stream.run(reader=(reader := stream.reader()))
+    world.publish(A, 3)
+    world.lie("refuses the token")
+    clock.meanwhile = world.lie
+
+    assert stream.run(reader=reader) == said(A, 3)
+
+
+def test_a_relay_that_lists_messages_and_does_not_show_them_is_away(world):
+    stream = world.begun(relays=world.liar.address)
+    world.publish("/fleet/c", 1, 2)
+    world.lie("refuses pages")
+
+    assert stream.run() == []
+    assert (stream.status.lag, [*stream.status.away]) == (2, [world.liar.address])
+    world.lie()
+    assert (len(stream.run()), stream.status.away) == (2, {})
+
+
+def test_a_repeated_batch_commits_nothing_that_only_a_later_one_could_correct(world, clock):
+    stream = world.begun(topicPattern="/fleet/*")
+    world.publish("/fleet/c", 1, at=[world.behind])
+    world.publish("/fleet/c", 2)
+    end, reader = stream.plan(), stream.reader()
+    world.lie("unavailable")
+    clock.meanwhile = world.lie
+
+    assert rows(reader, reader.partitions(stream.offset, end)) == said("/fleet/c", 1, 2)
+
+
 def test_a_stream_still_waits_for_a_first_message_when_a_relay_dies(world):
     stream = PlannedStream(world.options(topics=A, failOnUnknown="false", outageTimeoutMs=0))
     stream.run()
@@ -190,11 +223,17 @@ def test_the_lag_falls_with_each_batch_and_rises_while_a_lane_waits(world):
 def test_the_status_sums_our_sources_and_ignores_others():
     ours = [{"behind": 2, "away:[::1]:9641": 9}, {"behind": 3, "refused:[::1]:9641": 5, "lost": 1}]
     others = [{"orders": {"0": 7}}, 12, None, {"logOffset": 3}]
-    text = json.dumps({"sources": [{"endOffset": each} for each in ours + others]})
+    text = json.dumps(
+        {
+            "timestamp": "1970-01-01T00:00:01.500Z",
+            "sources": [{"endOffset": each} for each in ours + others],
+        }
+    )
 
     status = stream_status(SimpleNamespace(json=text))
 
     assert (status.lag, status.lost, status.away) == (5, 1, {"[::1]:9641": 5})
+    assert status.time_ms == 1_500
     assert stream_status(None) is stream_status({"sources": [{"endOffset": 12}]}) is None
     with pytest.raises(ArchiveArgumentError, match="lastProgress"):
         stream_status(object())

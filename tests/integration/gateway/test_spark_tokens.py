@@ -5,6 +5,7 @@ import pickle
 import threading
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from mixed_traffic import Pack, busy_senders, signed
@@ -13,7 +14,7 @@ from planned_stream import PlannedStream
 from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter
 from luxrelay.archive import _tokens
-from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source import LuxRelaySource, _outage
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.bus import topic_namespace
@@ -311,3 +312,15 @@ def test_a_new_token_that_lacks_a_topic_shows_in_the_offsets_and_fails_the_strea
     stream.options["outageTimeoutMs"] = "0"
     with pytest.raises(LuxRelayError, match="wages': the token does not allow"):
         stream.run()
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_read_that_starts_with_a_revoked_token_waits_for_the_next(relay, monkeypatch, stream):
+    partner, other = relay(), relay()
+    expected, file = store([partner], SHARED, [[1]]), Path(token_file(other))
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: file.write_text(renewed))
+    renewed = partner.token("read")
+    monkeypatch.setattr(_outage, "time", clock)
+    options = {"relays": partner.grpc, "tokenFile": str(file), "outageTimeoutMs": "1000"}
+
+    assert read(stream=stream, **options) == expected

@@ -105,5 +105,5 @@ def not_served(subject: str, relays: Collection[str], faults: Faults) -> SyncUnr
     return SyncUnreachableError(
         f"no relay that can be read serves {subject}: {'; '.join(dict.fromkeys(causes))}",
         where=", ".join(sorted(relays)),
-        hint="bring the relay back or renew its token; failOnDataLoss=false reads on without it",
+        hint="renew the token, start the relay or take it out of relays; or failOnDataLoss=false",
     )

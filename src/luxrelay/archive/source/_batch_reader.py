@@ -101,7 +101,12 @@ class RelayBatchReader(DataSourceReader):
 
     def _survey(self, surveyor: Surveyor, outage: Outage) -> Survey:
         """Return the heads, unless a relay is absent that the read cannot do without."""
-        options, survey = self._options, surveyor.survey()
+        options = self._options
+        try:
+            survey = surveyor.survey()
+        finally:
+            if surveyor.awaits_token:
+                outage.allow(options.outage_ms)
         outage.allow(options.outage_ms)  # before any answer, the addresses may be wrong
         if not survey.reach:
             surveyor.refuse_stalled(survey.down, {})

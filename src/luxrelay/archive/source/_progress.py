@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 from luxrelay.archive.source._position import Position
@@ -28,6 +29,8 @@ class StreamStatus:
     """Messages that were deleted unread, since the query began."""
     resolved_ms: int | None
     """With ``waitForResolved``, the time before which rows may be delivered."""
+    time_ms: int
+    """When Spark began this trigger. It stands still while a micro-batch waits for a relay."""
 
 
 def stream_status(progress: object) -> StreamStatus | None:
@@ -48,8 +51,11 @@ def stream_status(progress: object) -> StreamStatus | None:
     # The attributes of PySpark's object have offsets as text, which is not always JSON.
     given: Any = getattr(progress, "json", progress)
     try:
-        sources = (json.loads(given) if isinstance(given, str | bytes) else given)["sources"]
-        positions = [*_positions([source["endOffset"] for source in sources])]
+        found = json.loads(given) if isinstance(given, str | bytes) else given
+        positions = [*_positions([source["endOffset"] for source in found["sources"]])]
+        time_s = (
+            datetime.fromisoformat(found["timestamp"]).timestamp() if "timestamp" in found else 0
+        )
     except (ValueError, TypeError, KeyError):
         what, hint = "this is not the progress of a streaming query", "give query.lastProgress"
         raise ArchiveArgumentError(what, where="stream_status", hint=hint) from None
@@ -62,6 +68,7 @@ def stream_status(progress: object) -> StreamStatus | None:
         missing=sum(span.size for each in positions for span in each.owed),
         lost=sum(each.lost for each in positions),
         resolved_ms=min((each.resolved_ms for each in states if each.resolved_ms), default=None),
+        time_ms=round(time_s * 1000),
     )
 
 

@@ -12,6 +12,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -163,6 +164,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._left_out: list[str] = []  # the relays that the last planning has gone without
         self._has_read = self._has_failed = False
         self._first_size = 0
+        self._unreadable: Collection[str] = ()  # relays that list heads, but fail to show messages
         self._bound = ResolvedBound(options) if options.wait_for_resolved else None
         self._rests_at: Position | None = None  # where the last planning found nothing to read
         self._initial: dict[str, int] | None = None
@@ -252,6 +254,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             # Spark asks again; meanwhile the query can be stopped, and other sources go on.
             with carried():
                 self._outage.pause(error)
+            self._behind = backlog(self._surveyor.reach, start.lasts)
             return self._with_status(start, start, {*self._surveyor.faults, *self._resting})
         self._outage.end()
         self._rests_at = start if self._bound and end == start else None
@@ -294,7 +297,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         # A relay that comes and goes must not keep a run from ending.
         if self._options.deliver == "tasks" or (self._end and self._notices and not has_batch):
             return end if has_batch else start
-        status = self._reporter.status(start.status, down, _now_ms())
+        status = self._reporter.status(start.status, {*down, *self._unreadable}, _now_ms())
         status = replace(status, behind=self._behind, planned=self._first_size if has_batch else 0)
         resolved_ms = (self._bound.resolved_ms or status.resolved_ms) if self._bound else 0
         status = replace(status, resolved_ms=resolved_ms)
@@ -356,11 +359,15 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         horizon = self._surveyor.horizon
         horizon_ms = horizon.horizon_ms if horizon and survey.tell_horizons else 0
         now_ms, horizon_ms = _now_ms(), 0 if survey.down else horizon_ms
+        if retry:
+            self._unreadable = finder.faults  # filled below, also if the planning then fails
         batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting, bytes_max)
         with carried():
             newness, deleted = self._newness(start, survey), self._deleted(begin, survey)
             allowed, batch.until_ms = self._allowed(begin, target, listed, survey)
             end = batch.position(begin, allowed, newness, retry=retry, deleted=deleted)
+        if not batch.waiting:  # the other relays had everything
+            self._unreadable = ()
         self._copies, self._parents = finder.copies, survey.parents
         self._left_out = [*finder.faults, *survey.down]
         self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
@@ -478,7 +485,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
                 self._rest(self._bound.refresh(resting, since_ms, _now_ms()), began)
             except SyncUnreachableError:
                 self._resting.clear()
-                self._surveyor.survey()  # so that the status names the relays that are away
+                with suppress(SyncUnreachableError):  # the status names the relays that are away
+                    self._surveyor.survey()
+                if self._surveyor.awaits_token:
+                    self._outage.allow(self._options.outage_ms)
                 raise
         return self._take_survey()
 
@@ -566,6 +576,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             right = corrected(
                 begin, end, survey, newness, asked=asked, kept=copied, deleted=deleted, exact=exact
             )
+            # A correction is saved only by the next batch, which a run may not have.
+            is_risky = options.fail_on_data_loss and (survey.down or self._may_be_only)
+            if is_risky and (holes := beside(right.owed, end.owed)):
+                raise held_back(holes, survey.down)
             self._correction = (end, right) if right != end else None
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
@@ -607,6 +621,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             with carried():
                 survey = self._surveyor.survey(awake)
         except SyncUnreachableError:
+            if self._surveyor.awaits_token:
+                self._outage.allow(options.outage_ms)
             if not self._resting:
                 raise
             self._resting.clear()

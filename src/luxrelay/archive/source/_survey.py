@@ -10,6 +10,7 @@ from itertools import chain
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from luxrelay._model.tokens import has_lapsed
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import (
     SKEW_MS,
@@ -28,13 +29,17 @@ from luxrelay.archive.source._outage import FINAL_REFUSAL
 from luxrelay.archive.source._proofs import Prover
 from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import Reach, Span, head_seq, union_reach
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.options import SourceOptions, file_for
 from luxrelay.archive.source.relays import SURVEY_THREADS
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import ArchiveArgumentError, SyncRemoteError, SyncUnreachableError
+from luxrelay.errors import (
+    ArchiveArgumentError,
+    LuxRelayError,
+    SyncUnreachableError,
+)
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
-from luxrelay.sync.rpc.faults import is_timeout
+from luxrelay.sync.rpc.faults import is_timeout, is_unauthenticated
 
 NAMES_SLACK: Final = 1_024
 """Names that a surveyor keeps beyond twice as many as the relays had."""
@@ -174,6 +179,20 @@ class Surveyor:
         """The named topics that each relay's token does not allow, for the relays with any."""
         return {relay: each.denied for relay, each in self._listings.items() if each.denied}
 
+    @property
+    def reach(self) -> Mapping[str, Reach]:
+        """That of the last survey that has succeeded."""
+        return self._last[1].reach if self._last else {}
+
+    @property
+    def awaits_token(self) -> bool:
+        """Whether a relay has refused a token that may be renewed, so that its address is right."""
+        faults = self.faults.items()
+        return any(has_lapsed(y.what) and self._renews(x, y) for x, y in faults)
+
+    def _renews(self, relay: str, fault: LuxRelayError) -> bool:
+        return is_unauthenticated(fault) and file_for(self.options.token_file, relay) is not None
+
     def causes(self, relays: Iterable[str]) -> Faults:
         """Return why some relays are left out, also those that the last survey has not asked."""
         found = ((x, self.faults.get(x) or last_fault(self.options, x)) for x in relays)
@@ -213,8 +232,7 @@ class Surveyor:
         self._stated = {x: held for x, held in self._stated.items() if x not in self.faults}
         answering = {relay: each for relay, each in asked.items() if relay not in self.faults}
         if not answering:
-            # A token that can be renewed is refused with another class, and `Outage` waits for it.
-            final = [x for x in faults if isinstance(x, SyncRemoteError) and is_refusal(x)]
+            final = [x for x, y in self.faults.items() if is_refusal(y) and not self._renews(x, y)]
             error = no_relay_answers(self.faults)
             if len(final) == len(self.options.relays):
                 error = SyncUnreachableError(error.what, where=error.where, hint=FINAL_REFUSAL)
