@@ -36,6 +36,7 @@ from luxrelay.archive.tables.commits import Run, Txn, append
 from luxrelay.archive.tables.delta import erased, erasure_orders
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.root import Location, require_local
+from luxrelay.archive.upkeep._closing import DayCloser
 from luxrelay.archive.upkeep.refetching import Retried, retry
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 
@@ -73,6 +74,7 @@ class RelayInput:
     network: str | None = None
     """That of `ArchiveRules`."""
     _surveyor: Surveyor = field(init=False)
+    _closer: DayCloser = field(init=False)
     _checked: SourceOptions = field(init=False)
     _recorded: tuple[Position, int] = field(init=False, default=(Position(), 0))
     """The offsets of the last receipt, and when Spark planned them."""
@@ -82,6 +84,7 @@ class RelayInput:
     def __post_init__(self) -> None:
         self._checked = SourceOptions.parse(self._options())
         self._surveyor = Surveyor(self._checked)
+        self._closer = DayCloser(self._surveyor)
 
     def _options(self) -> dict[str, str]:
         chosen = {"topicPattern": json.dumps(list(self.patterns))} if self.patterns else {}
@@ -129,6 +132,7 @@ class RelayInput:
             announce(self._surveyor)  # before the first read, so that nothing goes meanwhile
         position, planned_ms = _committed_position(folder.checkpoint)
         self._recorded = position if planned_ms else Position.parse(start or {}), planned_ms
+        self._closer.begin(run, is_first=folder.marker.checkpoints == 1 and not planned_ms)
         # An erased range stops no run of an archive with orders; it is a gap unless one covers it.
         options = self._options() | {"passErasures": str(bool(erasure_orders(folder))).lower()}
         return options | ({} if start is None else {"startingOffsets": json.dumps(start)})
@@ -176,6 +180,10 @@ class RelayInput:
                 os.sync()  # relays will delete, and Spark syncs no local file
             gaps = fillable_gaps(folder)
             told = hand_off(self._surveyor, offsets, gaps, retried.exhausted, position)
+        # Only then has `retry` fetched what came too late for its batch, from every relay.
+        if retried.exhausted.keys() >= set(self._checked.relays):
+            self._closer.save(run, position)
+            self._closer.ask(run)  # for the next run of a standing query
         if self._checked.patterns:
             self._note_names(folder, offsets)
         gone = {name.hex() for name in erased(folder)}  # a receipt keeps no timeline of these

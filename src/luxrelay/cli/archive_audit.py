@@ -21,6 +21,7 @@ from luxrelay.cli.output import print_json, printable, table
 
 if TYPE_CHECKING:
     from luxrelay.archive.rows.rules import ArchiveRules
+    from luxrelay.archive.upkeep._day_audit import DayAudit
     from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport
     from luxrelay.archive.upkeep.verification import VerifyReport
 
@@ -191,6 +192,27 @@ def _audit_json(found: AuditReport) -> dict[str, Any]:
         "missed": [{"fromMs": since, "toMs": until} for since, until in found.missed],
         "acceptedGaps": [*map(_gap_json, found.accepted_gaps)],
         "acceptedMissed": [{"fromMs": x, "toMs": y} for x, y in found.accepted_missed],
+        "days": [*map(_day_json, found.days)],
+    }
+
+
+def _day_json(day: DayAudit) -> dict[str, Any]:
+    return {
+        "day": day.day.isoformat(),
+        "state": day.state,
+        "reason": day.reason,
+        "losses": [
+            {
+                "source": loss.source,
+                "topic": loss.topic,
+                "sinceMs": loss.since_ms,
+                "untilMs": loss.until_ms,
+                "reason": loss.reason,
+            }
+            for loss in day.losses
+        ],
+        "accepted": day.accepted,
+        "late": day.late,
     }
 
 

@@ -10,6 +10,7 @@ import html
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 ROWS_SHOWN: Final = 50
 """Rows of a table before it is cut."""
+_REASON_CHARS: Final = 200
 _LABEL_CHARS: Final = 300
 
 Tone = Literal["plain", "good", "bad"]
@@ -184,7 +186,33 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
                 rows=ahead,
             )
         )
-    return tables
+    return [*tables, *_day_tables(audit)]
+
+
+def _day_tables(audit: AuditReport) -> Iterable[ReportTable]:
+    """Yield the days, the newest first and equal neighbours in one row, and their losses."""
+    rows = []
+    for (state, reason), group in groupby(reversed(audit.days), lambda x: (x.state, x.reason)):
+        days = [*group]
+        name = f"{days[-1].day} to {days[0].day}" if days[1:] else str(days[0].day)
+        verdict = "closed with losses" if state == "lost" else state
+        late = _count(sum(each.late for each in days))
+        rows.append((name, verdict, late, clean(reason, _REASON_CHARS)))
+    if rows:
+        head = "Day (UTC)", "State", "Late messages", "Reason"
+        yield ReportTable(title="Days", head=head, rows=tuple(rows))
+    losses = tuple(
+        (
+            period_text(loss.since_ms, loss.until_ms),
+            *(clean(text, _LABEL_CHARS) for text in (loss.source, loss.topic, loss.reason)),
+            "accepted" if day.accepted else _verdict(good=False),
+        )
+        for day in reversed(audit.days)
+        for loss in day.losses
+    )
+    if losses:
+        columns = "Period", "Source", "Topic", "Cause", "Verdict"
+        yield ReportTable(title="Possible losses that relays report", head=columns, rows=losses)
 
 
 def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:

@@ -68,6 +68,19 @@ class ColumnKind(Enum):
             )
         ),
     )
+    LOSSES = (
+        (
+            "ARRAY<STRUCT<source: STRING, topic: STRING, since_ms: BIGINT, until_ms: BIGINT,"
+            " reason: STRING>>"
+        ),
+        pa.list_(
+            pa.struct(
+                dict.fromkeys(("source", "topic"), pa.string())
+                | dict.fromkeys(("since_ms", "until_ms"), pa.int64())
+                | {"reason": pa.string()}
+            )
+        ),
+    )
 
     @property
     def ddl(self) -> str:
@@ -362,6 +375,23 @@ GAPS: Final = Table(
     bounds=("first", "last", "seen_at", "filled_at"),
 )
 
+DAYS: Final = Table(
+    "days",
+    "What the relays have said of one day. The audit also considers the gaps of the archive.",
+    (
+        Column("date", ColumnKind.DATE, "UTC day of the header timestamps", required=True),
+        Column("state", ColumnKind.STRING, "open, unknown, complete or lost", required=True),
+        Column("reason", ColumnKind.STRING, "why it is open or unknown"),
+        Column("resolved_ms", ColumnKind.LONG, "the resolved time that closed it, or null"),
+        Column("closed_at", ColumnKind.LONG, "when it was closed or given up, ms; else null"),
+        Column("losses", ColumnKind.LOSSES, "periods in which relays may have lost messages"),
+        Column("topics", ColumnKind.STRING, "the ids and patterns read, as JSON; empty for all"),
+        Column("checkpoint", ColumnKind.STRING, "name of the checkpoint that read them"),
+    ),
+    key=("date",),
+    bounds=("date",),
+)
+
 NAMESPACES: Final = Table(
     "namespaces",
     "One namespace on one day.",
@@ -558,5 +588,6 @@ TABLES: Final = (
     TOPICS,
     PEOPLE,
     ACCOUNT,
+    DAYS,
 )
 """The Delta tables of an archive folder."""

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import json
 import logging
+import time
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow.compute as pc
 
+from luxrelay._model.resolution import PossibleLoss
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive._settings import bounded
 from luxrelay.archive.rows.gaps import GapRow, above
@@ -55,7 +58,9 @@ from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position, o
 from luxrelay.archive.tables.missing_reasons import rejected_codes
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
+from luxrelay.archive.upkeep._closing import saved_days
 from luxrelay.archive.upkeep._contested import unarchived
+from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync.heads import PeerHead
@@ -159,6 +164,8 @@ class AuditReport:
     """Gaps that the operator has accepted as lost; they are not among `gaps`."""
     accepted_missed: tuple[tuple[int, int], ...] = ()
     """The same for `missed`."""
+    days: tuple[DayAudit, ...] = ()
+    """The state of each day, in order. An open or unknown day does not affect `complete`."""
 
     @property
     def rows(self) -> int:
@@ -193,8 +200,13 @@ class AuditReport:
     @property
     def complete(self) -> bool:
         """True when nothing is missing, doubled or still to be read, apart from accepted losses."""
-        unknown = self.cut or self.unreachable or self.missed
+        unknown = self.cut or self.unreachable or self.missed or _reported_losses(self)
         return not (self.gaps or self.behind or self.duplicates or unknown)
+
+
+def _reported_losses(report: AuditReport) -> list[PossibleLoss]:
+    """Return the losses that relays have reported and the operator has not accepted."""
+    return [loss for day in report.days if not day.accepted for loss in day.losses]
 
 
 def audit(
@@ -216,8 +228,8 @@ def audit(
         relays: Addresses of relays to compare heads with; none to look at the tables alone.
         tls: As in `ingest`.
         rules: As in `ingest`; namespaces of the class Ephemeral are not waited for.
-        accept_loss: Record as accepted the missed times, and the gaps of which no relay has
-            anything. All ``relays`` must answer.
+        accept_loss: Record as accepted the missed times, the losses of closed days, and the gaps
+            of which no relay has anything. All ``relays`` must answer.
 
     Raises:
         ArchiveArgumentError: ``accept_loss`` is given, and not every relay could be asked.
@@ -235,11 +247,13 @@ def audit(
     if accept_loss and (unreachable or not relays):
         what = "a loss can be accepted only when every relay has said that it lacks the messages"
         raise ArchiveArgumentError(what, where=", ".join(unreachable), hint="name the live relays")
+    saved = saved_days(folder)
     _drain_if_staged(session, folder)
     with spark_errors("audit"), bounded(session.spark):
         found = counted(session.spark, folder)
         by_relays = _by_relays(session.spark, folder)
         rejected = _rejected(session.spark, folder)
+        late_messages = late_counts(session.spark, folder, saved)
     namespaces = [NamespaceAudit(**row) for row in found.namespaces]
     read = {
         bytes.fromhex(x): seq for x, seq in position.lasts.items()
@@ -266,12 +280,10 @@ def audit(
         for x in recorded
         if x.superseded
     ]
-    by_copies: dict[int, int] = {}
-    by_relay: dict[str, int] = {}
+    by_copies, by_relay = Counter[int](), Counter[str]()
     for names, count in by_relays:
-        by_copies[len(names)] = by_copies.get(len(names), 0) + count
-        for name in names:
-            by_relay[name] = by_relay.get(name, 0) + count
+        by_copies[len(names)] += count
+        by_relay.update(dict.fromkeys(names, count))
     report = AuditReport(
         namespaces=tuple(namespaces[:NAMESPACES_MAX]),
         gaps=tuple(gaps),
@@ -287,13 +299,28 @@ def audit(
         unnamed=survey.unnamed if options and position.patterns else None,
         missed=_missed(folder, position),
     )
+    # A gap is lost for certain only if every relay has been asked, or the operator has accepted it.
+    unsure = not relays or bool(unreachable)
+    may_come = dict.fromkeys(missing, True)
+    may_come |= {_span(gap): bool(gap.held_by) or unsure for gap in gaps}
+    may_come |= {_span(gap): False for gap in _apart_from(Accepted(folder), report).accepted_gaps}
+    now_ms = time.time_ns() // 1_000_000
+    days = audit_days(
+        folder, saved, gaps=may_come, missed=report.missed, late=late_messages, now_ms=now_ms
+    )
+    report = replace(report, days=days)
+    if accept_loss:
+        _accept(session, folder, report)
+    return _apart_from(Accepted(folder), report)
+
+
+def _accept(session: ArchiveSession, folder: ArchiveFolder, report: AuditReport) -> None:
+    """Record the losses of a report that are not accepted yet."""
     open_losses = _apart_from(Accepted(folder), report)
     lost = [_span(gap) for gap in open_losses.gaps if not gap.held_by]
-    if not accept_loss or not (lost or open_losses.missed):
-        return open_losses
-    with running(session.spark, folder.path, KIND) as run:
-        record(run, lost, max((until for _, until in report.missed), default=0))
-    return _apart_from(Accepted(folder), report)
+    if (reported := _reported_losses(open_losses)) or lost or open_losses.missed:
+        with running(session.spark, folder.path, KIND) as run:
+            record(run, lost, max((until for _, until in report.missed), default=0), reported)
 
 
 def _apart_from(accepted: Accepted, report: AuditReport) -> AuditReport:
@@ -306,6 +333,7 @@ def _apart_from(accepted: Accepted, report: AuditReport) -> AuditReport:
         report,
         gaps=tuple(gaps[False]),
         accepted_gaps=tuple(gaps[True]),
+        days=tuple(replace(day, accepted=accepted.covers(day.losses)) for day in report.days),
         missed=tuple((max(x, until_ms), y) for x, y in report.missed if y > until_ms),
         accepted_missed=tuple((x, min(y, until_ms)) for x, y in report.missed if x < until_ms),
     )

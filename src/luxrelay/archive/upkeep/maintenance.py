@@ -85,6 +85,7 @@ from luxrelay.archive.tables.delta import (
 from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Location, Root
+from luxrelay.archive.upkeep._closing import erase_names
 from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
 from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
 from luxrelay.bus._erasure import Order, OrderScope
@@ -463,6 +464,7 @@ class _Erasure:
         for table in (GAPS, ACCOUNT, CONTENTION, PASSED, TOPICS):
             rows = all_rows(run.folder, table)
             change_rows(run, table, (row for row in rows if row["namespace_id"] in self._gone), ())
+        erase_names(run, self._gone)
         settle_account(run)
         refresh(run)
 

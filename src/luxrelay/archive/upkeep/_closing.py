@@ -1,0 +1,189 @@
+"""`DayCloser`: saves the relays' resolved times and losses in the table ``days`` (`rows._days`)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import date, timedelta
+from typing import Final, NamedTuple
+
+from luxrelay._model.resolution import Resolution
+from luxrelay.archive.rows._days import (
+    RECORDED_DAYS,
+    Answers,
+    day_of,
+    days_between,
+    judged,
+    may_change,
+    period_of,
+    unknown,
+)
+from luxrelay.archive.rows.schema import DAYS, Row
+from luxrelay.archive.source._asking import ask_each, no_relay_answers
+from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._restarts import as_planned, current
+from luxrelay.archive.source._survey import Survey, Surveyor
+from luxrelay.archive.source.offsets import end_offsets
+from luxrelay.archive.tables.commits import Run, change_rows
+from luxrelay.archive.tables.delta import all_rows, erased
+from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
+from luxrelay.sync.rpc.client import RelaySyncClient
+
+_TOPICS_MAX: Final = 256
+"""Topics that a relay takes in one question."""
+_PATIENCE_MS: Final = 3_600_000
+"""Heads that the archive has not reached in this time may be gone, and are listed again."""
+_PARTLY_READ: Final = "the archive has not read the same topics for the whole day"
+
+
+class _Statement(NamedTuple):
+    """The relays' answers from a day on, and the heads that they listed afterwards."""
+
+    first: date
+    answers: Answers
+    survey: Survey
+    at_ms: int
+
+
+class DayCloser:
+    """Asks the relays before batches are read, and saves their answers afterwards."""
+
+    def __init__(self, surveyor: Surveyor) -> None:
+        self._surveyor, self._options = surveyor, surveyor.options
+        self._statement: _Statement | None = None
+        self._reads_all = False
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._surveyor,)
+
+    def begin(self, run: Run, *, is_first: bool) -> None:
+        """Ask the relays; if other topics are read from now on, give up the days that are open."""
+        self._statement, rows = None, saved_days(run.folder)
+        if rows and not self._is_in_scope(run, rows[max(rows)]):
+            days = [day for day, row in rows.items() if row["closed_at"] is None]
+            days += days_between(max(rows) + timedelta(1), day_of(run.now_ms))
+            partly = dict.fromkeys(days, unknown(_PARTLY_READ, run.now_ms))
+            self._write(run, rows, {max(rows): rows[max(rows)]} | partly)
+        self.ask(run)
+        # A first run without one of the relays begins above what only that relay still has.
+        is_first = is_first and self._statement is not None
+        self._reads_all = is_first and self._options.starting == "earliest"
+
+    def ask(self, run: Run) -> None:
+        """Take a new statement, unless the archive is still reading towards the last one."""
+        if self._statement and run.now_ms - self._statement.at_ms < _PATIENCE_MS:
+            return
+        self._statement, rows, today = None, saved_days(run.folder), day_of(run.now_ms)
+        oldest = today - timedelta(RECORDED_DAYS)
+        pending = (day for day, row in rows.items() if day >= oldest and may_change(row))
+        first = min(today, max(rows) + timedelta(1), *pending) if rows else oldest
+        with suppress(SyncUnreachableError):  # the days stay open until all relays answer
+            answers = self._answers(period_of(first)[0])
+            # An archive of an open network gets no rows.
+            is_wanted = rows or any(each.resolved_ms is not None for each in answers.values())
+            if is_wanted and not (survey := self._surveyor.survey()).down:
+                self._statement = _Statement(first, answers, survey, run.now_ms)
+
+    def save(self, run: Run, position: Position) -> None:
+        """Save the statement, if ``position`` and the account have reached its heads."""
+        with suppress(SyncUnreachableError):
+            if (said := self._statement) is None or not self._has_reached(position, said.survey):
+                return
+            rows, today, first = saved_days(run.folder), day_of(said.at_ms), said.first
+            changes: dict[date, Row] = {}
+            if not rows:
+                first = self._first_whole_day(said)
+                changes[today] = unknown(_PARTLY_READ, run.now_ms)
+            gone = set(erased(run.folder))
+            answers = {x: _without_names(y, gone) for x, y in said.answers.items()}
+            for day in days_between(first, today):
+                # The answers say nothing of a day that was closed for other topics.
+                if day not in rows or (may_change(rows[day]) and self._is_in_scope(run, rows[day])):
+                    changes[day] = judged(day, answers, run.now_ms, rows.get(day))
+            for day, row in rows.items():
+                if day < first and row["state"] == "open":
+                    changes[day] = unknown("the relays no longer have its records", run.now_ms)
+            self._write(run, rows, changes)
+            self._statement = None
+
+    def _has_reached(self, position: Position, survey: Survey) -> bool:
+        survey = current(position, survey)
+        ends = end_offsets(survey.reach, position.lasts)
+        if any(last > position.lasts.get(name, 0) for name, last in ends.items()):
+            return False
+        survey, restarted = as_planned(self._options, position, survey)
+        return not (restarted or survey.down)
+
+    def _first_whole_day(self, said: _Statement) -> date:
+        """Return from which day on a new archive has read all; later, what expires is a gap."""
+        first = day_of(said.at_ms) + timedelta(1)
+        while self._reads_all and first > said.first:
+            answers = self._answers(*period_of(first - timedelta(1))).values()
+            if any(each.expired or each.resolved_ms is None for each in answers):
+                break
+            first -= timedelta(1)
+            if any(each.state == "unknown" for each in answers):
+                break
+        return first
+
+    def _answers(self, since_ms: int, until_ms: int = 0) -> Answers:
+        options = self._options
+        # By name where possible: a relay does not know the id of a topic that has had no message.
+        ids = sorted(set(options.parents).difference(map(topic_namespace, options.topics)))
+        names = [*options.topics, *sorted(options.pattern_texts)]
+        if options.namespaces or len(options.parents) > _TOPICS_MAX:
+            ids, names = [], []  # it then answers for all that it carries
+
+        def ask(_relay: str, client: RelaySyncClient) -> Resolution:
+            try:
+                return client.resolved(ids, names, since_ms=since_ms, until_ms=until_ms)
+            except SyncRemoteError as error:  # the relay may be readable all the same
+                return Resolution(state="unknown", reason=error.what)
+
+        answers, faults = ask_each(options, options.relays, ask)
+        if faults:
+            raise no_relay_answers(faults)
+        return answers
+
+    def _scope(self, run: Run) -> Row:
+        """Return what must stay the same for the archive to notice every message that it misses."""
+        topics = json.dumps(sorted(self._options.scope | self._options.pattern_texts))
+        return {"topics": topics, "checkpoint": run.folder.marker.checkpoint}
+
+    def _is_in_scope(self, run: Run, row: Row) -> bool:
+        return self._scope(run).items() <= row.items()
+
+    def _write(self, run: Run, rows: Mapping[date, Row], changes: Mapping[date, Row]) -> None:
+        new = (row | {"date": day} | self._scope(run) for day, row in changes.items())
+        change_rows(run, DAYS, rows.values(), [*rows.values(), *new])
+
+
+def saved_days(folder: ArchiveFolder) -> dict[date, Row]:
+    """Return the table ``days``."""
+    return {row["date"]: row for row in all_rows(folder, DAYS)}
+
+
+def erase_names(run: Run, namespaces: Collection[bytes]) -> None:
+    """Take the names of erased topics out of the saved losses."""
+
+    def unnamed(losses: Iterable[Row]) -> list[Row]:
+        return [each | {"topic": _unless_erased(each["topic"], namespaces)} for each in losses]
+
+    rows = saved_days(run.folder).values()
+    change_rows(run, DAYS, rows, (row | {"losses": unnamed(row["losses"])} for row in rows))
+
+
+def _without_names(answer: Resolution, namespaces: Collection[bytes]) -> Resolution:
+    losses = (replace(x, topic=_unless_erased(x.topic, namespaces)) for x in answer.losses)
+    return replace(answer, losses=tuple(losses))
+
+
+def _unless_erased(topic: str, namespaces: Collection[bytes]) -> str:
+    with suppress(LuxRelayError):  # a relay may state any text
+        if topic_namespace(topic) in namespaces:
+            return "**"
+    return topic

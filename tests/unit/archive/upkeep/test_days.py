@@ -1,0 +1,158 @@
+"""A day is complete only if every relay has resolved it and the archive has read all of it."""
+
+from datetime import timedelta
+
+import pytest
+
+from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay.archive.rows._days import day_of
+from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY, NAMESPACES
+from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source.offsets import Span
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import connect
+from luxrelay.archive.tables._account import settle_account
+from luxrelay.archive.tables.commits import Run, change_rows
+from luxrelay.archive.tables.delta import prepare_tables, version_of
+from luxrelay.archive.tables.folder import ArchiveFolder, Marker
+from luxrelay.archive.upkeep._closing import DayCloser, erase_names, saved_days
+from luxrelay.archive.upkeep._day_audit import audit_days
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import SyncUnreachableError
+
+pytestmark = pytest.mark.slow
+LANE, T0 = b"n" * 20, 1_704_067_200_000
+
+
+def at(day):
+    return T0 + round(day * MS_PER_DAY)
+
+
+class Archive:
+    """Lists two relays; the first is always healthy, and the second says `said`."""
+
+    def __init__(self, path):
+        self.run = Run(
+            None, ArchiveFolder(path, Marker(checkpoint="a", checkpoints=1)), "ingest", 0
+        )
+        prepare_tables(self.run.folder)
+        self.said, self.expired_ms = {}, 0
+
+    def resolved(self, relay, since_ms):
+        if (said := self.said if relay == "b:1" else {}) is None:
+            raise SyncUnreachableError("down")
+        healthy = {"resolved_ms": self.run.now_ms - 35_000, "known_since_ms": at(0.5)}
+        state = "unknown" if since_ms < at(0.5) else "open"
+        return Resolution(state=state, expired=since_ms < self.expired_ms, **healthy | said)
+
+    def ingest(self, day, read_to=9, **options):
+        is_first, self.run.now_ms = not self.run.now_ms, at(day)
+        self.closer = DayCloser(Surveyor(SourceOptions.parse({"relays": "a:1,b:1"} | options)))
+        self.closer.begin(self.run, is_first=is_first)
+        self.closer.save(self.run, Position({LANE.hex(): read_to}))
+        return self.states()
+
+    def days(self, **more):
+        given = {"gaps": {}, "missed": (), "late": {}, "now_ms": self.run.now_ms} | more
+        return audit_days(self.run.folder, saved_days(self.run.folder), **given)
+
+    def states(self, **more):
+        """Return a letter for each day from the first on, and a dot for one that is not listed."""
+        letters = {(x.day - day_of(T0)).days: x.state[0] for x in self.days(**more)}
+        return "".join(letters.get(number, ".") for number in range(max(letters, default=-1) + 1))
+
+
+@pytest.fixture
+def archive(tmp_path, forge, memory_relays, monkeypatch):
+    made = Archive(tmp_path)
+    for relay in ("a:1", "b:1"):
+        memory_relays.put(relay, *(forge(LANE, seq) for seq in range(1, 10)))
+    with connect("a:1", SourceOptions.parse({"relays": "a:1"})) as client:
+        kind = type(client)
+    monkeypatch.setattr(
+        kind,
+        "resolved",
+        lambda client, *_, since_ms, **__: made.resolved(client.address, since_ms),
+        raising=False,
+    )
+    return made
+
+
+def test_a_day_closes_when_all_relays_have_resolved_it_and_their_heads_are_read(archive):
+    assert archive.ingest(2.5) == "uco"
+    version = version_of(archive.run.folder, DAYS)
+    archive.ingest(2.6)
+    assert version_of(archive.run.folder, DAYS) == version
+
+    archive.said = None
+    assert archive.ingest(3.1) == "ucoo"
+    archive.said = {"resolved_ms": at(3) - 1, "holders": (Holder("carrier", at(3) - 1),)}
+    assert (archive.ingest(3.2), archive.days()[2].reason) == ("ucoo", "waiting for carrier")
+    archive.said = {"resolved_ms": None}
+    assert archive.ingest(3.3) == "ucuu"
+    archive.said = {"resolved_ms": 2**64 - 1}
+    assert archive.ingest(3.4, read_to=8) == "ucuu"
+    assert archive.ingest(3.5) == "ucco"
+
+
+def test_a_standing_query_that_is_always_behind_still_closes_days(archive, forge, memory_relays):
+    archive.ingest(1.5)
+    archive.ingest(2.1, read_to=8)
+    for relay in ("a:1", "b:1"):
+        memory_relays.put(relay, forge(LANE, 10))
+
+    archive.closer.ask(archive.run)
+    archive.closer.save(archive.run, Position({LANE.hex(): 9}))
+
+    assert archive.states() == "uco"
+
+
+@pytest.mark.parametrize(
+    ("expired", "starting", "states"), [(1.5, "earliest", "..ccco"), (0, "latest", "...uco")]
+)
+def test_a_day_that_began_before_the_archive_is_unknown(archive, expired, starting, states):
+    archive.expired_ms = at(expired)
+    archive.ingest(3.5, startingOffsets=starting)
+
+    assert archive.ingest(5.5) == states
+
+
+def test_other_topics_make_the_open_days_unknown(archive):
+    archive.ingest(2.5)
+    archive.ingest(3.5, read_to=0, namespaces=LANE.hex())
+    archive.ingest(3.6)
+
+    assert archive.ingest(5.5) == "ucuuco"
+
+
+def test_a_loss_outlasts_the_relays_records_unless_they_withdraw_a_silence(archive):
+    deleted = PossibleLoss("carrier", "/orders/1/new", at(1.5), at(2), "deleted")
+    archive.said = {"losses": (deleted, PossibleLoss("port", "**", at(3.5), 2**64 - 1, "silent"))}
+    assert archive.ingest(4.5) == "ulclo"
+
+    archive.said = {"known_since_ms": at(4)}
+    assert archive.ingest(4.6) == "ulclo"
+    archive.said = {}
+    assert (archive.ingest(4.7), archive.days()[1].losses) == ("ulcco", (deleted,))
+
+    erase_names(archive.run, {topic_namespace(deleted.topic)})
+    assert archive.days()[1].losses[0].topic == "**"
+
+
+def test_a_gap_counts_for_the_days_on_which_it_may_lie(archive):
+    archive.ingest(3.5)
+    archive.run.now_ms, unseen = at(4.5), Span(b"m" * 20, 1, 2)
+    settle_account(archive.run, [unseen])
+    assert archive.ingest(6.5) == "uccccco"
+    blank = {x.name: 1 if x.required else None for x in NAMESPACES.columns} | {"namespace_id": LANE}
+    summaries = [
+        blank | {"date": day_of(T0) + timedelta(day), "first_seq": first, "last_seq": last}
+        for day, first, last in [(1, 1, 3), (2, 4, 5), (4, 7, 9)]
+    ]
+    change_rows(archive.run, NAMESPACES, (), summaries)
+
+    assert archive.states(gaps={Span(LANE, 2, 2): True}) == "uocccco"
+    assert archive.states(gaps={Span(LANE, 6, 6): False}) == "uclllco"
+    assert archive.states(gaps={unseen: False}) == "uccllco"
+    assert archive.states(missed=[(at(3.6), at(4.1))]) == "uccllco"
