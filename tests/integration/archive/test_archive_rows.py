@@ -6,21 +6,24 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pyarrow as pa
 import pytest
+from archives import derived_differences
 
 from luxrelay.archive import ArchiveSession
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.finished_rows import AHEAD_MAX_MS
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, RAW, WRITTEN
-from luxrelay.archive.tables import _drain
+from luxrelay.archive.rows.schema import DERIVED, MAX_I64, MESSAGES, RAW, SERVED, WRITTEN
+from luxrelay.archive.tables import _drain, _scan
 from luxrelay.archive.tables._account import open_gaps
 from luxrelay.archive.tables.batches import BatchCounts, BatchTables
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import all_rows, prepare_tables
+from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.folder import ArchiveFolder, writing
 from luxrelay.bus import (
     Code,
@@ -137,3 +140,30 @@ def test_an_executor_that_does_not_see_the_folder_writes_nothing(
         _write(spark, BatchTables(folder=unseen), ROWS)
 
     assert not [*folder.path.rglob("part-*"), *folder.path.glob("_staged")]
+
+
+def test_the_driver_and_spark_make_the_same_tables(spark, tmp_path, monkeypatch):
+    """Few rows are committed to raw and summed up without Spark; two runs, with a late message."""
+    rng = Random(1)
+    rows = [
+        _row(x, y, received_at=NOW + rng.randrange(99_999)) for x in range(1, 60) for y in (N, M)
+    ]
+    odd = [_row(9, says=b"rival"), _row(70, blob=b"jello", received_at=NOW + 600_000), ROWS[7]]
+
+    def tables(name):
+        with writing(tmp_path / name) as folder:
+            prepare_tables(folder)
+            for number, some in enumerate([rows[1:80] + odd, rows[:1] + rows[80:]]):
+                raw = spark.spark.createDataFrame(pa.Table.from_pylist(some, schema=RAW.arrow()))
+                BatchTables(folder=folder).write(raw, number)
+                refresh(run := Run(spark.spark, folder, "ingest", NOW))
+                run.end(0)
+        assert derived_differences(folder.path) == []
+        found = (row for table in (SERVED, *DERIVED) for row in all_rows(folder, table))
+        return sorted(repr(row | {"ingested_at": 0}) for row in found)
+
+    by_driver = tables("driver")
+    monkeypatch.setattr(_scan, "SMALL_FILES", -1)
+    monkeypatch.setattr(_drain, "DRIVER_BYTES", 0)
+
+    assert tables("spark") == by_driver

@@ -19,6 +19,7 @@ from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Erasures, Order, OrderScope
+from luxrelay.store import blobs
 
 TOPICS, SEQS, LARGE = ["/logs/1/a", "/logs/1/b"], range(1, 25), bytes(5_000)
 SAMPLE = 2
@@ -50,12 +51,14 @@ def test_payloads_are_fetched_from_each_relay_in_turn_and_hashed_once(
     counted = Mock(wraps=hashlib)
     for module in (decode, _large_payloads):
         monkeypatch.setattr(module, "hashlib", counted)
+    monkeypatch.setattr(blobs, "blob_of", read_from_disk := Mock(wraps=blobs.blob_of))
 
     copies, messages = read(relays, comparePayloads=compare)
 
     assert [(row["blob"], row["copies"]) for row in messages] == [(LARGE, 3)] * 48
     served = [row["relay"] for row in copies if row["blob"]]
     assert (len(served), counted.sha3_256.call_count) == (fetched, 48)
+    assert read_from_disk.call_count == fetched
     assert all(served.count(relay.address) > SAMPLE for relay in relays)
 
 

@@ -100,12 +100,12 @@ def _append_staged(run: Run, table: Table, notes: Mapping[Txn, list[Note]]) -> N
         written = {app: txn_version(run.folder, table, app)}
         if new := [txn for txn in files if txn.app_id == app and not _has(written, txn)]:
             paths = [path for txn in new for path in files[txn]]
-            rows = _few_rows(paths) if table is SERVED else None
+            rows = _on_driver(paths) if table is SERVED else None
             if rows is None or not append_directly(run.folder, table, rows, max(new)):
                 append(_rows(run, table, [paths]), run.folder, table, max(new))
 
 
-def _few_rows(paths: Iterable[Location]) -> pa.Table | None:
+def _on_driver(paths: Iterable[Location]) -> pa.Table | None:
     """Return the rows of some staged files; None if they are left to Spark."""
     parts, room = [], DRIVER_BYTES
     for path in paths:

@@ -30,6 +30,9 @@ BATCH_BYTES: Final = 16 * 1024 * 1024
 """Payload bytes that are decoded at a time."""
 ENGINE_ROWS: Final = 256
 """Rows of a batch in delta-rs's engine: `BATCH_BYTES` of full packs."""
+SMALL_FILES: Final = 64
+SMALL_ROWS: Final = 100_000
+"""The driver reads this much in less time than Spark takes to plan a job on a Delta table."""
 _BATCH_ROWS: Final = 4_096
 _FILES_AT_ONCE: Final = 8
 """Files of an object store that `TableScan.rows` reads side by side."""
@@ -95,6 +98,13 @@ class TableScan:
             return len(self._table.file_uris())
         return sum(1 for _ in self._dataset.get_fragments(filter=condition))
 
+    def is_small(self, condition: pc.Expression | None) -> bool:
+        """Return whether the files that bounds do not rule out are few, and have few rows."""
+        if self._dataset is None:
+            return False
+        files = [*islice(self._dataset.get_fragments(filter=condition), SMALL_FILES + 1)]
+        return len(files) <= SMALL_FILES and sum(map(_row_count, files)) <= SMALL_ROWS
+
     def _needed(self, columns: Sequence[str], condition: pc.Expression | None) -> pa.Schema:
         named = str(condition)
         return pa.schema(x for x in self.schema if x.name in columns or x.name in named)
@@ -129,6 +139,11 @@ class TableScan:
                     for x in needed
                 ]
                 yield from _fitting(pa.record_batch(arrays, schema=needed), columns, condition)
+
+
+def _row_count(file: ds.ParquetFileFragment) -> int:
+    with file.open() as source:
+        return int(pq.ParquetFile(source, pre_buffer=False).metadata.num_rows)
 
 
 def rows_that_fit(sizes: pa.Array, rows: int) -> int:

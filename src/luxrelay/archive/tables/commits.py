@@ -187,6 +187,18 @@ def read_table(spark: SparkSession, folder: ArchiveFolder, table: Table) -> Data
     return spark.read.format("delta").load(spark_path(folder.table(table)))
 
 
+def grouped(
+    rows: DataFrame | None, by: Iterable[str], sums: Iterable[str]
+) -> list[tuple[Any, ...]]:
+    """Return the keys and the SQL aggregates of each group; none without a frame."""
+    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
+
+    if rows is None:
+        return []
+    found = rows.groupBy(*by).agg(*map(f.expr, sums)).toArrow()
+    return list(zip(*(column.to_pylist() for column in found.columns), strict=True))
+
+
 def table_name(folder: ArchiveFolder, table: Table) -> str:
     """Return the name of a table in SQL."""
     return "delta.`{}`".format(spark_path(folder.table(table)).replace("`", "``"))

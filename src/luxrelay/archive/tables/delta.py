@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from deltalake import CommitProperties, DeltaTable, Field
 
 _ERROR_CHARS: Final = 200
+_PRUNED_FILES_MAX: Final = 2_000
+"""Python looks at the bounds of each file of a table, which Spark does faster beyond this."""
 _BOUNDS: Final = "delta.dataSkippingStatsColumns"
 """Delta's name for the columns whose bounds stand in the log."""
 _PROTOCOL: Final = (1, 4)
@@ -293,6 +295,28 @@ def table_rows(
     """
     with reading(folder, table):
         return scan_of(folder, table).rows(columns, condition)
+
+
+def few_rows(
+    folder: ArchiveFolder,
+    table: Table,
+    columns: Sequence[str],
+    condition: pc.Expression | None = None,
+) -> pa.Table | None:
+    """Return what `table_rows` returns; None if finding those rows is a job for Spark."""
+    with reading(folder, table):
+        there = open_table(folder, table)
+        if len(there.file_uris()) > _PRUNED_FILES_MAX or not _has_bounds(there, table, condition):
+            return None
+        scan = TableScan(there, folder.table(table))
+        return scan.rows(columns, condition) if scan.is_small(condition) else None
+
+
+def _has_bounds(there: DeltaTable, table: Table, condition: pc.Expression | None) -> bool:
+    """Return False if a file lacks bounds that the condition uses: PyArrow may skip such a file."""
+    actions = pa.table(there.get_add_actions(flatten=True))
+    used = {f"min.{name}" for name in table.names if name in str(condition)}
+    return not any(actions[name].null_count for name in used.intersection(actions.column_names))
 
 
 def table_batches(

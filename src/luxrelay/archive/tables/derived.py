@@ -8,8 +8,8 @@ The change feeds of ``messages`` and ``rejects`` say what has happened since the
 last run noted, as a transaction identifier of ``runs``. A summary (`summaries`) whose day only got
 messages above its last sequence goes on from where it was; any other is made again from its day.
 That makes a repeated refresh harmless: a summary that has the new messages already is made again.
-Without a feed every row counts as changed. Spark reads messages; the driver compares the few
-derived rows with those before, and commits the difference (`commits.change_rows`).
+Without a feed every row counts as changed. Spark reads the messages, unless they are few. The
+driver compares the derived rows with those before, and commits the difference (`change_rows`).
 *Bounds*: the driver holds some numbers for each changed summary, whole days of about
 ``SUMMARIES_MAX`` summaries at a time, and the changed minutes.
 *What else to change when you change this*: `schema`, `summaries`.
@@ -25,11 +25,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import date, timedelta
-from functools import reduce
 from itertools import groupby
-from operator import or_
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -40,8 +37,6 @@ from luxrelay.archive.rows.schema import (
     DERIVED,
     MAX_I64,
     MESSAGES,
-    MINUTES,
-    MS_PER_DAY,
     NAMESPACES,
     REJECTS,
     ROOTS,
@@ -65,15 +60,18 @@ from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.tables._account import open_gaps, recount, restarts_of
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables._finality import reconcile_states
+from luxrelay.archive.tables._minutes import settle_minutes
 from luxrelay.archive.tables.commits import (
     Run,
     Txn,
     change_rows,
+    grouped,
     on_days,
     read_table,
     spark_errors,
 )
 from luxrelay.archive.tables.delta import (
+    few_rows,
     is_in,
     open_table,
     table_rows,
@@ -94,8 +92,8 @@ if TYPE_CHECKING:
 SUMMARIES_MAX: Final = 20_000
 """Changed summaries after which no further day is taken into the same commits."""
 _LITERALS_MAX: Final = 64
-"""Values or ranges in a condition that only serves to skip files."""
-_MS_PER_MINUTE: Final = 60_000
+"""Values in a condition that only serves to skip files."""
+_BATCH_ROWS: Final = 8_192
 _VERSIONS: Final = 2**31
 """A commit has one identifier, so its number holds the versions of two tables."""
 
@@ -162,7 +160,7 @@ def refresh(run: Run) -> RefreshReport:
     )
     shared = overlaps(held_spans(held))
     settle_contention(run, contested | _slots_within(run.folder, changes, shared))
-    _settle_minutes(run, changes.received)
+    settle_minutes(run, changes.received)
     if since != now.version:
         run.derived = now
     gaps = open_gaps(run.folder)
@@ -222,11 +220,11 @@ def _fed(run: Run, since: tuple[int, int], now: tuple[int, int]) -> _Changes:
     assert changes.received is not None
     times = ("min(received_at)", "max(received_at)")
     sums = ("min(seq)", "max(seq)", "every(_change_type = 'insert')", *times)
-    for day, name, *change, low, high in _grouped(messages, ("date", "namespace_id"), sums):
+    for day, name, *change, low, high in grouped(messages, ("date", "namespace_id"), sums):
         changes.messages[day, name] = _Change(*change)
         changes.namespaces.add(name)
         changes.received.append((low, high))
-    for name, low, high in _grouped(rejects, ("namespace",), times):
+    for name, low, high in grouped(rejects, ("namespace",), times):
         changes.namespaces.update({name} - {None})
         changes.received.extend([] if low is None else [(low, high)])
     return changes
@@ -235,23 +233,13 @@ def _fed(run: Run, since: tuple[int, int], now: tuple[int, int]) -> _Changes:
 def _everything(run: Run) -> _Changes:
     """Return every day of every namespace that has messages or derived rows."""
     key = ("date", "namespace_id")
-    found = _grouped(read_table(run.spark, run.folder, MESSAGES), key, ("count(*)",))
-    keys = {(day, name) for day, name, _ in found}
+    if (found := few_rows(run.folder, MESSAGES, key)) is None:
+        found = read_table(run.spark, run.folder, MESSAGES).select(*key).distinct().toArrow()
+    keys = set(zip(*(found[name].to_pylist() for name in key), strict=True))
     for table in (NAMESPACES, ROOTS):
         rows = table_rows(run.folder, table, key).to_pylist()
         keys |= {(row["date"], row["namespace_id"]) for row in rows}
     return _Changes(dict.fromkeys(keys, _Change()), {name for _, name in keys}, None)
-
-
-def _grouped(
-    rows: DataFrame | None, by: Iterable[str], sums: Iterable[str]
-) -> list[tuple[Any, ...]]:
-    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
-
-    if rows is None:
-        return []
-    found = rows.groupBy(*by).agg(*map(f.expr, sums)).toArrow()
-    return list(zip(*(column.to_pylist() for column in found.columns), strict=True))
 
 
 def _by_days(changes: Mapping[DayKey, _Change]) -> Iterator[dict[DayKey, _Change]]:
@@ -284,21 +272,43 @@ def _summarise(
         if change.appended and (key not in before or change.first_seq > before[key]["last_seq"])
     }
     rebuilt = changes.keys() - growing
-    parts = [_of_keys(read_table(run.spark, run.folder, MESSAGES), rebuilt)] if rebuilt else []
-    if growing and feed is not None:
-        parts.append(
-            _of_keys(feed, growing) if rebuilt else feed.where(on_days(days)).select(*FOLDED)
-        )
-    rows = parts[0].union(parts[1]) if len(parts) > 1 else parts[0]
-    rows = rows.repartition(*FOLDED[:2]).sortWithinPartitions(*FOLDED[:4])
     fold = Fold({key: before[key] for key in growing & before.keys()})
-    made = rows.mapInArrow(fold, SUMMARY.plain_ddl()).toArrow().to_pylist()
+    firsts = {key: changes[key].first_seq if key in growing else 0 for key in changes}
+    if (few := _few_messages(run.folder, firsts)) is not None:
+        made = [row for batch in fold(few.to_batches(_BATCH_ROWS)) for row in batch.to_pylist()]
+    else:
+        rows = _many_messages(run, feed, growing, rebuilt)
+        made = rows.mapInArrow(fold, SUMMARY.plain_ddl()).toArrow().to_pylist()
     contested = {(row["namespace_id"], seq) for row in made for seq in row.pop("contested")}
     after = [*made, *(row for key, row in before.items() if key not in changes)]
     change_rows(run, NAMESPACES, before.values(), after)
     change_rows(run, SENDERS, _rows(run.folder, SENDERS, "date", days), senders_of(after))
     change_rows(run, ROOTS, _rows(run.folder, ROOTS, "date", days), roots_of(after))
     return contested, len(rebuilt)
+
+
+def _few_messages(folder: ArchiveFolder, firsts: Mapping[DayKey, int]) -> pa.Table | None:
+    """Return the messages from a sequence on, for `Fold`; None if they are a job for Spark."""
+    days, names = zip(*firsts, strict=True)
+    condition = is_in(MESSAGES, "date", set(days)) & (pc.field("seq") >= min(firsts.values()))
+    if (rows := few_rows(folder, MESSAGES, FOLDED, condition)) is None:
+        return None
+    wanted = pa.table({"date": days, "namespace_id": names, "first": [*firsts.values()]})
+    rows = rows.join(wanted, [*FOLDED[:2]], join_type="inner", use_threads=False)
+    rows = rows.filter(pc.field("seq") >= pc.field("first"))
+    return rows.sort_by([(name, "ascending") for name in FOLDED[:4]])
+
+
+def _many_messages(
+    run: Run, feed: DataFrame | None, growing: set[DayKey], rebuilt: set[DayKey]
+) -> DataFrame:
+    """Return the new messages of some summaries and all messages of others, for `Fold`."""
+    parts = [_of_keys(read_table(run.spark, run.folder, MESSAGES), rebuilt)] if rebuilt else []
+    if growing and feed is not None:
+        days = on_days(day for day, _ in growing)
+        parts.append(_of_keys(feed, growing) if rebuilt else feed.where(days).select(*FOLDED))
+    rows = parts[0].union(parts[1]) if len(parts) > 1 else parts[0]
+    return rows.repartition(*FOLDED[:2]).sortWithinPartitions(*FOLDED[:4])
 
 
 def _of_keys(messages: DataFrame, keys: Collection[DayKey]) -> DataFrame:
@@ -369,46 +379,3 @@ def _judged(rivals: Mapping[bytes, Row]) -> Iterator[Row]:
     for name, row in rivals.items():
         equivocates = signed[row["sender_pub_key"]] > 1
         yield row | {"contents": len(rivals), "equivocates": equivocates, "kept": name in kept}
-
-
-def whole_minutes(times: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return few ranges of whole minutes, ms with both ends, that cover some ranges of time."""
-    ranges: list[tuple[int, int]] = []
-    for low, high in sorted(times):
-        first = low - low % _MS_PER_MINUTE
-        last = high - high % _MS_PER_MINUTE + _MS_PER_MINUTE - 1
-        if ranges and (first <= ranges[-1][1] + 1 or len(ranges) == _LITERALS_MAX):
-            first, reached = ranges.pop()
-            last = max(last, reached)
-        ranges.append((first, last))
-    return ranges
-
-
-def _settle_minutes(run: Run, received: list[tuple[int, int]] | None) -> None:
-    """Write the minutes in which changed rows were received; percentiles cannot be added up."""
-    ranges = [(0, MAX_I64)] if received is None else whole_minutes(received)
-    if not ranges:
-        return
-    within = " OR ".join(f"received_at BETWEEN {low} AND {high}" for low, high in ranges)
-    minute = f"received_at - received_at % {_MS_PER_MINUTE} AS minute"
-    good = read_table(run.spark, run.folder, MESSAGES).where(within)
-    rows = good.selectExpr(minute, "1 AS good", "copies", "blob_len", "latency_ms")
-    if open_table(run.folder, REJECTS).file_uris():
-        bad = read_table(run.spark, run.folder, REJECTS).where(within)
-        rows = rows.union(bad.selectExpr(minute, "0", "0", "0", "NULL"))
-    sums = (
-        "sum(good)", "sum(copies)", "sum(1 - good)", "sum(blob_len)",
-        "percentile_approx(latency_ms, array(0.5, 0.95, 0.99), 10000)", "max(latency_ms)",
-    )  # fmt: skip
-    after = []
-    for at, messages, copies, rejected, size, points, most in _grouped(rows, ["minute"], sums):
-        values = (
-            date(1970, 1, 1) + timedelta(days=at // MS_PER_DAY), at, messages, copies, rejected,
-            size, *(points or [None] * 3), most, (copies - messages) / (copies or 1),
-            rejected / (copies + rejected),
-        )  # fmt: skip
-        after.append(dict(zip(MINUTES.names, values, strict=True)))
-    column = pc.field("minute")
-    condition = reduce(or_, ((column >= low) & (column <= high) for low, high in ranges))
-    before = table_rows(run.folder, MINUTES, MINUTES.names, condition).to_pylist()
-    change_rows(run, MINUTES, before, after)

@@ -70,6 +70,8 @@ class NamespaceQuery:
     """Gaps after which the page ends; 0 or more than the cap means the cap."""
     descending: bool = False
     """True for the same messages in the opposite order."""
+    blob_bytes_max: int = 0
+    """The reader does not want larger blobs, so a message may come without one; 0 for no bound."""
 
     def __post_init__(self) -> None:
         """Refuse what no query can mean."""
@@ -126,6 +128,7 @@ class PageBounds:
     rows: int
     skip: int
     gaps: int
+    blob_bytes: int = 0
 
     @classmethod
     def of(cls, config: RelayStoreConfig, limit: int, max_bytes: int, skip: int = 0) -> PageBounds:
@@ -176,6 +179,7 @@ def bounds_of(config: RelayStoreConfig, query: NamespaceQuery) -> PageBounds:
     skip = 0 if query.cursor else query.offset
     bounds = PageBounds.of(config, query.limit, query.max_bytes, skip)
     bounds.gaps = min(query.gaps_max or bounds.gaps, bounds.gaps)
+    bounds.blob_bytes = query.blob_bytes_max
     return bounds
 
 
@@ -386,11 +390,14 @@ def take_message(slices: Slices, scan: PageScan, bounds: PageBounds, row: RowPar
     """Add the message of ``row``; return False if the page is full."""
     received_at, expires_at, finality, place, blob_len, source, header, blob, sidecar_len = row
     messages = scan.messages
-    size = scan.size_bytes + len(header) + blob_len
+    is_skipped = place is not _INLINE and 0 < bounds.blob_bytes < blob_len
+    size = scan.size_bytes + len(header) + (0 if is_skipped else blob_len)
     if messages and (size > bounds.bytes or len(messages) == bounds.messages):
         return False
     if place is _INLINE:
         found: bytes | None = blob
+    elif is_skipped:
+        found = None
     else:
         try:
             found = blobs.blob_of(slices, MessageRow(*row))

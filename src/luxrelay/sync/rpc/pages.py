@@ -52,7 +52,7 @@ _SEQ: Final = slice(c.OFFSET_SEQ, c.OFFSET_SEQ + 8)
 _CACHED: Final = 4_096
 """Prefixes remembered; lengths and the upper bits of times repeat from message to message."""
 _READ_BYTES_MAX: Final = 4 * PAGE_BYTES_MAX
-"""Bytes read from the store after which a page ends. A page without its blobs reads more than it
+"""Bytes read from the store after which a page ends. A page of blob marks reads more than it
 sends, and its reader hears nothing meanwhile."""
 
 
@@ -422,6 +422,7 @@ class PageReader:
             cursor=cursor,
             gaps_max=gaps_max if request.timed else 0,
             held=request.held,
+            blob_bytes_max=request.blob_size,
         )
 
     def _full(self) -> bool:
