@@ -415,10 +415,6 @@ def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
         "spark.sql.ui.retainedExecutions": "10",
         # Shuffle files, which may hold erased rows, are removed after a full collection.
         "spark.cleaner.periodicGC.interval": "5min",
-        # Else each streaming query has a class loader and Python workers of its own, so that it
-        # compiles all generated code and imports all modules again.
-        "spark.sql.artifact.isolation.enabled": "false",
-        "spark.sql.codegen.cache.maxEntries": "1000",  # one run generates more than the default 100
         "spark.local.dir": str(work / "local"),
         "spark.sql.warehouse.dir": str(work / "warehouse"),
         "spark.sql.extensions": _DELTA,
