@@ -444,6 +444,11 @@ _ENTRIES: Final = (
         "Move it out of the folder, or replace it with an intact copy.",
     ),
     ErrorEntry(
+        "archive.unconfirmed",
+        "An erasure has left a file that another Delta writer may be about to commit.",
+        "Run it again when that writer has ended; if it was killed, add --only-writer.",
+    ),
+    ErrorEntry(
         "archive.busy",
         "Another process is writing to the archive.",
         "Wait for it to finish; a single writer ensures that each message is stored once.",

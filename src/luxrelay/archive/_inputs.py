@@ -223,6 +223,20 @@ class RelayInput:
         """Return the relays that could not be read when `retry` asked them."""
         return [*self._surveyor.faults]
 
+    def unserved(self) -> tuple[bytes, ...]:
+        """Return the namespaces that were being read, and that only absent relays can have now."""
+        if not self._surveyor.faults:
+            return ()
+        position, listed, horizon_ms = self._recorded[0], set[str](), 0
+        with suppress(SyncUnreachableError):
+            if not (survey := self._surveyor.survey()).down:
+                return ()
+            listed = set(survey.as_stated().reach)
+            horizon_ms = horizon.horizon_ms if (horizon := self._surveyor.horizon) else 0
+        # The relays that answer may have forgotten a lane that is older than their horizon.
+        unlisted = sorted(position.lasts.keys() - position.left - listed)
+        return tuple(bytes.fromhex(x) for x in unlisted if position.dates.get(x, 1) > horizon_ms)
+
     def missed(self) -> tuple[int, int] | None:
         """Return the time in which the last run found that messages may have been missed."""
         missed = self._recorded[0].missed
@@ -284,6 +298,10 @@ class SegmentInput:
     def unread(self) -> list[str]:
         """Return no relay."""
         return []
+
+    def unserved(self) -> tuple[bytes, ...]:
+        """Return no namespace."""
+        return ()
 
     def missed(self) -> None:
         """Return nothing: files stay."""

@@ -91,6 +91,9 @@ class IngestReport:
     missed: tuple[int, int] | None = None
     """Set by the run that finds it: from when to when, in Unix milliseconds, relays got messages of
     lanes that they no longer list. The archive may lack some, and knows no gap for them."""
+    unserved: tuple[bytes, ...] = ()
+    """Namespaces that earlier batches have read, and that no relay but those in `unread` has. Their
+    new messages are not being archived."""
 
     @property
     def rows(self) -> int:
@@ -324,6 +327,7 @@ def _finish(
         run_id=run.folder.run_id,
         refetched=retried.messages,
         missed=source.missed(),
+        unserved=source.unserved(),
     )
 
 

@@ -384,17 +384,13 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
 
 
 def register_source(spark: SparkSession) -> None:
-    """Register the formats ``luxrelay`` and ``luxrelay-segments``; idempotent.
-
-    Spark's push-down into Python sources is switched on, for reads with ``pushFilters=true``.
-    """
+    """Register the formats ``luxrelay`` and ``luxrelay-segments``; idempotent."""
     from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
 
     require_pyspark(SOURCES, "the format luxrelay")
     from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
     from luxrelay.archive.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
-    spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
     spark.dataSource.register(LuxRelaySource)
     spark.dataSource.register(SegmentSource)
 

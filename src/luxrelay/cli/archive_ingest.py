@@ -238,6 +238,13 @@ def _ingest_with(
         counted.run(report)
         for relay, why in report.handoff.refused.items() if report.handoff else ():
             print(f"luxrelay: {relay} refused the watermark: {printable(why)}", file=sys.stderr)
+        if report.unserved:
+            print(
+                f"luxrelay: {len(report.unserved):,} namespace(s), such as"
+                f" {report.unserved[0].hex()}, are not being archived: no relay has them but"
+                f" {', '.join(report.unread)}, which cannot be read",
+                file=sys.stderr,
+            )
         if report.missed:
             print(f"luxrelay: {missed_text(report.missed)}", file=sys.stderr)
         for relay, stands in report.standings.items():
@@ -312,6 +319,7 @@ def _ingest_json(done: IngestReport) -> dict[str, Any]:
         "openGaps": gaps.open_gaps if gaps else None,
         "missing": gaps.missing if gaps else None,
         "unreadRelays": ", ".join(done.unread) if done.unread else "none",
+        "unservedNamespaces": len(done.unserved),
         "relaysBehind": ", ".join(behind) or "none",
         "handedOff": sum(done.handoff.told.values()) if done.handoff else None,
         "seconds": round(done.seconds, 1),

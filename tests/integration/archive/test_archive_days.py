@@ -33,7 +33,7 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
         resolver.ask.return_value = said(**answer)
         relay.signed_ms, relay.now_ms = TODAY - MS_PER_DAY - 1, time.time_ns() // 1_000_000 - 1
         relay.publish([TOPIC], seq)
-        ingest(spark, relays=[relay.address], out=out, derived=False)
+        ingest(spark, relays=[relay.address], out=out)
 
     def audit(*words):
         code = main(["archive", "audit", "--out", str(out), "--relay", relay.address, *words])

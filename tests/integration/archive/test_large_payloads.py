@@ -39,7 +39,8 @@ def read(relays, rules=None, **options):
     raw = read_spans(SourceOptions.parse(given), [Span(lane_of(x), 1, SEQS[-1]) for x in TOPICS])
     checked = [admitted(decode.check_batch(each, rules), (), SIGNED_MS) for each in raw]
     good = (messages_of(each.filter(pa.compute.field("code") == 0)) for each in checked)
-    return pa.Table.from_batches(checked).to_pylist(), pa.Table.from_batches(good).to_pylist()
+    copies = [row for each in checked for row in each.to_pylist()]
+    return copies, pa.Table.from_batches(good).to_pylist()
 
 
 @pytest.mark.parametrize(("compare", "fetched"), [("false", 48 + 2 * SAMPLE), ("true", 3 * 48)])
@@ -58,6 +59,7 @@ def test_payloads_are_fetched_from_each_relay_in_turn_and_hashed_once(
     assert [(row["blob"], row["copies"]) for row in messages] == [(LARGE, 3)] * 48
     served = [row["relay"] for row in copies if row["blob"]]
     assert (len(served), counted.sha3_256.call_count) == (fetched, 48)
+    assert all(bool(row["blob"]) != row.get("blob_skipped", False) for row in copies)
     assert read_from_disk.call_count == fetched
     assert all(served.count(relay.address) > SAMPLE for relay in relays)
 

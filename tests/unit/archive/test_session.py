@@ -209,7 +209,7 @@ def connect_server() -> Iterator[Callable[..., ConnectServer]]:
     [
         ("", "", "runs without Delta"),
         (module._DELTA, "spark.sql.session.timeZone", "cannot be used"),
-        (module._DELTA, "spark.sql.python.filterPushdown.enabled", "cannot be used"),
+        (module._DELTA, "", "cannot be used"),  # this server registers no source
     ],
     ids=["no Delta", "a setting", "the source"],
 )

@@ -52,6 +52,7 @@ from luxrelay.archive.rows.schema import (
     MAX_I64,
     MAX_TIMESTAMP_MS,
     MS_PER_DAY,
+    SKIPPED,
     prune_key,
 )
 from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_headers
@@ -122,10 +123,12 @@ def check_batch(batch: pa.RecordBatch, rules: ArchiveRules | None = None) -> pa.
     columns["namespace_id"] = _if_any(
         code != 0, batch.column("namespace"), columns["namespace_id"].cast(pa.binary())
     )
-    return pa.RecordBatch.from_arrays(
+    checked = pa.RecordBatch.from_arrays(
         [_as(columns[field.name], field.type) for field in _CHECKED_SCHEMA],
         schema=_CHECKED_SCHEMA,
     )
+    has_skipped = SKIPPED in batch.schema.names
+    return checked.append_column(SKIPPED, batch[SKIPPED]) if has_skipped else checked
 
 
 def _erased(

@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, REJECTS, SERVED, Table
+from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, REJECTS, SERVED, SKIPPED, Table
 from luxrelay.archive.source.offsets import Span
 from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityState
@@ -98,6 +98,8 @@ def served_of(checked: pa.RecordBatch) -> pa.RecordBatch:
         "seq": checked["served_seq"],
         "blob_bytes": pc.binary_length(checked["blob"]),
     }
+    if SKIPPED not in checked.schema.names:
+        made[SKIPPED] = pa.repeat(pa.scalar(value=False), len(checked))
     return _shaped(checked, SERVED, made).filter(pc.greater_equal(checked["code"], 0))
 
 

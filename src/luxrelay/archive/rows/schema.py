@@ -176,6 +176,8 @@ RAW: Final = Table(
 
 HASHED: Final = "hashed"
 """A further column of raw rows inside an ingest task: its reader has checked the payload."""
+SKIPPED: Final = "blob_skipped"
+"""Another, which checked rows keep: this relay was not asked for the payload."""
 
 _HEADER_COLUMNS: Final = (
     Column("date", ColumnKind.DATE, "UTC day of the header timestamp", required=True),
@@ -255,11 +257,12 @@ SERVED: Final = Table(
         Column("code", ColumnKind.INT, "0, or the code of the verdict", required=True),
         Column("digest", ColumnKind.BINARY, "SHA3-256 of the header bytes", required=True),
         Column("header", ColumnKind.BINARY, "header bytes as served", required=True),
-        Column("blob_bytes", ColumnKind.LONG, "payload bytes fetched from this relay, or null"),
+        Column("blob_bytes", ColumnKind.LONG, "bytes of the payload as served, null for none"),
         Column("received_at", ColumnKind.LONG, "when the relay received it, ms"),
         Column("expires_at", ColumnKind.LONG, "when it expires on the relay, ms"),
         Column("finality", ColumnKind.INT, "finality state that the relay claimed, unsigned"),
         Column("ingested_at", ColumnKind.LONG, "when its batch was written, ms", required=True),
+        Column(SKIPPED, ColumnKind.FLAG, "true when the payload was taken from another relay"),
     ),
     partition_by=("date",),
     key=("relay", "namespace", "seq", "digest", "code"),

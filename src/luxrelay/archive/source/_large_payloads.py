@@ -15,7 +15,7 @@ from itertools import chain
 from typing import Final
 
 from luxrelay.archive.source._other_copies import ListedHeaders, Ranges, lanes_of
-from luxrelay.archive.source._raw_rows import HashedMessage
+from luxrelay.archive.source._raw_rows import HashedMessage, SkippedMessage
 from luxrelay.archive.source.relays import CONTENTS_MAX, PAGE_BYTES, Served, is_whole
 from luxrelay.bus import constants as c
 from luxrelay.errors import SyncRemoteError
@@ -51,9 +51,7 @@ class LargePayloads:
         if not header.startswith(len(blob).to_bytes(4), c.OFFSET_BLOB_LEN):
             return message
         self._headers.add(header)
-        return HashedMessage(
-            header, blob, message.received_at, message.expires_at, message.finality
-        )
+        return _as(HashedMessage, message)
 
     def pages(
         self, client: RelaySyncClient, wanted: Ranges, whole: Callable[[Ranges], Pages]
@@ -79,6 +77,7 @@ class LargePayloads:
             count(page)
             needed |= {x.header for x in page.messages if not is_whole(x)} - self._headers
             ready = [x for x in page.messages if x.header not in needed]
+            ready = [x if is_whole(x) else _as(SkippedMessage, x) for x in ready]
             yield page.namespace_id, replace(page, messages=ready)
         for namespace, again in whole(ListedHeaders(needed, {}).beside(set())):
             count(again)
@@ -86,3 +85,7 @@ class LargePayloads:
                 namespace,
                 replace(again, messages=[x for x in again.messages if x.header in needed]),
             )
+
+
+def _as(kind: type[WireMessage], one: WireMessage) -> WireMessage:
+    return kind(one.header, one.blob, one.received_at, one.expires_at, one.finality)

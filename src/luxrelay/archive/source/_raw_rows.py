@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import HASHED, MAX_I64, RAW
+from luxrelay.archive.rows.schema import HASHED, MAX_I64, RAW, SKIPPED
 from luxrelay.archive.source.offsets import (
     Span,
 )
@@ -33,6 +33,12 @@ Answer = tuple[str, bytes, Served]
 
 class HashedMessage(WireMessage):
     """A message whose payload this process has found to match the header's commitment."""
+
+    __slots__ = ()
+
+
+class SkippedMessage(WireMessage):
+    """A header whose payload was not asked for, because another relay has served it."""
 
     __slots__ = ()
 
@@ -137,8 +143,10 @@ class RawRows:
             ),
         }
         batch = pa.RecordBatch.from_arrays([columns[name] for name in RAW.names], schema=_SCHEMA)
-        hashed = [type(each) is HashedMessage for each in messages]
-        return batch.append_column(HASHED, pa.array(hashed)) if any(hashed) else batch
+        for name, kind in ((HASHED, HashedMessage), (SKIPPED, SkippedMessage)):
+            if any(marks := [type(each) is kind for each in messages]):
+                batch = batch.append_column(name, pa.array(marks))
+        return batch
 
 
 def _times(values: Sequence[int | None]) -> pa.Array:

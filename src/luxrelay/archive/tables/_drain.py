@@ -113,7 +113,8 @@ def _on_driver(paths: Iterable[Location]) -> pa.Table | None:
             parts.append(pq.ParquetFile(pa.BufferReader(path.read_bytes())).read(use_threads=False))
         except (OSError, pa.ArrowException):  # Spark tries again, and its error names the file
             return None
-        if (room := room - parts[-1].nbytes) < 0:
+        # What an earlier release has staged may lack a column, which Spark reads as null.
+        if (room := room - parts[-1].nbytes) < 0 or parts[-1].schema != SERVED.arrow():
             return None
     return pa.concat_tables(parts)
 

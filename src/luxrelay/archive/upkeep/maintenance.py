@@ -316,8 +316,9 @@ def erase(
 
     Raises:
         ArchiveArgumentError: a value is out of range.
-        ArchiveError: ``archive.foreign``, ``archive.failed``, or ``archive.busy``: also when the
-            rows are deleted, but a file was left because another writer may be about to commit it.
+        ArchiveError: ``archive.foreign``, ``archive.busy``, ``archive.failed``, or
+            ``archive.unconfirmed``: the rows are deleted, but a file was left because another
+            writer may be about to commit it.
     """
     named = [] if namespace_id is None else [namespace_id]
     given = [] if orders is None else signed_orders(orders, signers)
@@ -487,7 +488,7 @@ def _require_none(left: Sequence[Location]) -> None:
             where=str(left[0]),
             hint="run it again when that writer has ended; if it has failed or was killed,"
             f" add --only-writer, or wait {COMMIT_HOURS} hours",
-            code="archive.busy",
+            code="archive.unconfirmed",
         )
 
 
