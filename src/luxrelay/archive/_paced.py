@@ -132,7 +132,7 @@ class PacedReader(_WrappedReader):
         now = self._clock()
         if now < self._next:
             return start
-        end = self._inner.latestOffset(start, limit)
+        end: Offset = self._inner.latestOffset(start, limit)
         reach = self._inner.reportLatestOffset()
         if end == start or (reach and all(end.get(key, 0) >= reach[key] for key in reach)):
             # Half a trigger early, or its jitter would skip every other read.

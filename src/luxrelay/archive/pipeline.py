@@ -409,6 +409,7 @@ def _stream(
     from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
 
     query, waiter = None, ThreadPoolExecutor(1, "luxrelay-query")
+    has_ended: Callable[[], bool | None]
     try:
         writer = _writing_to(reader, checkpoint, write)
         if _has_available_now():
