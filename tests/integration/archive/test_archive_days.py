@@ -15,9 +15,11 @@ from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.cli.main import main
+from luxrelay.store import RelayStoreConfig
 from luxrelay.sync import RelaySyncServer
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
+FOR_DAYS = RelayStoreConfig(cold_store_ttl_ms=3 * MS_PER_DAY, retention_window_ms=3 * MS_PER_DAY)
 TOPIC = "/freight/1/orders"
 TODAY = bare_relay.SIGNED_MS // MS_PER_DAY * MS_PER_DAY
 
@@ -33,7 +35,7 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
         resolver.ask.return_value = said(**answer)
         relay.signed_ms, relay.now_ms = TODAY - MS_PER_DAY - 1, time.time_ns() // 1_000_000 - 1
         relay.publish([TOPIC], seq)
-        ingest(spark, relays=[relay.address], out=out)
+        assert ingest(spark, relays=[relay.address], out=out).messages == 1
 
     def audit(*words):
         code = main(["archive", "audit", "--out", str(out), "--relay", relay.address, *words])
@@ -44,7 +46,7 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
         known = [day for day in json.loads(text)["days"] if day["state"] != "unknown"]
         return code, [(day["state"], day["late"], day["accepted"]) for day in known[:2]]
 
-    with bare_relay.bare_relay(tmp_path / "relay") as relay:
+    with bare_relay.bare_relay(tmp_path / "relay", FOR_DAYS) as relay:
         run(1, resolved_ms=TODAY - 10)
         assert days() == (0, [("complete", 0, False), ("open", 0, False)])
 
