@@ -68,7 +68,7 @@ class Firm:
         return sum(not self.store.has(each.header.content_id) for each in own)
 
 
-def opened(folder, quotas=(STORE,) * 4, queues=(), when_full=WhenFull.EVICT):
+def opened(folder, quotas=(STORE,) * 4, queues=(), when_full=WhenFull.EVICT, **limits):
     config = replace(
         RelayStoreConfig.small(),
         max_storage_bytes=STORE,
@@ -76,6 +76,7 @@ def opened(folder, quotas=(STORE,) * 4, queues=(), when_full=WhenFull.EVICT):
         namespace_quotas=dict(zip(map(topic_namespace, TOPICS), quotas, strict=True)),
         queues=frozenset(map(topic_namespace, queues)),
         when_full=when_full,
+        **limits,
     )
     return RelayStore.open(folder, config, now_ms=NOW)
 
@@ -165,3 +166,21 @@ def test_a_wider_share_lowers_no_quota(tmp_path, table, default):
         is_alone, sizes = zip(*(quota(each, name) for each in shares), strict=True)
         assert (list(is_alone), list(sizes)) == (sorted(is_alone), sorted(sizes))
         assert sizes[1] >= 2**29  # what 0.5.0 allowed
+
+
+@pytest.mark.parametrize("queues", [(), SHARED])
+def test_partners_take_nothing_from_the_blob_cache_and_their_blobs_still_age(tmp_path, queues):
+    def with_blobs(messages):
+        return [store.has_payload(each.header.content_id) for each in messages]
+
+    limits = {"blob_cache_bytes": 5 * OWN_BYTES, "blob_ttl_ms": 20_000}
+    with opened(tmp_path, queues=queues, **limits) as store:
+        firm, theirs = Firm(store), [message(SHARED[0], 100, x, 3_000) for x in range(1, 41)]
+        firm.publish(PRIVATE, 5)
+        firm.flood(SHARED[0], ROUTES[0], 1, 3_000, 3)
+        assert all(with_blobs(firm.own[PRIVATE] + theirs))
+        firm.publish(PRIVATE, 20)
+        own = with_blobs(firm.own[PRIVATE])
+        assert (any(own[:15]), all(own[-5:]), all(with_blobs(theirs))) == (False, True, True)
+        store.expire(NOW + 20_000)
+        assert not any(with_blobs(theirs))

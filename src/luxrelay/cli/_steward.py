@@ -80,6 +80,11 @@ def add(arguments: argparse.Namespace) -> int:
             notes.append(f"No longer admitted: {', '.join(sorted(gone))}.")
         if kept:
             notes.append(f"Still admitted: {', '.join(dict.fromkeys(map(peer_of, kept)))}.")
+        if not earlier:
+            notes.append(
+                f"The stored past of every shared topic without a limit will cross to "
+                f"{arguments.member}. Sign any limit before you pass this file on."
+            )
         notes.append(f"Send the file to {arguments.member}: a relay needs a version that lists it.")
     return 0
 
@@ -181,8 +186,11 @@ def _cut_off(draft: RosterDraft, config: Path | None) -> Iterator[str]:
 
 def merge(arguments: argparse.Namespace) -> int:
     """Run `consortium merge`."""
-    with _next_version(arguments, arguments.copies):
-        return 0
+    with _next_version(arguments, arguments.copies) as (draft, _):
+        if not draft.share:
+            hint = "run `luxrelay consortium share` with the patterns that you want, on each copy"
+            raise UsageError("the copies have no shared topic in common", hint=hint)
+    return 0
 
 
 def fetch(arguments: argparse.Namespace) -> int:
@@ -245,6 +253,7 @@ def _next_version(
             f"It follows version {old.taken.version}. Of the other copies it has only what they "
             "remove or limit: repeat any other change."
         )
+        notes += [f"The conflict has left out {each}." for each in old.left_out]
     outcome = (
         "Copy it over the consortium.roster of any linked relay, which passes it on; "
         "`luxrelay consortium status` shows whether it is taken."

@@ -64,6 +64,7 @@ from luxrelay.node._lifecycle.shutdown import (
     in_main_thread,
     received_signals,
 )
+from luxrelay.node._lifecycle.wider_share import require_no_eviction
 from luxrelay.node._parts.provider_loading import load_provider
 from luxrelay.node._parts.serving import pages_of
 from luxrelay.node._parts.store import (
@@ -277,6 +278,7 @@ class Node:
         """Open everything, serve, and close it; cancelled when a signal says so."""
         policies = CurrentPolicies(self._config)
         require_ephemeral(self._config, policies, self._clock_ms())
+        require_no_eviction(self._config)
         folder = DataFolder(self._config.data_dir, self._config.keys_dir)
         if folder.restricted:
             words = "other users could open the data folder; its permissions were restricted"

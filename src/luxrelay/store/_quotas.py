@@ -297,6 +297,14 @@ class QuotaAccounts:
         known = self._evictable if account is None else self._accounts.get(account)
         return sum(known.partners().values()) if known else 0
 
+    def all_partner_bytes(self) -> int:
+        """Return the partners' bytes in the store, also those that cannot be evicted."""
+        return self.partner_bytes(None) + sum(self._kept.partners().values())
+
+    def is_partners(self, namespace: NamespaceId) -> bool:
+        """Return whether a lane counts against a partner."""
+        return self.routes_of(namespace)[0] not in {OWN, UNKNOWN}
+
     def partner_payment(self, account: NamespaceId | None, down_to: int) -> Payment | None:
         """Return a small eviction step while `partner_bytes` is above ``down_to``."""
         known = self._evictable if account is None else self._accounts.get(account)

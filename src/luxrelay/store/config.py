@@ -130,7 +130,8 @@ class RelayStoreConfig:
         None, key="store.blob_cache_bytes", unit="bytes", high=2**50
     )
     """Maximum size of all blobs; above it the oldest are deleted and their headers stay. If set,
-    startup reads every header. If unset (0 in a file), only max_storage_bytes applies."""
+    startup reads every header. If unset (0 in a file), only max_storage_bytes applies. In a
+    consortium it covers only the firm's own messages."""
     blob_ttl_ms: int | None = setting(
         None, key="store.blob_ttl_ms", unit="milliseconds", high=YEAR_MS
     )

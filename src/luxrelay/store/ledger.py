@@ -40,6 +40,7 @@ class Ledger:
         "_config",
         "_hashing",
         "blob_hint",
+        "cache_hint",
         "changes",
         "deletions",
         "displaced",
@@ -86,6 +87,8 @@ class Ledger:
         """A lower bound of all timestamps, so that eviction need not scan its own tombstones."""
         self.blob_hint = b""
         """If blobs are limited: no message before this ``times`` key has a blob."""
+        self.cache_hint = b""
+        """The same for the blobs that count against ``blob_cache_bytes``."""
         self._config = config = config or RelayStoreConfig()
         self.hot = HotCache(config)
         """The newest slots."""
@@ -111,6 +114,7 @@ class Ledger:
         self.time_hint = min(self.time_hint, first_ms)
         if first_ms <= c.MAX_U64:
             self.blob_hint = min(self.blob_hint, layout.u64(first_ms))
+            self.cache_hint = min(self.cache_hint, layout.u64(first_ms))
 
     @classmethod
     def load(

@@ -179,3 +179,53 @@ def test_a_firm_learns_that_replies_stay_and_what_a_wider_share_opens(firms, new
     wait_for(lambda: south.compared, "the comparison")
     assert south.payloads() & {b"private", retry.payload} == {b"private"}
     assert "will cross" not in shipper.command("node", "check").stderr
+
+
+@pytest.mark.long
+def test_a_new_stewards_roster_without_the_limit_opens_nothing_in_a_cluster(firms, new_partner):
+    (first, second), south = firms.found("shipper", 2), new_partner("south")
+    firms.steward("limit", NORTH, "--to", "shipper")
+    for relay in firms.relays:
+        relay.carry(ORDERS)  # so that gossip and the sync port have it too
+        relay.set("sync", interval_ms=1_000)
+    start(firms, first)
+    publish(first, ORDERS, b"stored")
+    firms.roster = firms.folder / "new.roster"
+    firms.steward("init", "freight", "--share", SHARED)
+    firms.steward("add", "shipper", first.address, second.address)
+    firms.steward("add", "south", south.address)
+    start(firms, second)
+    south.visit(second.address)
+    publish(first, ORDERS, b"live")
+    wait_for(
+        lambda: second.messages(ORDERS) or second.metrics().get("luxrelay_catch_up_failures_total"),
+        "an attempt to catch up",
+    )
+    assert not second.messages(ORDERS)
+    wait_for(lambda: second.peer_id in warning(first, "roster-limit"), "the warning")
+
+    firms.steward("limit", NORTH, "--to", "shipper")
+    firms.hand_to(second)
+    wait_for(lambda: second.payloads(ORDERS) == {b"stored", b"live"}, "the orders")
+    publish(first, NEWS, b"for all")
+    wait_for(south.payloads, "the news")
+    assert south.payloads() == {b"for all"}
+
+
+@pytest.mark.long
+def test_a_wider_share_that_would_evict_is_refused(firms):
+    (relay,) = firms.found("shipper", share=[NORTH])
+    table = '\n[[namespace]]\npattern = "/freight/*/rush-orders"\nquota_bytes = "4MiB"\n'
+    relay.config.write_text(relay.config.read_text() + table)
+    start(firms, relay)
+    for _ in range(5):
+        publish(relay, ORDERS, bytes(2**20))
+    relay.end(signal.SIGTERM)
+    relay.set("consortium", share=[SHARED])
+    assert f"keep {NORTH} beside" in relay.command("node", "check").stderr
+    relay.launch()
+    wait_for(lambda: not relay.runs, "the refusal")
+
+    relay.set("consortium", share=[SHARED, NORTH])
+    firms.start(relay)
+    assert len(relay.messages(ORDERS)) == 5

@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import product, starmap
 from typing import Final
 
-from luxrelay._cluster.consortium.roster import Roster, overlapping, peer_of
+from luxrelay._cluster.consortium.roster import Roster, overlapping, peer_of, uncovered
 from luxrelay._relay.membership import TopicLimits
 from luxrelay.bus._patterns import TopicPattern
 
@@ -99,6 +99,23 @@ class RosterBranches:
                 if each is self.taken or not self.taken.extension.follows(stamp):
                     limits[pattern] = limits.get(pattern, everybody) & to
         return limits
+
+    @cached_property
+    def left_out(self) -> list[str]:
+        """What a branch has and is not in force, in words; without what was removed by name."""
+        removed = {name for each in self.versions for name in each.extension.removed}
+        found = set[str]()
+        for each in self.versions:
+            for peer, name in each.relays.items():
+                if peer not in self.relays and removed.isdisjoint((name, peer)):
+                    found.add(f"the relay {peer} of {name}")
+            found.update(f"the shared pattern {x}" for x in uncovered(each.share, self.share))
+            for pattern, (to, _) in each.extension.limits.items():
+                if pattern not in self.limits:
+                    found.add(f"the limit of {pattern}")
+                names = to - self.limits.get(pattern, to) - removed
+                found.update(f"{name} in the limit of {pattern}" for name in names)
+        return sorted(found)
 
     @cached_property
     def single(self) -> Roster:

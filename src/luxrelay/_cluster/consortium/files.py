@@ -74,7 +74,7 @@ class RosterFiles:
         self._lock = threading.Lock()
         self.saved: RosterBranches | None = None
         """What the data folder has of this steward."""
-        self.at_start = RosterBranches(self.read())
+        self.at_start = self.read()
         """What both files say together."""
         if self._path.exists():
             try:
@@ -86,9 +86,9 @@ class RosterFiles:
                 self.saved = with_conflicts(saved, self._path)
                 self.at_start = self.saved.joined(self.at_start.versions)
 
-    def read(self) -> Roster:
+    def read(self) -> RosterBranches:
         """Return what the configured file has now; raises `ConfigError`."""
-        return read_roster(self.configured, _JOIN)
+        return with_conflicts(read_roster(self.configured, _JOIN), self.configured)
 
     def last_share(self) -> list[str] | None:
         """Return what the configuration shared in the last run; None if that is not known."""

@@ -2,7 +2,7 @@
 
 A relay that does not know a limit passes the limited topics on to every member. So a partner gets
 them only after it has confirmed the limit, and it confirms only what its whole cluster enforces.
-A relay of the cluster gets every topic, so its link waits until it has the limit.
+A relay of the cluster gets every topic, so it is sent no message until it has the limit.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ class PeerRosters:
         """The relays of the cluster that lack limits, with their patterns."""
         self.changed = trio.Event()
         """Set and replaced after each statement, and each new roster."""
+        self.leaving = False
+        """Whether this relay is passing on the version that removes it."""
         self._connections: dict[bytes, set[object]] = {}
         """Those of each peer at its statement. On any other, it may have started again since."""
 
@@ -64,8 +66,8 @@ class PeerRosters:
     def note(self, peer: PeerId, statement: RosterStatement) -> None:
         """Take a peer's statement."""
         self.statements = self.statements | {peer: statement}
+        self.refresh()  # first, or another thread would take a relay that is behind for cleared
         self._confirm(peer, statement.limits)
-        self.refresh()
 
     def _confirm(self, peer: PeerId, limits: TopicLimits) -> None:
         self._connections[peer] = set(self._host.connections(peer))
@@ -103,8 +105,22 @@ class PeerRosters:
             trio.TooSlowError: a relay of the cluster still lacks a limit.
 
         """
-        if self._is_cleared(peer):
-            return
+        if not self._is_cleared(peer):
+            await self._await_statement(peer)
+        while self.leaving and peer not in self._membership.cluster:
+            await self.changed.wait()
+            await trio.lowlevel.checkpoint()  # the new version has cancelled the link
+
+    def holds_back(self, peer: bytes) -> bool:
+        """Return whether a relay must get no message now, also beside its link; for any thread."""
+        if peer not in self._membership.cluster:
+            return self.leaving
+        if not self._membership.limits or peer == self._host.peer_id:
+            return False
+        # Without a connection, it may have started again with any version.
+        return not (self._host.connections(PeerId(peer)) and self._is_cleared(PeerId(peer)))
+
+    async def _await_statement(self, peer: PeerId) -> None:
         is_own = peer in self._membership.cluster
         with trio.move_on_after(LIMIT_S if is_own else STATEMENT_S) as waiting:
             while not self._is_cleared(peer):
@@ -124,6 +140,7 @@ class PeerRosters:
         limits, firm = self._membership.limits, self._membership.firm_of(peer)
         if not limits or (firm and not any(firm in to for to in limits.values())):
             return True
-        # No version will reach a relay without this steward's roster; health names that one.
-        is_behind = peer in self.lacking and self.statements[peer].version
-        return self._has_stated(peer) and not is_behind
+        has_stated = self._has_stated(peer)  # first; see `note`
+        # No version will reach a relay without a roster; health names that one.
+        is_behind = peer in self.lacking and self.statements[peer].version is not None
+        return has_stated and not is_behind

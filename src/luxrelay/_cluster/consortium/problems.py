@@ -44,8 +44,10 @@ def roster_problems(
         numbers = ", ".join(str(each.version) for each in roster.others)
         text = (
             f"the steward has signed on two different copies: {named} is in force, and version "
-            f"{numbers} from an older copy is not taken, except for what it removes or limits"
+            f"{numbers} from another copy is not taken, except for what it removes or limits"
         )
+        if roster.left_out:
+            text += f"; this leaves out {', '.join(roster.left_out)}"
         yield _warning("roster-conflict", text, _MERGE)
 
 
@@ -82,7 +84,8 @@ def peer_problems(
         text = f"the relay {named(waiting)} is not sent {limited}: it has not confirmed the limit"
         remedy = "every relay of its cluster needs this version of the roster"
         yield _warning("roster-limit", text, remedy)
-    own = {peer: x for peer, x in statements.items() if peer in cluster and x.version}
+    own = {peer: x for peer, x in statements.items() if peer in cluster and x.version is not None}
     if behind := [peer for peer, x in own.items() if x.lacks(roster.limits)]:
-        text = f"the roster of the relay {named(behind)} lacks a limit, so its link sends nothing"
-        yield _warning("roster-limit", text, _MERGE if roster.others else "check that it runs")
+        text = f"the roster of the relay {named(behind)} lacks a limit, so it is sent no message"
+        remedy = "check that it runs, and has a roster of the same steward with every limit"
+        yield _warning("roster-limit", text, _MERGE if roster.others else remedy)

@@ -96,9 +96,9 @@ class RosterVersions:
 
     async def _apply(self, roster: RosterBranches) -> None:
         known, staying = self._membership, set(map(peer_id_from_text, roster.relays))
-        if leaves := self._host.peer_id not in staying:
-            # It may be the only relay with this version. Nothing crosses while it tells the others.
-            known.update(known.members, (), known.steward, known.limits)
+        if leaves := bool(known.partners) and self._host.peer_id not in staying:
+            # It may be the only relay with this version, so it first tells the others.
+            self.peers.leaving = True
             staying.clear()
         # Neither a stalled disk nor the removed relay may put off a removal.
         with trio.move_on_after(LEAVING_S if leaves else HANDOVER_S):
@@ -107,7 +107,7 @@ class RosterVersions:
                 for peer in known.partners.keys() - staying:
                     nursery.start_soon(self._hand_over, PeerId(peer), roster)
         put_in_force(roster, known)
-        self.current = roster
+        self.current, self.peers.leaving = roster, False
         self.peers.refresh()
         version, members = roster.taken.version, ",".join(roster.members)
         log(logging.INFO, "a new roster is in force", version=version, members=members)
@@ -121,7 +121,8 @@ class RosterVersions:
         while True:
             fault = None
             try:
-                self._offer(roster := await abandoned_on_cancel(self._read))
+                found = await abandoned_on_cancel(self._read)
+                self._offer(roster := found.taken, *found.others)
                 # A file that stays as it is falls behind in the normal course of things.
                 if accepted not in {None, roster.rank}:
                     self._require_taken(roster)
@@ -138,15 +139,15 @@ class RosterVersions:
                 self.peers.refresh()
             await trio.sleep(LOOK_S)
 
-    def _read(self) -> Roster:
-        roster = self._files.read()
+    def _read(self) -> RosterBranches:
+        roster = (found := self._files.read()).taken
         if not roster.is_version_of(self.current.taken):
             raise ConfigError(
                 f"the file is now of {roster.name}, steward {roster.steward_address}, and ignored",
                 where=str(self._files.configured),
                 hint="to change the steward, restart the relay; otherwise put the old file back",
             )
-        return roster
+        return found
 
     def _require_taken(self, roster: Roster) -> None:
         if all(each.rank != roster.rank for each in self._newest.versions):
@@ -206,7 +207,7 @@ class RosterVersions:
                 try:
                     statement = self._statement(stream.protocol, frame)
                 except ValueError:
-                    statement = RosterStatement(0)
+                    statement = self._foreign(stream, frame)
                 self.peers.note(stream.peer, statement)
                 with trio.fail_after(_SEND_S):
                     await stream.send_all(encode_frame(_RECEIVED))
@@ -223,6 +224,15 @@ class RosterVersions:
         return RosterStatement(
             taken.version, limits or {}, taken.listed if limits is None else None
         )
+
+    def _foreign(self, stream: RelayStream, frame: bytes) -> RosterStatement:
+        """A cluster stays linked through a change of the steward, if the limits are repeated."""
+        if stream.peer in self._membership.cluster:
+            with suppress(ValueError):
+                if stream.protocol == BRANCHES:
+                    return RosterStatement(0, _limits_of(frame.partition(SEPARATOR)[0]))
+                return RosterStatement(0, listed=Roster.decode(frame, "a peer").listed)
+        return RosterStatement(0)
 
     def _received(self, data: bytes) -> Roster:
         known = (each for each in self._newest.versions if each.encoded == data)

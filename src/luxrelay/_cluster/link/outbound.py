@@ -56,6 +56,11 @@ class LinkServer:
         self._due = defaultdict[PeerId, dict[WorkKind, LoopWakeup]](
             lambda: {kind: LoopWakeup() for kind in WorkKind}
         )
+        self._linked: dict[PeerId, bool] = {}
+        if parts.membership.closed:
+            parts.membership.changed.subscribe(self._limits_changed)
+        if parts.membership.limits:
+            self._limits_changed()
 
     def committed(self, commit: Commit, claims: CommitClaims | None) -> None:
         """Pass on the messages that a commit has stored or displaced."""
@@ -115,7 +120,13 @@ class LinkServer:
 
     def _replace_gossip(self, peer: LinkPeer, *, linked: bool) -> None:
         if not peer.member:  # gossip knows no partners
-            self._direct(peer.id, linked)
+            self._linked[peer.id] = linked
+            self._direct(peer.id, linked or bool(self._parts.membership.limits))
+
+    def _limits_changed(self) -> None:
+        """Gossip cannot wait for a relay that lacks a limit, so it then stands in for no link."""
+        for peer in self._table.inbound:
+            self._direct(peer, self._linked.get(peer) or bool(self._parts.membership.limits))
 
     def _backlog(self, stream: FrameStream, fields: Sequence[bytes]) -> PeerBacklog:
         """Return the backlog from which a peer resumes, or a new one, which begins by comparing."""

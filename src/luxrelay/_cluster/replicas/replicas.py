@@ -189,6 +189,7 @@ class ReplicaCollector:
         relays: This relay's peer id, then those that its configuration names.
         random: Returns so many unpredictable bytes.
         may_have: Whether a peer may learn anything of a topic; None if all may.
+        holds_back: Whether a peer must get no copies for now.
 
     """
 
@@ -199,8 +200,10 @@ class ReplicaCollector:
         relays: Sequence[str],
         random: Callable[[int], bytes],
         may_have: Callable[[bytes, NamespaceId], bool] | None = None,
+        *,
+        holds_back: Callable[[bytes], bool] = lambda _: False,
     ) -> None:
-        self._may_have = may_have
+        self._may_have, self._holds_back = may_have, holds_back
         self.counters = ReplicaCounters()
         self.signer = signer
         self.links = links
@@ -378,6 +381,7 @@ class ReplicaCollector:
                     if len(synced) == len(ids):
                         return
                 wanted = [at for at in answer.positions(Holding.WANTED) if sent[at] < _COPIES_MAX]
+            wanted = [] if self._holds_back(peer) else wanted
             if all(sent[at] for at in wanted):  # only a first copy goes at once
                 await trio.sleep_until(again_at)
 

@@ -168,8 +168,6 @@ def _beside_a_roster(config: NodeConfig) -> Iterator[tuple[str, str]]:
     gateway = config.gateway
     if not config.consortium.share:
         yield "consortium.roster", "no topic crosses without consortium.share"
-    elif config.store_limits.blob_cache_bytes:
-        yield "store.blob_cache_bytes", "lets partners' payloads push out this firm's older ones"
     listeners = (gateway.listen, gateway.grpc_listen)
     if any(
         x and (is_public(x) or gateway.behind_proxy) and gateway.reads_without_token(x)

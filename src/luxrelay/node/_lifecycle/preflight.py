@@ -38,6 +38,7 @@ from luxrelay.net.addresses import (
 from luxrelay.net.bans import BanList
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
 from luxrelay.node._lifecycle.shared_past import shared_past
+from luxrelay.node._lifecycle.wider_share import require_no_eviction
 from luxrelay.node._parts.foundation import BANS_FILE
 from luxrelay.node._parts.store import require_ephemeral, require_same_signing, store_config_of
 from luxrelay.node._parts.tuning import read_places
@@ -111,6 +112,7 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
     yield Revocations(data).check
     if config.consortium.roster is not None:
         yield partial(RosterFiles, config.consortium.roster, data)
+        yield partial(require_no_eviction, config)
     yield partial(read_chains, data / CHAINS_FOLDER)
     yield partial(_on_copy, data / BANS_FILE, lambda path: BanList(1, path).load(0))
     yield partial(

@@ -14,6 +14,7 @@ def consortium_of(base: BaseParts, links: PeerLinks) -> MemberTable | None:
         return None
     versions = RosterVersions(base.host, base.membership, base.roster)
     links.server.cleared = versions.peers.cleared
+    base.membership.holds_back = versions.peers.holds_back
     return MemberTable(
         versions,
         links,

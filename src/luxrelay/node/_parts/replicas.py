@@ -57,4 +57,11 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
     peers = [host.peer_id, *(parse_peer_address(each)[1] for each in config.gossip_peers)]
     # Only a peer id that contains an Ed25519 key lets a client verify a receipt.
     relays = [peer_text(each[-32:]) for each in peers if peer_id_of(each[-32:]) == each]
-    return ReplicaCollector(signer, StorageLinks(host), relays, secrets.token_bytes, may_have)
+    return ReplicaCollector(
+        signer,
+        StorageLinks(host),
+        relays,
+        secrets.token_bytes,
+        may_have,
+        holds_back=base.meters.peers.holds_back,
+    )

@@ -66,6 +66,7 @@ def _peer_meter(config: NodeConfig, membership: PeerMembership) -> PeerMeter:
         known_peers=membership.cluster,
         pace=pace_here(),
         member_of=membership.firm_of,
+        holds_back=lambda peer: membership.holds_back(peer),  # noqa: PLW0108  it is set later
     )
 
 

@@ -50,6 +50,11 @@ def stored_topics(
     return _ask(path, config, configured, _Forecast.topics)
 
 
+def above_quota(path: Path, config: RelayStoreConfig) -> set[str]:
+    """Return the topics that a start would evict from; otherwise as `early_deletions`."""
+    return _ask(path, config, {}, lambda x: {x.name_of(each) for each in x.above_quota()})
+
+
 def _ask(
     path: Path,
     config: RelayStoreConfig,
@@ -112,20 +117,27 @@ class _Forecast:
                 "the relay deletes them unless a ttl_ms covers their age"
             )
 
-    def evicted(self) -> Iterator[str]:
+    def name_of(self, lane: NamespaceState) -> str:
+        return self._names.get(lane.parent) or lane.parent.hex()
+
+    def above_quota(self) -> list[NamespaceState]:
         config, quotas = self._config, QuotaAccounts(self._config)
         if config.when_full is WhenFull.REFUSE:
-            return
+            return []
         accounts: dict[NamespaceId, list[NamespaceState]] = {}
         for lane in self._lanes:
             accounts.setdefault(quotas.account_of(lane.namespace_id, lane.parent), []).append(lane)
-        over = [
+        return [
             lane
             for account, lanes in accounts.items()
             if account not in config.queues and _size_bytes(lanes) > quotas.quota(account)
             for lane in lanes
         ]
-        if over:
+
+    def evicted(self) -> Iterator[str]:
+        if (config := self._config).when_full is WhenFull.REFUSE:
+            return
+        if over := self.above_quota():
             yield (
                 f"quota_bytes or store.namespace_quota_bytes is too low for {self._described(over)}"
                 ": the relay evicts the oldest"

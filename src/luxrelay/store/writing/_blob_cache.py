@@ -5,6 +5,8 @@ that is too large or too old is not stored. Above ``blob_cache_bytes`` the blobs
 messages are deleted until the rest fits, and the deletion cycle removes those that became too old,
 whether an archive has read them or not. A blob that several messages share counts for each.
 
+Partners' blobs are outside the cache, or they would push out the firm's own; `_routed` bounds them.
+
 Source: LP-6421 §5.1; 21-36; decisions P11, P29.
 """
 
@@ -12,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, takewhile
 
 from luxrelay.bus import ContentId
 from luxrelay.bus import constants as c
@@ -75,40 +77,51 @@ class BlobCapacity:
         """Return the bytes above the bound; 0 without any."""
         if self._bound is None:
             return 0
-        return max(0, sum(each.blob_bytes for each in self._ledger.slices.live) - self._bound)
+        # Partners' sizes include their headers, so the error is on the side of keeping.
+        apart = self._ledger.quotas.all_partner_bytes() if self._bound else 0
+        held = sum(each.blob_bytes for each in self._ledger.slices.live)
+        return max(0, held - apart - self._bound)
 
     def is_due(self, now_ms: int | None) -> bool:
         """Return True when a blob waits to go; ``now_ms`` None asks about bytes only."""
-        if self.excess():
-            return True
-        cutoff_ms = self._cutoff_ms(now_ms)
-        oldest = next(self._keys(), None) if cutoff_ms else None
-        return oldest is not None and layout.read_u64(oldest) <= cutoff_ms
+        too_many = self.excess() > 0 and any(self._keys(self._ledger.cache_hint))
+        return too_many or any(self._too_old(now_ms))
 
-    def trim(self, group: BlobGroup, now_ms: int | None, limit: int) -> tuple[int, bytes, bool]:
+    def trim(
+        self, group: BlobGroup, now_ms: int | None, limit: int
+    ) -> tuple[int, tuple[bytes, bytes], bool]:
         """Blobs of the oldest messages go, ``limit`` messages looked at.
 
         Returns:
-            Blobs taken; where to go on (`Ledger.blob_hint`) once the group is committed; whether
-            nothing more is due.
+            Blobs taken; where to go on (`Ledger.blob_hint` and `Ledger.cache_hint`) once the group
+            is committed; whether nothing more is due.
 
         """
-        excess, cutoff_ms = self.excess(), self._cutoff_ms(now_ms)
-        position, taken = self._ledger.blob_hint, 0
-        if not excess and not cutoff_ms:
-            return 0, position, True
-        keys = list(islice(self._keys(), limit))
+        ledger, excess = self._ledger, self.excess()
+        if old := list(islice(self._too_old(now_ms), limit)):
+            taken, end = sum(group.strip(each[8:]) > 0 for each in old), old[-1] + b"\x00"
+            return taken, (end, max(end, ledger.cache_hint)), len(old) < limit and not excess
+        position, taken = ledger.cache_hint, 0
+        keys = list(islice(self._keys(position), limit)) if excess else []
         for index_key in keys:
-            if excess <= 0 and layout.read_u64(index_key) > cutoff_ms:
-                return taken, position, True
-            freed = group.strip(index_key[8:])
-            excess -= freed
-            taken += freed > 0
+            if excess <= 0:
+                break
+            if not (self._bound and ledger.quotas.is_partners(layout.split_slot(index_key[8:])[0])):
+                freed = group.strip(index_key[8:])
+                excess -= freed
+                taken += freed > 0
             position = index_key + b"\x00"
-        return taken, position, len(keys) < limit
+        return taken, (ledger.blob_hint, position), excess <= 0 or len(keys) < limit
 
-    def _keys(self) -> Iterator[bytes]:
-        return self._ledger.slices.keys(layout.TIMES, self._ledger.blob_hint, b"")
+    def _too_old(self, now_ms: int | None) -> Iterator[bytes]:
+        if not (cutoff_ms := self._cutoff_ms(now_ms)):
+            return iter(())
+        return takewhile(
+            lambda x: layout.read_u64(x) <= cutoff_ms, self._keys(self._ledger.blob_hint)
+        )
+
+    def _keys(self, start: bytes) -> Iterator[bytes]:
+        return self._ledger.slices.keys(layout.TIMES, start, b"")
 
     def _cutoff_ms(self, now_ms: int | None) -> int:
         """Return the timestamp up to which blobs are too old; 0 for none."""

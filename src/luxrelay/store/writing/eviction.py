@@ -34,7 +34,6 @@ from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.store import layout
 from luxrelay.store._quotas import Lack, Payment, Shortage, low_water, partners_least
-from luxrelay.store._routes import OWN, UNKNOWN
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.slices import NEVER, Slice, Slices
@@ -130,7 +129,7 @@ class Evictor:
         if header.blob_len < room and (found := self.of_partners(account, 0, header=header)):
             return found
         # A key that also publishes at this firm replaces its own messages, as it does there.
-        is_own = quotas.routes_of(lane)[0] in {OWN, UNKNOWN} and quotas.has_messages(lane)
+        is_own = not quotas.is_partners(lane) and quotas.has_messages(lane)
         return self._of_lane(Payment(lane, 1), header, 1) if account and is_own else []
 
     def of_partners(

@@ -417,9 +417,9 @@ class StoreWriter:
     def _trim_blobs(self, now_ms: int | None, limit: int) -> WriterRun:
         self._require_changeable()
         group = BlobGroup(self._database, self._ledger, self._config)
-        taken, position, done = self._blobs.trim(group, now_ms, limit)
+        taken, hints, done = self._blobs.trim(group, now_ms, limit)
         self._commit(group)
-        self._ledger.blob_hint = position
+        self._ledger.blob_hint, self._ledger.cache_hint = hints
         self.counters.blobs_dropped += taken
         return WriterRun(taken, 0, frozenset(), done)
 

@@ -37,6 +37,8 @@ from luxrelay.sync.rpc.stats import SyncCounters
 
 _Frame = TypeVar("_Frame")
 
+_ROSTER_S: Final = 2.0
+"""How long a call waits for its relay's roster, which at a start arrives at about the same time."""
 _AGAIN_S: Final = 0.2
 """How soon a call asks for a turn again that its peer had no call left for."""
 _AFFORD_S: Final = 1.0
@@ -344,6 +346,7 @@ class CallTracker:
                 else:
                     self._join(call, context, leaving, weigh)
                 call.pay(Price.CALL)
+                self._require_limits(call, context)
                 paying = relay.payer if relay else None
                 leaving.enter_context(self._record_call(context.peer(), caller.payer.known, paying))
                 yield call
@@ -400,6 +403,17 @@ class CallTracker:
         )
         if pause_s:
             call.ended.wait(pause_s)
+
+    def _require_limits(self, call: ServedCall, context: grpc.ServicerContext) -> None:
+        """Refuse a relay that would pass limited topics on to every member of a consortium."""
+        if self._peers is None:
+            return
+        peer = getattr(context, "peer_id", b"") or proven_peer(context)
+        deadline = time.monotonic() + _ROSTER_S
+        while peer and self._peers.holds_back(peer):
+            if time.monotonic() > deadline or call.ended.wait(_AGAIN_S):
+                why = "the calling relay has not confirmed the roster's limits at the gossip port"
+                call.refuse(grpc.StatusCode.UNAVAILABLE, why)
 
     def _relay(
         self, caller: CallerIdentity, context: grpc.ServicerContext

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from luxrelay._cluster.consortium.branches import BRANCHES_MAX, RosterBranches
 from luxrelay._cluster.consortium.draft import REMOVALS_MAX, RosterDraft
 from luxrelay._cluster.consortium.extension import PREFIX, STAMPS_MAX, RosterExtension
-from luxrelay._cluster.consortium.files import SAVED_FILES, RosterFiles
+from luxrelay._cluster.consortium.files import SAVED_FILES, RosterFiles, write_branches
 from luxrelay._cluster.consortium.roster import SHARED_MAX, Roster, overlapping
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import ConfigError
@@ -154,3 +154,9 @@ def test_all_branches_outlast_a_restart_until_they_are_merged(tmp_path):
     assert list(files.at_start.members) == ["c"]
     files.save(seen(after(state, "merge")))
     assert len({each.name for each in tmp_path.iterdir()} & set(SAVED_FILES)) == 2
+
+
+def test_a_relay_without_its_data_folder_has_all_branches_of_a_fetched_file(tmp_path):
+    state = seen(after(FIRST, "remove", "a"), after(FIRST, "remove", "b"))
+    write_branches(path := tmp_path / "file", state)
+    assert list(RosterFiles(path, tmp_path).at_start.members) == ["c"]
