@@ -42,5 +42,5 @@ def median_rows(runs: Iterable[Iterable[Row]]) -> list[Row]:
 def print_median_rows(one_round: Callable[[], Iterable[Row]]) -> None:
     """Run the rounds, and print each row from the one with its median ratio, or median value."""
     rounds = [list(one_round()) for _ in range(int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3")))]
-    for row in median_rows(rounds):
-        print(json.dumps(row), flush=True)
+    for median in median_rows(rounds):
+        print(json.dumps(median), flush=True)
