@@ -46,7 +46,7 @@ class Deletions:
         self._rules = config.topic_rules
         self.times: dict[DeletedKey, DeletedTimes] = {}
         self.limits: tuple[TopicPattern, ...] = ()
-        """Patterns that only some partners get; their topics join rows of their own."""
+        """The patterns that are shared or limited; their topics join rows of their own."""
 
     def load(self, database: Database) -> None:
         """Read the rows."""

@@ -186,3 +186,6 @@ def test_a_member_of_the_last_release_is_unknown_until_its_upgrade(firms):
     exchange_marks(shipper, carrier)
     assert resolved(shipper, since).complete
     assert resolved(shipper, *period).state == "unknown"
+    for carrier.source in source_of("625272d3"), shipper.source:  # a rollback keeps no records
+        carrier.end(), firms.start(carrier)
+    assert resolved(carrier, since, timeout_s=0).state == "unknown"

@@ -66,23 +66,26 @@ class MarkSender:
         own, theirs = self._parts.own.current, self._backlog.selection
         is_covered = own.headers <= theirs.headers and not theirs.exceeds(own)
         reader = MarkReader(self._backlog.relay, bool(self._peer.member), self._gets, is_covered)
+        firms_of = self._parts.store._deliveries.firms_of  # noqa: SLF001  no user needs it
+        self._owed.reclaim(lambda lane: "" in (firms_of(lane) or ()))
         mark = mark_for(reader, self._owed, self._resolved.tables)
         if not self._peer.member:
-            return mark
+            return mark._replace(shares=self._resolved.shares)
         membership = self._parts.membership
         # A relay of this firm outside its cluster has messages that this one cannot speak for.
         is_split = any(each.name == membership.own_firm for each in membership.partners.values())
-        if not (is_split or membership.withheld(self._peer.id)):
-            return mark
-        lasts = is_split or trio.current_time() - self._opened_at > CONFIRM_S
+        withholds = bool(membership.withheld(self._peer.id))
+        if self._resolved.speaks_for_cluster() and not (is_split or withholds):
+            return mark._replace(shares=membership.crossing_with(self._peer.member))
+        lasts = is_split or (withholds and trio.current_time() - self._opened_at > CONFIRM_S)
         cursor = mark.cursor._replace(answered_ms=self._owed.position.cursor.answered_ms)
-        row = SourceRow(0, unknown=lasts)
-        return mark._replace(cursor=cursor, rows=dict.fromkeys(mark.rows, row))
+        rows = {key: SourceRow(0, unknown=lasts or row.unknown) for key, row in mark.rows.items()}
+        return mark._replace(cursor=cursor, rows=rows)
 
     def _gets(self, topics: Topics) -> bool:
         if topics.id:
             return bool(self._backlog.selection.share(topics.id, topics.name))
-        return not self._peer.member or self._resolved.crosses(self._peer.member, topics)
+        return not self._peer.member or self._resolved.may_tell(self._peer.member, topics)
 
     async def end_comparison(self) -> None:
         """Turn into losses what the comparison could not find, because it is gone."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import product
 from typing import Final, NamedTuple
 
 from luxrelay._model.resolution import Holder, PeriodState, PossibleLoss, Resolution
+from luxrelay._relay.resolved.sharing import changes, crossed, crosses
 from luxrelay._relay.resolved.spans import merged
 from luxrelay._relay.resolved.values import (
     ANY,
@@ -20,9 +22,6 @@ from luxrelay._relay.resolved.values import (
 SILENCE_MIN_MS: Final = 30_000
 """A healthy link's marks take some seconds, which must be no loss for a short time to live."""
 
-Crosses = Callable[[str, Topics], bool]
-"""Whether any of some topics crosses between this firm and a member."""
-
 
 class Question(NamedTuple):
     """A period of some topics."""
@@ -35,19 +34,21 @@ class Question(NamedTuple):
     """None for all. The relay's own cluster always counts."""
 
 
-def resolve(table: ResolvedTable, question: Question, crosses: Crosses) -> Resolution:
+def resolve(table: ResolvedTable, question: Question) -> Resolution:
     """Return the answer, without what has expired since."""
     carried = [_carried_since(table, each) for each in question.ttls_ms]
     if not carried or None in carried:
         return Resolution(state="unknown", reason="this relay does not carry the topic in full")
     known_ms = max([table.since_ms, *filter(None, carried)])
     reason = "the period begins before this relay's records" * (question.since_ms < known_ms)
+    if _is_unshared(table, question):
+        reason = "the topic was not shared with that member then"
     times, losses = dict[Source, int](), list[PossibleLoss]()
     for source in sorted({*table.rows, *table.losses}):
-        if not (asked := _asked_of(source, question, crosses)):
+        if not _is_named(source, question):
             continue
-        spans = list(_recorded(table, source, asked, question))
-        if (row := table.rows.get(source)) is not None:
+        asked, spans = _asked_of(table, source, question), list(_recorded(table, source, question))
+        if asked and (row := table.rows.get(source)) is not None:
             if row.unknown and min(map(row.at, asked)) < question.until_ms:
                 return Resolution(state="unknown", reason=_no_marks(source))
             silences = [_silence(table, source, each, question) for each in asked]
@@ -87,23 +88,42 @@ def _carried_since(table: ResolvedTable, topics: Topics) -> int | None:
     return min(covering, default=max(found.values(), default=None))
 
 
-def _asked_of(source: Source, question: Question, crosses: Crosses) -> list[Topics]:
-    if not source.is_member:
-        return list(question.ttls_ms)
-    if question.members is not None and source.name not in question.members:
-        return []
-    return [each for each in question.ttls_ms if crosses(source.name, each)]
+def _is_named(source: Source, question: Question) -> bool:
+    return not source.is_member or question.members is None or source.name in question.members
+
+
+def _asked_of(table: ResolvedTable, source: Source, question: Question) -> list[Topics]:
+    """Return the topics that wait for a source's row."""
+    history = table.shared.get(source)
+    return [x for x in question.ttls_ms if history is None or crosses(history[-1], x)]
+
+
+def _is_unshared(table: ResolvedTable, question: Question) -> bool:
+    """Return whether the reader names members, of which none could have sent these topics."""
+    named = [x for k, x in table.shared.items() if k.name in (question.members or ())]
+    pairs, period = product(named, question.ttls_ms), (question.since_ms, question.until_ms)
+    return bool(named) and not any(crossed(history, topics, *period) for history, topics in pairs)
 
 
 def _overlaps(span: LostSpan, question: Question) -> bool:
     return span.since_ms < question.until_ms and question.since_ms < span.until_ms
 
 
-def _recorded(
-    table: ResolvedTable, source: Source, asked: Sequence[Topics], question: Question
-) -> Iterator[LostSpan]:
-    spans = (each for each in table.losses.get(source, ()) if _overlaps(each, question))
-    return (each for each in spans if any(map(each.topics.overlaps, asked)))
+def concerns(table: ResolvedTable, source: Source, span: LostSpan, topics: Topics) -> bool:
+    """Return whether a source's loss may be of some topics."""
+    if not span.topics.overlaps(topics):
+        return False
+    history = table.shared.get(source)
+    return history is None or crossed(history, topics, span.since_ms, span.until_ms)
+
+
+def _recorded(table: ResolvedTable, source: Source, question: Question) -> Iterator[LostSpan]:
+    for span in table.losses.get(source, ()):
+        asked = question.ttls_ms if _overlaps(span, question) else ()
+        if any(concerns(table, source, span, each) for each in asked):
+            yield span
+    changed = (x for each in question.ttls_ms for x in changes(table.shared.get(source, ()), each))
+    yield from merged(each for each in changed if _overlaps(each, question))
 
 
 def _silence(table: ResolvedTable, source: Source, topics: Topics, question: Question) -> LostSpan:

@@ -32,6 +32,7 @@ from luxrelay._relay.resolved.values import (
     MarkCursor,
     MarkPosition,
     ResolvedTable,
+    Sharing,
     Source,
     SourceRow,
     Topics,
@@ -40,6 +41,9 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
 KEPT_MS: Final = 30 * 24 * 3_600_000
 RUNS_MAX: Final = 32
+SHARINGS_MAX: Final = 32
+_FORGET_STEP_MS: Final = 5000
+_DAY_MS: Final = 24 * 3_600_000
 _AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
 """How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
 
@@ -50,7 +54,8 @@ class ResolvedBook:
     """Continues from a ``saved`` table, or begins the records at ``now_ms``."""
 
     def __init__(self, own: Source, saved: ResolvedTable | None, now_ms: int) -> None:
-        self._is_new = saved is None or saved.own != own
+        # Records that begin in the future were begun by a wrong clock, and would answer nothing.
+        self._is_new = saved is None or saved.own != own or saved.since_ms > now_ms + _DAY_MS
         self.table = ResolvedTable(
             own=own,
             since_ms=now_ms,
@@ -61,7 +66,7 @@ class ResolvedBook:
             cursors={},
             losses={},
             carried={},
-            closed={},
+            shared={},
         )
         """The last one that was saved. Answers and marks come from it alone."""
         if saved is not None and not self._is_new:
@@ -71,8 +76,8 @@ class ResolvedBook:
             runs = (runs[0][0], runs[1][1]), *runs[2:]
         self._runs, self._run = runs, (now_ms, now_ms)
         self._since_ms, self._losses = self.table.since_ms, self.table.losses
-        self._carried, self._closed = self.table.carried, self.table.closed
-        self._linked = frozenset[Source]()
+        self._carried, self._shared = self.table.carried, self.table.shared
+        self._links: Mapping[str, Source] = {}
         self._rows = {k: v for k, v in self.table.rows.items() if k != own}
         self._cursors = dict(self.table.cursors)
 
@@ -92,13 +97,33 @@ class ResolvedBook:
             self._rows[new] = SourceRow(now_ms)
             self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
         self._cursors = {k: v for k, v in self._cursors.items() if k in links}
-        self._linked = frozenset(links.values())
+        self._links = links
+        if stale := self._shared.keys() - self._rows.keys() - self._losses.keys():
+            self._shared = {k: v for k, v in self._shared.items() if k not in stale}
 
-    def limit(self, closed: Mapping[Source, tuple[Topics, ...]]) -> None:
-        """Take the limits that leave out each present member; call `follow` first."""
-        former = {source: each for source, each in self._closed.items() if source in self._losses}
-        if (joined := {**former, **closed}) != self._closed:
-            self._closed = joined
+    def share(
+        self, member: Source, ours: tuple[str, ...], closed: tuple[str, ...], now_ms: int
+    ) -> None:
+        """Take what this firm exchanges with a member; call `follow` first."""
+        if history := self._shared.get(member):
+            self._change_sharing(member, history[-1]._replace(ours=ours, closed=closed), now_ms)
+        else:
+            self._shared = {**self._shared, member: (Sharing(ours, closed),)}
+
+    def _change_sharing(self, member: Source, new: Sharing, now_ms: int) -> None:
+        *earlier, last = self._shared[member]
+        if new == last:
+            return
+        if new._replace(theirs=None) != last:  # its first word of its own share is no change
+            row = self.table.rows.get(member, self._rows[member])
+            earlier.append(last._replace(until_ms=now_ms, row_ms=row.floor_ms))
+        if len(earlier) >= SHARINGS_MAX:
+            # Nothing is known of the two oldest any more, so all that was shared then is unknown.
+            first, second, *earlier = earlier
+            ours = tuple(sorted({*first.ours, *second.ours}))
+            earlier.insert(0, Sharing(ours, until_ms=second.until_ms, row_ms=second.row_ms))
+            self._record(member, [LostSpan(ANY, LossReason.UNRECORDED, 0, second.until_ms)], now_ms)
+        self._shared = {**self._shared, member: (*earlier, new)}
 
     def carry(self, topics: Iterable[Topics], now_ms: int) -> None:
         """Take what the relay carries; the rows say nothing of a topic's time before that."""
@@ -115,19 +140,40 @@ class ResolvedBook:
 
     def take(self, sender: Source, relay: str, mark: Mark, now_ms: int) -> None:
         """Take a mark of one of a source's relays."""
-        if sender not in self._rows:
+        if sender not in self._rows or self._is_of_new_relay(sender, relay, mark):
             return
+        if mark.shares is not None and (history := self._shared.get(sender)):
+            self._change_sharing(sender, history[-1]._replace(theirs=mark.shares), now_ms)
         self.check_own(sender, mark.yours_ms, now_ms)
         self._cursors[relay] = mark.cursor
         for source in self.position(sender, relay).floors.keys() & mark.rows.keys():
             old, losses = self._rows[source], mark.losses.get(source, ())
             new = mark.rows[source].holding([(ANY, now_ms - LIVE_TOLERANCE_MS)])
-            if source == sender or source not in self._linked:
-                self.lose(source, losses, now_ms)
+            if source == sender or source not in self._links.values():
+                self.lose(source, self._as_of_joining(source, losses), now_ms)
                 self._rows[source] = old.advanced(new)
             # What is lost on the way through the sender may yet come from the source itself.
             elif not any(beyond(old, losses, new.time_ms)):
                 self._rows[source] = old.advanced(replace(new, unknown=old.unknown))
+
+    def _is_of_new_relay(self, sender: Source, relay: str, mark: Mark) -> bool:
+        """Return whether another relay of that member must speak for the time before this one."""
+        if relay in self._cursors or sender not in map(self._links.get, self._cursors):
+            return False
+        early = (x for x in mark.losses.get(sender, ()) if x.reason is LossReason.UNRECORDED)
+        # Only just after its start, because the others may be cut off.
+        passed_ms = max(self._rows[sender].time_ms, mark.cursor.marked_ms - _AHEAD_MS)
+        return any(each.until_ms > passed_ms for each in early)
+
+    def _as_of_joining(self, source: Source, spans: Sequence[LostSpan]) -> Sequence[LostSpan]:
+        """Let a source that was listed before its first start join at that start."""
+        row, joined = self._rows[source], LossReason.JOINED
+        known = (x for x in self._losses.get(source, ()) if x.reason is joined)
+        if row.unknown or not any(each.until_ms >= row.time_ms for each in known):
+            return spans
+        return [
+            x._replace(reason=joined) if x.reason is LossReason.UNRECORDED else x for x in spans
+        ]
 
     def check_own(self, sender: Source, marked_ms: int, now_ms: int) -> None:
         """Record a loss if a peer has a mark of this relay that its store does not know."""
@@ -162,7 +208,9 @@ class ResolvedBook:
             self._since_ms = now_ms
             self._rows = {k: v.holding([(ANY, now_ms)]) for k, v in self._rows.items()}
             self.table = replace(self.table, rows={**self.table.rows, **self._rows})
-        self._forget_before(now_ms - KEPT_MS)
+        # No faster than time passes, or a clock that is ahead for a moment would erase the records.
+        step_ms = min(max(0, now_ms - self.table.taken_ms), _FORGET_STEP_MS)
+        self._forget_before(min(now_ms - KEPT_MS, self._since_ms + step_ms))
         self._run = min(self._run[0], now_ms), max(self._run[1], now_ms)
         return replace(
             self.table,
@@ -172,7 +220,7 @@ class ResolvedBook:
             rows={**self._rows, self.table.own: SourceRow(now_ms - LIVE_TOLERANCE_MS)},
             cursors=dict(self._cursors),
             carried=self._carried,
-            closed=self._closed,
+            shared=self._shared,
         )
 
     def _forget_before(self, time_ms: int) -> None:

@@ -21,6 +21,7 @@ from luxrelay._relay.resolved.values import (
     MarkCursor,
     MarkPosition,
     ResolvedTable,
+    Sharing,
     Source,
     SourceRow,
     Topics,
@@ -43,6 +44,7 @@ def encode_mark(mark: Mark) -> bytes:
         losses=_by_source(mark.losses, _spans),
         yours=mark.yours_ms,
         behind=mark.behind,
+        shares=mark.shares,
     )
 
 
@@ -55,6 +57,7 @@ def decode_mark(data: bytes) -> Mark:
             _sources_in(found["losses"], _spans_in),
             _time_in(found["yours"]),
             behind=bool(found["behind"]),
+            shares=_patterns_in(found["shares"]),
         )
 
 
@@ -85,7 +88,7 @@ def encode_records(table: ResolvedTable) -> bytes:
     return _json(
         losses=_by_source(table.losses, _spans),
         carried=_dates(table.carried),
-        closed=_by_source(table.closed, lambda each: list(map(_topics, each))),
+        shared=_by_source(table.shared, list),
     )
 
 
@@ -103,7 +106,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             cursors={relay: _cursor_in(each) for relay, each in found["cursors"].items()},
             losses=_sources_in(rest["losses"], _spans_in),
             carried=_dates_in(rest["carried"]),
-            closed=_sources_in(rest["closed"], lambda each: tuple(map(_topics_in, each))),
+            shared=_sources_in(rest["shared"], lambda each: tuple(map(_sharing_in, each))),
         )
 
 
@@ -132,6 +135,15 @@ def _time_in(found: Any) -> int:
     if type(found) is not int or not 0 <= found <= MAX_U64:
         raise ValueError("a time is out of range")
     return found
+
+
+def _patterns_in(found: Any) -> tuple[str, ...] | None:
+    return None if found is None else tuple(parsed(each).text for each in found)
+
+
+def _sharing_in(found: Any) -> Sharing:
+    ours, closed, theirs = map(_patterns_in, found[:3])
+    return Sharing(ours or (), closed or (), theirs, *map(_time_in, found[3:]))
 
 
 def _cursor_in(found: Any) -> MarkCursor:

@@ -23,10 +23,9 @@ from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError
 from luxrelay.store import RelayStore
-from luxrelay.store._routes import AcceptedBy
 
 INTERVAL_S: Final = 1.0
-_RECORDS: Final = attrgetter("losses", "carried", "closed")
+_RECORDS: Final = attrgetter("losses", "carried", "shared")
 """The book replaces each of these only when it changes."""
 _LOOK_S: Final = 0.01, 0.25
 """The first and the longest pause while commits are under way."""
@@ -40,7 +39,9 @@ class ResolvedKeeper:
     ) -> None:
         self.time, self._book, self._store = resolved, resolved.book, store
         self._under_way = ingest.under_way
-        self._payloads = LackingPayloads(store, ingest.wanted, self._counts, time.monotonic)
+        self._payloads = LackingPayloads(
+            store, ingest.wanted, self._counts, resolved.topic, time.monotonic
+        )
         self.report = ResolvedReport(resolved)
         self._saved: ResolvedTable | None = None
         self._searched = self._reopened = self._follows_others = False
@@ -110,14 +111,15 @@ class ResolvedKeeper:
     ) -> Iterator[tuple[Source, list[LostSpan]]]:
         """Yield for each source the periods of the headers that it may have acknowledged."""
         spans = [
-            (by, LostSpan(self.time.topic(topic), LossReason.PAYLOAD, oldest, newest + 1))
-            for (topic, by), (oldest, newest) in periods.items()
+            (firms, LostSpan(topic, LossReason.PAYLOAD, oldest, newest + 1))
+            for (topic, firms), (oldest, newest) in periods.items()
         ]
         for source in draft.rows.keys() - {draft.own}:
             if source.is_member:
-                yield source, [x for _, x in spans if self.time.crosses(source.name, x.topics)]
+                own = (x for firms, x in spans if firms is None or source.name in firms)
+                yield source, [x for x in own if self.time.crosses(source.name, x.topics)]
             else:
-                yield source, [x for by, x in spans if by is not AcceptedBy.PARTNER]
+                yield source, [x for firms, x in spans if firms is None or "" in firms]
 
     async def _save(self, table: ResolvedTable) -> None:
         saved, values = self._saved, {}

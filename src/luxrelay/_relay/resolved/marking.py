@@ -39,15 +39,18 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
     if reader.is_partner:  # or a liar could stall this firm's row, by what the relay passes on
         del debts[AcceptedBy.PARTNER]
     rows, losses = {}, {}
+    deferred = _of_peers(table, min(floors.values(), default=0)) if reader.is_partner else []
+    deferred = deferred if owed.defers(deferred, table.taken_ms) else []
     for source, floor_ms in floors.items():
         if parts := _sources_in(source, reader, table):
             own = [debt for by, debt in debts.items() if by <= _widest(source, table)]
-            holds = (x for part in parts for x in _holds(part, own, tables))
+            holds = [x for part in parts for x in _holds(part, own, tables)]
+            holds += ((each.topics, each.since_ms) for each in deferred)
             unknown = any(table.rows[each].unknown for each in parts)
             row = SourceRow(table.taken_ms, unknown=unknown)
             rows[source] = row.holding(x for x in holds if not x[0].id or reader.gets(x[0]))
             spans = (x for x in _losses(source, reader, table, own) if x.until_ms > floor_ms)
-            losses[source] = merged(_shown(spans, reader))
+            losses[source] = merged(_shown(set(spans).difference(deferred), reader))
     if not reader.is_partner and _has_further_sources(table, reader, floors):
         rows[table.own] = SourceRow(0, unknown=True)
     # A restart forgets the link's losses, and must find their messages again.
@@ -59,6 +62,14 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
         table.cursors.get(reader.relay, MarkCursor()).marked_ms,
         behind=any(each.behind for each in debts.values()),
     )
+
+
+def _of_peers(table: ResolvedTable, floor_ms: int) -> list[LostSpan]:
+    """Return what this relay has missed of its cluster, and a partner may have had from there."""
+    peers = (each for each in table.rows if not each.is_member and each != table.own)
+    local = {LossReason.DELETED, LossReason.REFUSED, LossReason.PAYLOAD}
+    spans = (span for each in peers for span in table.losses.get(each, ()))
+    return [each for each in spans if each.reason in local and each.until_ms > floor_ms]
 
 
 def _sources_in(source: Source, reader: MarkReader, table: ResolvedTable) -> list[Source]:
@@ -107,9 +118,7 @@ def _losses(
 def _shown(spans: Iterable[LostSpan], reader: MarkReader) -> Iterator[LostSpan]:
     for span in spans:
         if span.topics == ANY or reader.gets(span.topics):
-            # A pattern is of this firm's configuration, which a partner must not learn.
-            topics = ANY if reader.is_partner and not span.topics.id else span.topics
-            yield span._replace(topics=topics, learned_ms=0)
+            yield span._replace(learned_ms=0)
 
 
 def _has_further_sources(table: ResolvedTable, reader: MarkReader, known: Iterable[Source]) -> bool:

@@ -11,7 +11,7 @@ deletions: what had arrived since the peer's last answer, and is gone, is a poss
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple, Protocol
 
@@ -25,6 +25,7 @@ from luxrelay._relay.resolved.values import (
     Topics,
 )
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store._routes import AcceptedBy
 
 BEHIND_MS: Final = 3000
@@ -32,6 +33,10 @@ BEHIND_MS: Final = 3000
 COMPARED_TOPICS_MAX: Final = 64
 """Topics that wait for a comparison one by one; further ones hold back all topics."""
 _LAG_SAMPLE: Final = 64
+_NAMES_MIN: Final = 1024
+_FOREIGN_LOSSES_MAX: Final = 4096
+DEFER_MS: Final = 5000
+"""Long enough for the marks of the cluster's other relays to reach a partner."""
 
 
 class Dated(Protocol):
@@ -40,6 +45,10 @@ class Dated(Protocol):
     @property
     def parent(self) -> NamespaceId:
         """Its topic."""
+
+    @property
+    def lane(self) -> NamespaceId:
+        """Its sender's lane there."""
 
     @property
     def timestamp(self) -> int:
@@ -80,21 +89,54 @@ class OwedMessages:
         self._found: dict[Dated, AcceptedBy] = {}
         self.position = MarkPosition(MarkCursor(), {})
         """The peer's last; it has no floors if the peer takes no marks."""
-        self._opened_ms = 0
+        self._opened_ms = self._deferred_ms = 0
+        self._names: dict[NamespaceId, str] = {}
+        """The relay may forget a topic's name while its messages are owed."""
+        self._names_max = _NAMES_MIN
+        self._foreign: dict[Dated, LossReason] = {}
+        """The latest lost messages of other firms, which may turn out to be this firm's."""
         self.compare(0)
 
     def _topic(self, topic: NamespaceId) -> Topics:
-        return Topics(topic, self._name_of(topic))
+        return Topics(topic, self._names.get(topic) or self._name_of(topic))
 
-    def owe(self, messages: Iterable[Dated], by: AcceptedBy, at_ms: int) -> None:
+    def _remember_names(self, messages: Iterable[Dated]) -> None:
+        for topic in {each.parent for each in messages}:
+            self._names[topic] = self._name_of(topic) or self._names.get(topic, "")
+        if len(self._names) > self._names_max:
+            lists = (chain(part.queued, part.waiting) for part in self._parts.values())
+            owed = {each.parent for each in chain(self._found, self._foreign, *lists)}
+            self._names = {topic: name for topic, name in self._names.items() if topic in owed}
+            self._names_max = 2 * len(self._names) + _NAMES_MIN
+
+    def owe(self, messages: Sequence[Dated], by: AcceptedBy, at_ms: int) -> None:
         """List the messages of a commit, before the link queues them."""
         with self._lock:
             self._parts[by].queued.update(dict.fromkeys(messages, at_ms))
+            self._remember_names(messages)
 
-    def owe_again(self, messages: Iterable[Dated], by: AcceptedBy) -> None:
+    def owe_again(self, messages: Sequence[Dated], by: AcceptedBy) -> None:
         """List messages of earlier commits."""
         with self._lock:
             self._parts[by].waiting.update(messages)
+            self._remember_names(messages)
+
+    def reclaim(self, is_own: Callable[[NamespaceId], bool]) -> None:
+        """Count for the cluster what a partner has brought first, and a peer has claimed since."""
+        theirs, ours = self._parts[AcceptedBy.PARTNER], self._parts[AcceptedBy.CLUSTER]
+        with self._lock:
+            listed = [*theirs.queued, *theirs.waiting, *self._foreign]
+            lanes, spans = set(filter(is_own, {each.lane for each in listed})), []
+            for each in (x for x in listed if x.lane in lanes):
+                if (reason := self._foreign.pop(each, None)) is not None:
+                    period = each.timestamp, each.timestamp + 1
+                    spans.append(LostSpan(self._topic(each.parent), reason, *period))
+                elif each in theirs.queued:
+                    ours.queued[each] = theirs.queued.pop(each)
+                elif each in theirs.waiting:
+                    theirs.waiting.remove(each)
+                    ours.waiting.add(each)
+            self._add_losses(AcceptedBy.CLUSTER, spans)
 
     # Answers.
 
@@ -122,6 +164,10 @@ class OwedMessages:
             for each in messages:
                 if (by := self._remove(each)) is not None:
                     dates.setdefault(by, {}).setdefault(each.parent, []).append(each.timestamp)
+                    if by is AcceptedBy.PARTNER:
+                        self._foreign[each] = reason
+            if len(self._foreign) > 2 * _FOREIGN_LOSSES_MAX:
+                self._foreign = dict(list(self._foreign.items())[-_FOREIGN_LOSSES_MAX:])
             for by, topics in dates.items():
                 periods = ((self._topic(k), min(x), max(x) + 1) for k, x in topics.items())
                 self._add_losses(by, (LostSpan(x, reason, low, end) for x, low, end in periods))
@@ -175,6 +221,7 @@ class OwedMessages:
         since_ms = self.position.cursor.answered_ms
         with self._lock:
             self._found = {each: by for each, by, at_ms in arrivals if at_ms >= since_ms}
+            self._remember_names(self._found)
 
     def end_comparison(self, deleted: Iterable[tuple[Topics, AcceptedBy, int]]) -> None:
         """End it with the newest dates of what has arrived and gone since the peer's cursor."""
@@ -205,9 +252,16 @@ class OwedMessages:
         floor_ms = min(position.floors.values(), default=0)
         with self._lock:
             self.position = position
+            self._foreign = {k: v for k, v in self._foreign.items() if k.timestamp >= floor_ms}
             self._opened_ms = min(self._opened_ms, now_ms)
             for part in self._parts.values():
                 part.losses = tuple(each for each in part.losses if each.until_ms > floor_ms)
+
+    def defers(self, spans: Sequence[LostSpan], now_ms: int) -> bool:
+        """Return whether the mark waits before some losses, which it does once and briefly."""
+        self._deferred_ms = (self._deferred_ms or now_ms) if spans else 0
+        # No other relay's mark can pass a loss that is still within the clients' tolerance.
+        return 0 <= now_ms - self._deferred_ms < LIVE_TOLERANCE_MS + DEFER_MS
 
     def debts(self, before_ms: int, now_ms: int) -> dict[AcceptedBy, Debt]:
         """Return what is owed; a message holds nothing back unless it is dated ``before_ms``."""

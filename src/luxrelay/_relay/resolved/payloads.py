@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.commit.batch import Batch, Commit, Origin
+from luxrelay._relay.resolved.values import Topics
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStore
-from luxrelay.store._routes import AcceptedBy
 
 LISTED_MAX: Final = 65_536
 """Further headers count as lost at once."""
@@ -25,13 +25,13 @@ peer delivers count as lost. The fetcher asks for each at least twice in that ti
 _CHECKED_MAX: Final = 256
 """Headers that one `survey` looks up in the store."""
 
-Periods = dict[tuple[NamespaceId, AcceptedBy], tuple[int, int]]
-"""The oldest and the newest date of some headers."""
+Periods = dict[tuple[Topics, frozenset[str] | None], tuple[int, int]]
+"""The oldest and the newest date of some headers, by topic and by `DeliveryRecords.firms_of`."""
 
 
 class _Lack(NamedTuple):
-    topic: NamespaceId
-    by: AcceptedBy
+    topic: Topics
+    lane: NamespaceId
     timestamp: int
     listed_at: float
     is_fetched: bool
@@ -44,6 +44,7 @@ class LackingPayloads:
         store: The relay's.
         wanted: The fetcher's list.
         counts: Whether a topic's header from a peer must become whole.
+        named: Returns a topic with its name, which the relay may forget before the loss.
         clock: Monotonic seconds.
 
     """
@@ -53,10 +54,11 @@ class LackingPayloads:
         store: RelayStore,
         wanted: WantedBlobs,
         counts: Callable[[NamespaceId, bytes], bool],
+        named: Callable[[NamespaceId], Topics],
         clock: Callable[[], float],
     ) -> None:
         self._store, self._wanted, self._counts, self._clock = store, wanted, counts, clock
-        self._lock = threading.Lock()
+        self._named, self._lock = named, threading.Lock()
         self._lacks: dict[ContentId, _Lack] = {}
         self._lost: Periods = {}
         self._old_came_at = self._apart_at = clock()
@@ -92,14 +94,15 @@ class LackingPayloads:
 
     def _add(self, header: MsgHeader, topic: NamespaceId, source: bytes, now_ms: int) -> None:
         if self._counts(topic, source):
-            by = self._store._deliveries.accepted_by(header.namespace_id)  # noqa: SLF001
             is_fetched = self._wanted.would_fetch(header, topic, now_ms, sidecar=False)
-            lack = _Lack(topic, by, header.timestamp, self._clock(), is_fetched)
+            lack = _Lack(
+                self._named(topic), header.namespace_id, header.timestamp, self._clock(), is_fetched
+            )
             with self._lock:
                 if len(self._lacks) < LISTED_MAX:
                     self._lacks[header.content_id] = lack
                 else:
-                    _widen(self._lost, lack)
+                    self._widen(self._lost, lack)
 
     def _strike(self, content_ids: Iterable[ContentId], now_ms: int) -> None:
         with self._lock:
@@ -129,12 +132,12 @@ class LackingPayloads:
                 if may_come:
                     self._lacks[content_id] = lack  # behind those that were not looked up
                 else:
-                    _widen(self._lost, lack)
+                    self._widen(self._lost, lack)
         awaited: Periods = {}
         with self._lock:
             lacks, lost, self._lost = list(self._lacks.values()), self._lost, {}
         for lack in lacks:
-            _widen(awaited, lack)
+            self._widen(awaited, lack)
         return awaited, lost
 
     def _may_come(self, content_id: ContentId, lack: _Lack) -> bool:
@@ -144,7 +147,7 @@ class LackingPayloads:
             return True
         return self._clock() - max(lack.listed_at, self._old_came_at, self._apart_at) < PATIENCE_S
 
-
-def _widen(periods: Periods, lack: _Lack) -> None:
-    oldest, newest = periods.get(key := (lack.topic, lack.by), (lack.timestamp, lack.timestamp))
-    periods[key] = min(oldest, lack.timestamp), max(newest, lack.timestamp)
+    def _widen(self, periods: Periods, lack: _Lack) -> None:
+        key = lack.topic, self._store._deliveries.firms_of(lack.lane)  # noqa: SLF001
+        oldest, newest = periods.get(key, (lack.timestamp, lack.timestamp))
+        periods[key] = min(oldest, lack.timestamp), max(newest, lack.timestamp)

@@ -18,16 +18,18 @@ from luxrelay._parsing.text import clean
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved import codec
-from luxrelay._relay.resolved.answer import Question, resolve
+from luxrelay._relay.resolved.answer import Question, concerns, resolve
 from luxrelay._relay.resolved.book import ResolvedBook
 from luxrelay._relay.resolved.owed import BEHIND_MS
 from luxrelay._relay.resolved.retention import TopicRetention
+from luxrelay._relay.resolved.sharing import covers, crosses
 from luxrelay._relay.resolved.values import (
     ANY,
     LostSpan,
     Mark,
     MarkPosition,
     ResolvedTable,
+    Sharing,
     Source,
     Topics,
     parsed,
@@ -44,6 +46,8 @@ log = field_log(logging.getLogger("luxrelay.node.resolved"))
 TIMES_KEY: Final = b"times"
 RECORDS_KEY: Final = b"records"
 _RECENT_TABLES: Final = 16
+_SHARES_CHARS_MAX: Final = 4096
+"""A partner whose patterns are longer together counts as sharing everything."""
 
 
 class ResolvedTime:
@@ -58,6 +62,7 @@ class ResolvedTime:
         headers_only: Topics whose payloads it does not keep.
         is_open: Whether it gets messages from relays beyond its cluster and its consortium.
         clock_ms: The clock by which it accepts messages.
+        rolled_back: Whether the last run was of a release that records no deletions.
 
     """
 
@@ -72,17 +77,21 @@ class ResolvedTime:
         headers_only: Collection[NamespaceId],
         is_open: Callable[[], bool],
         clock_ms: Callable[[], int],
+        rolled_back: bool = False,
     ) -> None:
         self._membership, self._names, self._own = membership, names, own
         self.carried, self.headers_only = carried, headers_only
         self._is_open, self.clock_ms = is_open, clock_ms
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide_deletions)
-        self.book = book = ResolvedBook(Source(peer_text(own)), _saved(store), now_ms := clock_ms())
+        saved = None if rolled_back else _saved(store)
+        self.book = book = ResolvedBook(Source(peer_text(own)), saved, now_ms := clock_ms())
         self.links: Mapping[bytes, tuple[Source, str]] = {}
         """The source and the id as text of each relay that may have a link to this one."""
         self._through_at: Mapping[bytes, float] = {}
         """For each open link with marks, when it last had no backlog."""
+        self.shares: tuple[str, ...] = ()
+        self._shares_of: dict[Source, tuple[str, ...]] = {}
         self._follow(now_ms)
         book.carry(carried(), now_ms)
         book.publish(book.seal(book.draft(now_ms), {}))
@@ -107,12 +116,14 @@ class ResolvedTime:
             sources |= {Source(each.name, is_member=True) for each in others}
         self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
         self.book.follow(sources, {text: source for source, text in self.links.values()}, now_ms)
-        closed = {each: membership.closed_to(each.name) for each in sources if each.is_member}
-        self.book.limit({k: tuple(Topics(pattern=x) for x in v) for k, v in closed.items()})
+        self.shares = membership.crossing
+        for each in (source for source in sources if source.is_member):
+            self.book.share(each, self.shares, membership.closed_to(each.name), now_ms)
         self._divide_deletions()
 
     def _divide_deletions(self) -> None:
-        self._store._deliveries.divide(map(parsed, self._membership.limits))  # noqa: SLF001
+        patterns = map(parsed, (*self.shares, *self._membership.limits))
+        self._store._deliveries.divide(patterns)  # noqa: SLF001  no user needs it
 
     def publish(self, table: ResolvedTable) -> None:
         """Put a saved table in force."""
@@ -136,13 +147,40 @@ class ResolvedTime:
         return self.book.position(*link)
 
     def _believed(self, sender: Source, mark: Mark) -> Mark:
-        """Return a partner's mark without what it says of topics that do not cross with it."""
-        if not sender.is_member or (row := mark.rows.get(sender)) is None:
-            return mark
+        """Return a mark without what its sender cannot know, or has no say in."""
+        if not sender.is_member:
+            self._shares_of[sender] = shares = mark.shares or ()
+            if covers(shares, self.shares):
+                return mark
+            return mark._replace(rows={k: v for k, v in mark.rows.items() if not k.is_member})
+        if (row := mark.rows.get(sender)) is None:
+            return mark._replace(shares=None)
+        fits = sum(len(each) + 16 for each in mark.shares or ()) <= _SHARES_CHARS_MAX
         held = {k: v for k, v in row.held.items() if self.crosses(sender.name, k)}
-        spans = (each for each in mark.losses.get(sender, ()) if each.topics.id or each[0] == ANY)
-        losses = tuple(each for each in spans if self.crosses(sender.name, each.topics))
-        return mark._replace(rows={sender: replace(row, held=held)}, losses={sender: losses})
+        losses = tuple(
+            x for x in mark.losses.get(sender, ()) if self.crosses(sender.name, x.topics)
+        )
+        return mark._replace(
+            rows={sender: replace(row, held=held)},
+            losses={sender: losses},
+            shares=mark.shares if fits else (ANY.pattern,),
+        )
+
+    def speaks_for_cluster(self) -> bool:
+        """Return whether this relay passes on to partners all that its cluster's relays share."""
+        cluster = [source for source, _ in self.links.values() if not source.is_member]
+        bare = (self._names.get(each) for each in self.headers_only if cluster)
+        if any(map(self._membership.shares, bare)):
+            return False
+        return all(
+            x in self._shares_of and covers(self.shares, self._shares_of[x]) for x in cluster
+        )
+
+    def may_tell(self, member: str, topics: Topics) -> bool:
+        """Return whether a pattern's loss is for a member; a wider one is of private topics."""
+        history = self.book.table.shared.get(Source(member, is_member=True), ())
+        shared = [*self.shares, *(pattern for each in history for pattern in each.ours)]
+        return covers(shared, [topics.pattern]) and self.crosses(member, topics)
 
     def unmarked(self, peer: bytes) -> None:
         """Note that a peer sends no marks."""
@@ -164,19 +202,8 @@ class ResolvedTime:
         return Topics(topic, self._names.get(topic))
 
     def crosses(self, member: str, topics: Topics) -> bool:
-        """Return whether any of some topics crosses with a member, or did before its removal."""
-        membership = self._membership
-        if not any(each.name == member for each in membership.members):
-            asked = TopicPattern.exactly(topics.name) if topics.id else parsed(topics.pattern)
-            former = self.book.table.closed.get(Source(member, is_member=True), ())
-            if any(parsed(each.pattern).covers(asked) for each in former):
-                return False
-            member = membership.own_firm  # no limit of today names it
-        if topics.id:
-            return membership.shares_with(member, topics.name)
-        common = (parsed(each).common(parsed(topics.pattern)) for each in membership.crossing)
-        closed = list(map(parsed, membership.closed_to(member)))
-        return any(not any(x.covers(each) for x in closed) for each in common if each)
+        """Return whether this firm exchanges any of some topics with a member now."""
+        return crosses(Sharing(self.shares, self._membership.closed_to(member)), topics)
 
     def links_through(self, source: Source) -> list[bool]:
         """Return `is_through` for each open link with marks from the relays of a source."""
@@ -193,9 +220,8 @@ class ResolvedTime:
         return [
             (source, span)
             for source, spans in self.book.table.losses.items()
-            if not source.is_member or self.crosses(source.name, topics)
             for span in spans
-            if span.reason.is_loss and span.topics.overlaps(topics)
+            if span.reason.is_loss and concerns(self.book.table, source, span, topics)
         ]
 
     # Clients.
@@ -231,7 +257,7 @@ class ResolvedTime:
         else:
             longest = {topics: max(each) for topics, each in ttls_ms.items()}
             question = Question(longest, since_ms, until_ms or max(now_ms, since_ms + 1), members)
-            found = resolve(table, question, self.crosses)
+            found = resolve(table, question)
         if confined:
             given = {each.name for each in asked}
             losses = (

@@ -135,6 +135,20 @@ class LostSpan(NamedTuple):
     """When this relay recorded it, or last widened it."""
 
 
+class Sharing(NamedTuple):
+    """The patterns that cross with one member, for as long as they stay the same."""
+
+    ours: tuple[str, ...] = ()
+    closed: tuple[str, ...] = ()
+    """The limits that leave out that member, or this firm."""
+    theirs: tuple[str, ...] | None = None
+    """None until its first mark."""
+    until_ms: int = 0
+    """0 while it lasts."""
+    row_ms: int = 0
+    """How far the member's row had come by then."""
+
+
 class MarkCursor(NamedTuple):
     """What a receiver keeps for one sending relay, by that relay's clock; zeros before a mark."""
 
@@ -162,6 +176,8 @@ class Mark(NamedTuple):
     """The `MarkCursor.marked_ms` that the sender keeps for the receiver."""
     behind: bool = False
     """Whether a backlog or a comparison is under way."""
+    shares: tuple[str, ...] | None = None
+    """The patterns that the sender exchanges with this partner, or in a cluster with any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,8 +198,8 @@ class ResolvedTable:
     losses: Mapping[Source, tuple[LostSpan, ...]]
     carried: Mapping[Topics, int]
     """Since when the relay has carried each topic and pattern; 0 for all the time."""
-    closed: Mapping[Source, tuple[Topics, ...]]
-    """The limits that leave out each member; they outlast its removal while it has losses."""
+    shared: Mapping[Source, tuple[Sharing, ...]]
+    """For each member, the oldest first; it outlasts a removal while the member has losses."""
 
     def reset(self, marked_ms: int) -> list[LostSpan]:
         """Return what is lost if a peer has a mark that this store has not made.

@@ -47,12 +47,15 @@ class KnownPeers:
         """The relay may have had peers whose ids are lost."""
         self.addresses: Mapping[PeerId, SavedPeer] = {}
         """The peers to dial again."""
+        self.ran_without_marks = False
+        """The last run was of a release before 0.6.0; each run of any release writes the file."""
         self._saved_store = store_id
         try:
             saved = parse_json(read_bounded(self._path, _FILE_BYTES_MAX))
             self.earlier = frozenset(map(str, saved["peers"]))
             self._saved_store = str(saved.get("store", store_id))
             self.addresses = _addresses_in(saved.get("addresses"))
+            self.ran_without_marks = "store" in saved and "marks" not in saved
         except FileNotFoundError:
             # A relay writes the file along with its identity. Without file and store, the identity
             # was put here by hand, as after the loss of a disk.
@@ -87,6 +90,7 @@ class KnownPeers:
         rows = sorted((peer_text(peer), _row(each)) for peer, each in addresses.items())
         saved = {
             "version": 1,
+            "marks": True,
             "store": self._saved_store,
             "peers": sorted(seen),
             "addresses": dict(rows),

@@ -120,8 +120,16 @@ def base_of(
     hosted = _hosted(config, store, names, peer_follows)
     policies.attach(hosted)
     directory = TopicDirectory(store, hosted.topics, names)
+    known = KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new)
     resolved = resolved_of(
-        config, store, membership, names=directory, hosted=hosted, host=host, clock_ms=clock.now_ms
+        config,
+        store,
+        membership,
+        names=directory,
+        hosted=hosted,
+        host=host,
+        clock_ms=clock.now_ms,
+        rolled_back=known.ran_without_marks,
     )
     return BaseParts(
         config=config,
@@ -142,7 +150,7 @@ def base_of(
         peer_follows=peer_follows,
         hosted=hosted,
         names=directory,
-        known=KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new),
+        known=known,
         links=LinkTable(membership.cluster, host.peer_id),
         resolved=resolved,
         repair=RepairState(rng, config.sync_limits.declined_ms / 1000),

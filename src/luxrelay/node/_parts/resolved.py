@@ -25,6 +25,7 @@ def resolved_of(
     hosted: HostedNamespaces,
     host: RelayHost,
     clock_ms: Callable[[], int],
+    rolled_back: bool,
 ) -> ResolvedTime:
     """Return it as the store has saved it."""
 
@@ -50,4 +51,5 @@ def resolved_of(
         headers_only=headers_only_of(config),
         is_open=is_open,
         clock_ms=clock_ms,
+        rolled_back=rolled_back,
     )

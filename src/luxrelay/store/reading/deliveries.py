@@ -52,6 +52,14 @@ class DeliveryRecords:
         """Return who has accepted the messages that peers have brought of a lane; reads no disk."""
         return accepted_by(self._ledger().quotas.routes_of(lane), by_peer=True)
 
+    def firms_of(self, lane: NamespaceId) -> frozenset[str] | None:
+        """Return the members on a lane's routes, and "" for this firm; None if they are unknown."""
+        quotas = self._ledger().quotas
+        routes = quotas.routes_of(lane)
+        if not quotas.has_messages(lane) or any("" in each for each in routes):
+            return None
+        return frozenset(name for each in routes for name in each or [""])
+
     def arrivals(
         self, messages: Iterable[tuple[NamespaceId, ContentId]]
     ) -> list[tuple[AcceptedBy, int] | None]:

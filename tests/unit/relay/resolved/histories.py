@@ -105,8 +105,10 @@ class History:
         relay.validated.append(Message(*place, relay.firm, relay.name, self.rng.random() < 0.3))
 
     def ask(self, relay, topic, since_ms=0, until_ms=2**62, ttl_ms=TTL_MS):
-        question = Question({topic: ttl_ms}, since_ms, until_ms, None if topic == PRIVATE else HONEST)
-        return resolve(relay.book.table, question, lambda _, topics: topics != PRIVATE)
+        question = Question(
+            {topic: ttl_ms}, since_ms, until_ms, None if topic == PRIVATE else HONEST
+        )
+        return resolve(relay.book.table, question)
 
     # Faults.
 
@@ -183,7 +185,7 @@ class History:
     # Properties.
 
     def check_progress(self):
-        self.calm(4, 15_000)
+        self.calm(6, 20_000)
         self.calm(8, 1000)
         for relay in self.relays:
             for topic in TOPICS:
@@ -200,7 +202,7 @@ class History:
             assert len(found.holders) == 1 or any(x.lacking for x in self.relays), found
             found = self.ask(relay, ORDERS, *period, ttl_ms=60_000)
             silent = {each.source for each in found.losses if each.reason == "silent"}
-            assert found.state == "lost" and holder in silent, f"progress: {found}"
+            assert (found.state, holder in silent) == ("lost", True), f"progress: {found}"
 
     def check_answers(self):
         for number, (relay, disk, topic, found) in enumerate(self.answers):

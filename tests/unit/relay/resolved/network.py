@@ -78,6 +78,8 @@ class Relay:
         liars = {LIAR: Source(LIAR, True)} if self.world.has_liar else {}
         sources = {*map(self.source_of, others), *liars.values()}
         self.book.follow(sources, links | (liars if self.listed else {}), self.now_ms)
+        for member in (each for each in sources if each.is_member):
+            self.book.share(member, ("/f/**",), (), self.now_ms)
 
     def stop(self):
         self.up = False

@@ -9,7 +9,7 @@ import pytest
 from luxrelay._cluster.link.wire import Entry
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.answer import Question, resolve
-from luxrelay._relay.resolved.book import KEPT_MS, RUNS_MAX, ResolvedBook
+from luxrelay._relay.resolved.book import KEPT_MS, RUNS_MAX, SHARINGS_MAX, ResolvedBook
 from luxrelay._relay.resolved.marking import MarkReader, mark_for
 from luxrelay._relay.resolved.owed import OwedMessages
 from luxrelay._relay.resolved.spans import SPANS_MAX, merged
@@ -45,7 +45,7 @@ def table_at(book, now_ms):
 
 def state(book, since_ms, *, topics=ORDERS, members=None, now_ms=NOW + 10 * MINUTE):
     question = Question({topics: 2 * KEPT_MS}, since_ms, since_ms + 1000, members)
-    return resolve(table_at(book, now_ms), question, lambda *_: True).state
+    return resolve(table_at(book, now_ms), question).state
 
 
 def mark(book, sender, receiver, now_ms=NOW + 10 * MINUTE):
@@ -101,7 +101,9 @@ def test_a_partner_cannot_vouch_for_the_future():
 
 
 def test_records_that_began_by_a_wrong_clock_begin_again():
-    table_at(book := started(at_ms=NOW + KEPT_MS), NOW)
+    saved = table_at(book := started(at_ms=NOW + KEPT_MS), NOW + KEPT_MS)
+    assert state(started(saved=saved), NOW) == "complete"
+    table_at(book, NOW)
     assert state(book, NOW) == "complete"
 
 
@@ -112,6 +114,10 @@ def test_the_table_of_a_long_life_is_bounded_and_forgets_no_loss_in_silence():
         saved = codec.decode_table(codec.encode_times(table), codec.encode_records(table))
         assert saved == table
     assert (len(saved.runs), saved.reset(NOW), state(book, NOW)) == (RUNS_MAX, [], "lost")
+    table_at(book, NOW + 12 * KEPT_MS)  # a wrong clock
+    assert state(book, NOW + 10_000) == "lost"
+    for later_ms in range(0, 2 * MINUTE, 1000):
+        table_at(book, NOW + KEPT_MS + later_ms)
     assert state(book, NOW, now_ms=NOW + KEPT_MS + 2 * MINUTE) == "unknown"
     assert not book.table.losses
 
@@ -166,3 +172,89 @@ def test_a_link_is_behind_until_it_has_sent_what_a_short_break_has_left():
         step()
         seen.append(owed.debts(NOW, NOW + 2)[AcceptedBy.SELF].behind)
     assert seen == [False, True, False]
+
+
+def level(name_of=lambda _: ORDERS.name):
+    """Return the list of a partner's link that has compared."""
+    owed = OwedMessages(name_of)
+    owed.begin_comparison(), owed.end_comparison([])
+    owed.moved(started(NORTH).position(NORTH, "north"), NOW)
+    return owed
+
+
+def to_partner(book, owed, now_ms=NOW + 10 * MINUTE):
+    """Return the time and the number of losses that a mark has for the orders."""
+    reader = MarkReader("south", True, lambda topics: topics.name == ORDERS.name)
+    found = mark_for(reader, owed, [table_at(book, now_ms)])
+    return found.rows[NORTH].at(ORDERS) - NOW, len(found.losses.get(NORTH, ()))
+
+
+ORDER = Entry(ORDERS.id, NOW + 5, b"lane", 1, b"")
+
+
+def test_a_topic_is_held_and_lost_after_the_relay_has_forgotten_its_name():
+    names = {ORDERS.id: ORDERS.name}
+    (owed := level(lambda topic: names.get(topic, ""))).owe([ORDER], AcceptedBy.SELF, NOW)
+    names.clear()
+    for other in (ORDER._replace(parent=b"%d" % each) for each in range(3000)):
+        owed.owe([other], AcceptedBy.SELF, NOW), owed.settle([other])
+    assert to_partner(started(), owed) == (5, 0)
+    owed.lose([ORDER], LossReason.DELETED)
+    assert to_partner(started(), owed)[1] == 1
+
+
+def test_own_messages_count_although_a_third_firm_has_brought_them_first():
+    (owed := level()).owe([ORDER, lost := ORDER._replace(seq=2)], AcceptedBy.PARTNER, NOW)
+    owed.postpone(ORDER), owed.lose([lost], LossReason.REFUSED)
+    assert to_partner(started(), owed) == (9.5 * MINUTE, 0)
+    owed.reclaim({b"lane"}.__contains__)
+    assert to_partner(started(), owed) == (5, 1)
+
+
+def test_what_one_relay_has_missed_is_the_firms_loss_only_if_no_other_has_delivered_it():
+    book, owed = started(PEER), level()
+    book.lose(PEER, [LostSpan(ORDERS, LossReason.DELETED, NOW + 5, NOW + 9)], NOW)
+    mark(started(OWN, own=PEER), PEER, book)
+    assert to_partner(book, owed) == (5, 0)
+    assert to_partner(book, owed, NOW + 11 * MINUTE) == (9.5 * MINUTE, 1)
+
+
+def test_a_member_or_its_relay_that_starts_late_makes_no_period_unknown():
+    (book := started()).follow([NORTH], {"north": NORTH, "added": NORTH}, NOW + MINUTE)
+    mark(theirs := started(at_ms=NOW + 3 * MINUTE), NORTH, book, NOW + 5 * MINUTE)
+    early = LostSpan(ANY, LossReason.UNRECORDED, 0, added_ms := NOW + 5 * MINUTE)
+    first = Mark(MarkCursor(1), {NORTH: SourceRow(added_ms)}, {NORTH: (early,)})
+    book.take(NORTH, "added", first, added_ms)
+    mark(theirs, NORTH, book)
+    assert [state(book, x) for x in (NOW + 2 * MINUTE, added_ms - 1000)] == ["complete"] * 2
+
+
+@pytest.mark.parametrize("topics", [ORDERS, FREIGHT])
+@pytest.mark.parametrize("how", ["share", "limit", "their share"])
+def test_a_period_is_judged_by_what_was_shared_then(topics, how):
+    book, wide, narrow = started(NORTH), (FREIGHT.pattern,), ("/freight/other/**",)
+
+    def share(minute, row_minute, *, whole):
+        ours, theirs = (wide if whole or how != x else narrow for x in ("share", "their share"))
+        closed, now_ms = (ORDERS.name,) * (how == "limit" and not whole), NOW + minute * MINUTE
+        book.share(NORTH, ours, closed, now_ms)
+        row = {NORTH: SourceRow(NOW + row_minute * MINUTE)}
+        book.take(NORTH, "north", Mark(MarkCursor(), row, {}, shares=theirs), now_ms)
+        table_at(book, now_ms)
+
+    def states(asked):
+        return [
+            state(book, NOW + x * MINUTE, topics=asked, members=["north"]) for x in (0, 2, 5, 8)
+        ]
+
+    share(2, 1, whole=True), share(4, 3, whole=False), share(7, 6, whole=True)
+    share(10, 9, whole=True)
+    assert states(topics) == ["complete", "lost", "unknown", "complete"]
+    assert states(Topics(pattern="/freight/other/*")) == ["complete"] * 4
+    for turn in range(2 * SHARINGS_MAX):
+        share(10, 9, whole=turn % 2)
+    assert (len(book.table.shared[NORTH]), states(topics)[1]) == (SHARINGS_MAX, "unknown")
+    assert (
+        codec.decode_table(codec.encode_times(book.table), codec.encode_records(book.table))
+        == book.table
+    )

@@ -5,13 +5,16 @@ from dataclasses import replace
 import pytest
 from tests.unit.store.test_deletions import NOW, TTL_MS, messages, opened
 
+from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.membership import Firm, PeerMembership
+from luxrelay._relay.resolved.payloads import LackingPayloads
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY
+from luxrelay._relay.resolved.values import ANY, Mark, MarkCursor, SourceRow, Topics
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.gossip import peer_id_of
+from luxrelay.store._routes import Provenance
 
 FIRMS = [
     Firm(name, (), frozenset({peer_id_of(bytes([number]) * 32)}))
@@ -21,9 +24,9 @@ SHARE, ORDERS, OF_NORTH = ["/freight/**"], "/freight/orders", "/freight/north/or
 
 
 class Shipper:
-    def __init__(self, store):
+    def __init__(self, store, cluster=()):
         (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
-        self.store, self.membership = store, PeerMembership(own, (), SHARE)
+        self.store, self.membership = store, PeerMembership(own, cluster, SHARE)
         self.take_roster(FIRMS)
         self.resolved = ResolvedTime(
             store,
@@ -86,3 +89,36 @@ def test_a_forgotten_topic_has_expired_although_the_time_to_live_is_longer_now(s
     shipper.store.expire(NOW + 10 * TTL_MS)
     assert all(shipper.ask(each).expired for each in (*names, "**"))
     assert not shipper.ask(ORDERS).expired
+
+
+@pytest.mark.parametrize(
+    ("shares", "speaks", "state"),
+    [("/freight/**", True, "complete"), ("/**", False, "complete"), (ORDERS, True, "open")],
+)
+def test_only_a_relay_with_the_wider_share_speaks_for_another(shipper, shares, speaks, state):
+    relay = Shipper(shipper.store, [peer := peer_id_of(b"p" * 32)])
+    assert not relay.resolved.speaks_for_cluster()
+    rows = dict.fromkeys(relay.resolved.book.table.rows, SourceRow(NOW + 9))
+    relay.resolved.take(peer, Mark(MarkCursor(), rows, {}, shares=(shares,)))
+    assert (relay.resolved.speaks_for_cluster(), relay.ask("/freight/x").state) == (speaks, state)
+
+
+def test_a_member_learns_only_of_the_patterns_that_it_shares(shipper):
+    patterns = [Topics(pattern=x) for x in ("/freight/a/*", "/freight/north/**", "/**")]
+    assert [shipper.resolved.may_tell("south", each) for each in patterns] == [True, False, False]
+
+
+@pytest.mark.parametrize(("route", "firms"), [((), {""}), (("south",), {"south"}), (("",), None)])
+def test_a_missing_payload_counts_against_the_firms_of_its_lane_and_is_given_up(
+    shipper, route, firms
+):
+    (bare,), store, clock = messages(blob=None, source=b"peer"), shipper.store, [0.0]
+    store._put_routed([bare], NOW, Provenance({bare.header.namespace_id: route}))
+    wanted, named = WantedBlobs(ttl_ms=TTL_MS), shipper.resolved.topic
+    (payloads := LackingPayloads(store, wanted, lambda *_: True, named, lambda: clock[0])).search(
+        0, NOW
+    )
+    period = {(Topics.named(ORDERS), firms and frozenset(firms)): (NOW, NOW)}
+    for is_linked, expected in (False, (period, {})), (True, ({}, period)):
+        clock[0] += 100
+        assert payloads.survey(shipper.now_ms, is_linked=is_linked) == expected
