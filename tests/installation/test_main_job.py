@@ -23,6 +23,7 @@ import tomlkit
 from clusters import Cluster
 from deltalake import DeltaTable
 from ports import held_port
+from tests.integration.archive.test_spark_versions import LINK_HOME
 
 from luxrelay import Client, connect
 from luxrelay._relay.access.tokens import TokenFile
@@ -64,11 +65,13 @@ def platform(environment, wheels, libraries):
     assert before <= installed()
     assert not {x.split("-")[0] for x in installed()} & {"pyspark", "libp2p", "luxrelay_node"}
     environment.run("-m", "luxrelay.archive.jars")
+    # Spark gives its Python ten seconds to start, which compiling a zipped PySpark may use up.
+    environment.run("-c", LINK_HOME, home := environment.python.parents[1] / "spark-home")
     environment.variables |= {
+        "SPARK_HOME": str(home),
         "PYSPARK_PYTHON": str(environment.python),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "SPARK_SUBMIT_OPTS": "-XX:TieredStopAtLevel=1",
-        "SPARK_AUTH_SOCKET_TIMEOUT": "300",
     }
     return environment
 
