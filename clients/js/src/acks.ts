@@ -20,10 +20,15 @@ export function applyTo(position: Position, item: Change): void {
 
 export class PendingAcks {
   /** By consecutive numbers. */
-  readonly #waiting = new Map<number, { readonly apply: () => void; isDone: boolean }>();
+  readonly #waiting = new Map<number, { readonly apply: () => void; readonly timeMs: number; isDone: boolean }>();
   #first = 0;
 
   constructor(private readonly position: Position) {}
+
+  /** The timestamp of the message before which the position waits. */
+  get firstMs(): number {
+    return this.#waiting.get(this.#first)?.timeMs ?? Infinity;
+  }
 
   /** Keeps a change, and returns its number. It throws at the limit: a caller that waited could never acknowledge. */
   add(item: Change): number {
@@ -40,7 +45,11 @@ export class PendingAcks {
       const [{ namespaceId, seq, timestamp, contentId }, { topic, contested }] = [change.header, change];
       apply = position.pass.bind(position, { header: { namespaceId, seq, timestamp, contentId }, topic, contested });
     }
-    this.#waiting.set(number, { apply, isDone: false });
+    this.#waiting.set(number, {
+      apply,
+      timeMs: item.type === "record" ? item.header.timestamp : Infinity,
+      isDone: false,
+    });
     if (item.type !== "record") this.acknowledge(number);
     return number;
   }

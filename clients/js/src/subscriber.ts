@@ -67,7 +67,9 @@ export class Subscriber implements AsyncIterable<Message> {
   readonly #senders: Senders;
   readonly #onEvent: (event: SubscriberEvent) => void;
   readonly #acks: PendingAcks | undefined;
-  readonly #health = new Health(() => this.#stream?.lagMs(Math.min(this.#inHandMs, this.#inbox.oldestMs)) ?? 0);
+  readonly #health = new Health(
+    () => this.#stream?.lagMs(Math.min(this.#acks?.firstMs ?? this.#inHandMs, this.#inbox.oldestMs)) ?? 0,
+  );
   #stream: Stream | undefined;
   /** The timestamp of the message that is being handled. */
   #inHandMs = Infinity;

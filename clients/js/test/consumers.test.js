@@ -50,6 +50,19 @@ test("the lag is the age of the oldest unhandled message", async (t) => {
   assert.equal((await subscriber.status()).connected, false);
 });
 
+test("the lag counts a message until it is acknowledged, and no longer", async (t) => {
+  await fill(t, 2);
+  const subscriber = await openSubscriber(t, { ack: "explicit" });
+  const hung = await subscriber.receive();
+  await (await subscriber.receive()).ack();
+  assert.equal(await subscriber.receive(100), undefined);
+  assert.ok(Date.now() - hung.header.timestamp <= (await subscriber.status(60_000)).lagMs);
+
+  const other = await openSubscriber(t, { ack: "explicit" });
+  for (const each of [await other.receive(), await other.receive()]) await each.ack();
+  await eventually(async () => (await other.status(60_000)).lagMs === 0);
+});
+
 test("an outage of all relays shows with its beginning until it ends", async (t) => {
   const network = new Network();
   const client = new Client(network.connect([a, b], { token: "" }));

@@ -25,8 +25,8 @@ import anyio.lowlevel
 from luxrelay._foreign import describe_at
 from luxrelay._model.groups import WINDOW_MAX
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.groups.job import DONE, Job
-from luxrelay.client._core.message import TopicMessage
+from luxrelay.client._core.groups.job import Job
+from luxrelay.client._core.message import DONE, TopicMessage
 from luxrelay.client._core.requests.envelopes import Request
 from luxrelay.client.group import Group, milliseconds
 from luxrelay.client.responder import AsyncResponder, Responder

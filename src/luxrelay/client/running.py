@@ -130,7 +130,7 @@ class AsyncForm(ABC):
 
         It makes one small request, and waits ``timeout_s`` seconds at most for a relay's answer.
         """
-        optional_timeout(timeout_s)
+        timeout_s = optional_timeout(timeout_s) or STATUS_TIMEOUT_S
         if self._closed or not self._opened:
             return self._closed_status()
         self._require_own_loop()

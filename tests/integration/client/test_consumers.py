@@ -61,7 +61,28 @@ def test_the_position_stops_before_the_first_unacknowledged_message(relay, topic
     assert pickle.loads(pickle.dumps(slow)).payload == slow.payload  # noqa: S301
 
 
-def test_the_limit_of_unacknowledged_messages_loses_none(relay, topic, monkeypatch):
+def test_tasks_that_wait_together_acknowledge_only_their_own_messages(relay, topic, tmp_path):
+    file, received = tmp_path / "position", []
+
+    async def receive(reader):
+        received.append(await reader.receive(PATIENCE_S))
+
+    async def read():
+        async with AsyncClient(relay) as client:
+            reader = await client.subscribe(topic, position=file, ack="explicit")
+            async with anyio.create_task_group() as tasks:
+                for each in numbered(2):
+                    tasks.start_soon(receive, reader)
+                    await client.send(topic, each)
+            received[1].ack()
+            await client.publish(topic, numbered(3)[2])
+
+    anyio.run(read)
+    assert after_a_kill(relay, file, topic=topic) == 0
+
+
+@pytest.mark.parametrize("singly", [False, True])
+def test_the_limit_of_unacknowledged_messages_loses_none(relay, topic, monkeypatch, singly):
     monkeypatch.setattr(acks, "UNACKNOWLEDGED_MAX", 3)
     fill(relay, topic, 5)
 
@@ -71,7 +92,7 @@ def test_the_limit_of_unacknowledged_messages_loses_none(relay, topic, monkeypat
             batch = [await reader.receive(PATIENCE_S) for _ in range(3)]
             with pytest.raises(ClientArgumentError, match="not acknowledged"):
                 await reader.receive(PATIENCE_S)
-            await reader.ack()
+            await (batch[0] if singly else reader).ack()
             return [*batch, await reader.receive(PATIENCE_S)]
 
     assert [each.payload for each in anyio.run(read)] == numbered(4)
@@ -90,6 +111,23 @@ def test_the_lag_is_the_age_of_the_oldest_unhandled_message(relay, topic, eventu
             eventually(lambda: reader.status(PATIENCE_S).lag_s == 0)
         assert (reader.status().connected, client.status(PATIENCE_S).connected) == (False, True)
     assert client.status().reason == "it is not open"
+
+
+@pytest.mark.usefixtures("uncorrected_clock")
+def test_the_lag_counts_a_message_until_it_is_acknowledged(relay, topic, eventually):
+    fill(relay, topic, 2, config=PublisherConfig(clock_ms=lambda: now_ms() - 10_000))
+    with Subscriber(topic, relay=relay, ack="explicit") as reader:
+        hung, finished = taken(reader, 2)
+        finished.ack()
+        assert reader.receive(0.1) is None
+        assert reader.status(PATIENCE_S).lag_s >= 10
+        hung.ack()
+        eventually(lambda: reader.status(PATIENCE_S).lag_s == 0)
+
+
+def test_a_status_with_a_timeout_of_none_reports_an_outage():
+    with Client(f"127.0.0.1:{held_port()}", lazy=True) as client:
+        assert not client.status(None).connected
 
 
 def test_an_outage_shows_with_its_beginning_until_it_ends(node, eventually):

@@ -212,7 +212,7 @@ export class Member implements AsyncIterable<Job> {
   async close(): Promise<void> {
     if (this.#closed) return;
     this.#closed = true;
-    this.#health.fail(CLOSED);
+    if (!this.#failure) this.#health.fail(CLOSED); // a worker closes its failed member, and the cause must stay
     this.#changed.notify();
     this.#pause();
     this.#release([...this.#held.values()], 0);

@@ -36,9 +36,9 @@ class PendingAcks:
         self._acknowledged: set[int] = set()
 
     @property
-    def holds_position(self) -> bool:
-        """Whether a message waits for its acknowledgement."""
-        return bool(self._waiting)
+    def first(self) -> Queued | None:
+        """The message before which the position waits, if there is one."""
+        return self._waiting[0] if self._waiting else None
 
     def add(self, item: Queued) -> None:
         """Keep a message that was received, or a change that follows one; payloads are dropped."""

@@ -223,7 +223,8 @@ class ClientSubscription(Activity):
     def lag_ms(self) -> int:
         """Return the age of the oldest message that the application has not finished."""
         self._take_back()
-        waiting, now_ms = (self._in_hand, *self._queue), self._core.relay_time_ms()
+        unacknowledged = self.acks.first if self.acks else None
+        waiting, now_ms = (unacknowledged, self._in_hand, *self._queue), self._core.relay_time_ms()
         ages = (now_ms - each.header.timestamp for each in waiting if isinstance(each, Message))
         return max([0, *ages, *(each.lag_ms() for each in self._feeds)])
 
@@ -357,6 +358,9 @@ class ClientSubscription(Activity):
     async def _next(self, receiving: Receiving, until: float) -> TopicMessage | None:
         while not self.closed and not receiving.raised:
             self._take_back()
+            if self.acks:
+                self.handled()  # another task may have taken one, which must keep its number
+                self._release()  # the limit does not count what was just acknowledged
             if not self._queue:
                 if not await self._await_event(until):
                     return None
@@ -403,7 +407,7 @@ class ClientSubscription(Activity):
         """Record an event that is no message; return it if ``on_event`` is to see it."""
         match event:
             case Reached() | Passed() | HandledLane():
-                (self.acks.add if self.acks and self.acks.holds_position else self._apply)(event)
+                (self.acks.add if self.acks and self.acks.first else self._apply)(event)
             case Beyond():
                 return replace(event, file=self._log.name)
             case Missed(since_ms, source=""):
