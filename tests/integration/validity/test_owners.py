@@ -213,7 +213,9 @@ def test_spark_refuses_nothing_while_the_relay_with_the_version_is_away(new_node
     assert not PlannedStream(options | {"failOnDataLoss": "false"}, stream.offset).run()
     hasty = PlannedStream(options | {"holePatienceMs": "200", "includeRefused": "true"}).reader()
     tasks = hasty.partitions(stream.offset, hasty.latestOffset(stream.offset, None))
-    reasons = [x for task in tasks for part in hasty.read(task) for x in part["refused"].to_pylist()]
+    reasons = [
+        x for task in tasks for part in hasty.read(task) for x in part["refused"].to_pylist()
+    ]
     assert [f"{home.at.sync} did not answer" in each for each in reasons] == [True, True]
     reader = stream.reader()
     tasks = reader.partitions(stream.offset, reader.latestOffset(stream.offset, None))

@@ -20,9 +20,9 @@ from itertools import groupby
 
 from luxrelay.archive.source._arrivals import ArrivalFinder, Arrivals, Measures
 from luxrelay.archive.source._batch_size import candidates, cut_to_bytes
-from luxrelay.archive.source._losses import refuse_loss
 from luxrelay.archive.source._planning import unseen_starts
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position
+from luxrelay.archive.source._ranges import refuse_loss
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source._time_order import RelayTimes, advance_in_time
 from luxrelay.archive.source.offsets import (

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import SKEW_MS, Heads
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._headers import First, firsts_since

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from luxrelay.archive.source._survey import Survey
-from luxrelay.archive.source.offsets import Span, beside, lane_text
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.offsets import Span, lane_text
 from luxrelay.errors import (
     ArchiveError,
     SyncUnreachableError,
@@ -36,14 +34,6 @@ def data_loss(
         where=f"namespace {lane_text(first.namespace, topics)}",
         code="archive.data_loss",
     )
-
-
-def refuse_loss(options: SourceOptions, survey: Survey, lost: Sequence[Span]) -> None:
-    """Raise `data_loss` for messages that are deleted, unless the options allow that."""
-    if lost and options.pass_erasures:
-        lost = beside(lost, survey.as_stated().called_erased(lost))
-    if lost and options.fail_on_data_loss:
-        raise data_loss(lost, (), survey.as_stated().names_of(lost))
 
 
 def held_back(spans: Sequence[Span], down: Sequence[str]) -> SyncUnreachableError:

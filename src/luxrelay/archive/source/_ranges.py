@@ -60,6 +60,14 @@ def refuse_unconfirmed(options: SourceOptions, survey: Survey, start: Position) 
         raise data_loss(lost, survey.down, stated.names_of(lost))
 
 
+def refuse_loss(options: SourceOptions, survey: Survey, lost: Sequence[Span]) -> None:
+    """Raise ``archive.data_loss`` for messages that are deleted, unless the options allow that."""
+    if lost and options.pass_erasures:
+        lost = beside(lost, survey.as_stated().called_erased(lost))
+    if lost and options.fail_on_data_loss:
+        raise data_loss(lost, (), survey.as_stated().names_of(lost))
+
+
 def readable(
     options: SourceOptions,
     survey: Survey,

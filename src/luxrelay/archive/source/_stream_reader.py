@@ -46,7 +46,7 @@ from luxrelay.archive.source._late_contents import (
     offers_of,
     with_contests,
 )
-from luxrelay.archive.source._losses import held_back, refuse_loss
+from luxrelay.archive.source._losses import held_back
 from luxrelay.archive.source._outage import Outage, ResultT
 from luxrelay.archive.source._owners import OwnerPolicies
 from luxrelay.archive.source._partitions import (
@@ -70,6 +70,7 @@ from luxrelay.archive.source._pyspark import (
     SupportsTriggerAvailableNow,
     has_pyspark,
 )
+from luxrelay.archive.source._ranges import refuse_loss
 from luxrelay.archive.source._reading import Window
 from luxrelay.archive.source._replay import corrected, corrected_first, stored_count
 from luxrelay.archive.source._reporting import Reporter, backlog
