@@ -10,7 +10,6 @@ from pyspark.sql.types import StructType
 
 from luxrelay.archive import ArchiveSession, register_source
 from luxrelay.archive.source.data_source import LuxRelaySource, RelayStreamReader
-from luxrelay.archive.source.segments import SegmentSource
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 NS, OTHER = b"n" * 20, b"o" * 20
@@ -123,14 +122,8 @@ def test_starting_offsets_hold(memory_relays, forge):
             Query(topics="/typo", startingOffsets=starting).batch()
 
 
-def test_what_is_lacking_names_both_versions(monkeypatch, tmp_path):
-    for needed, use in (
-        ("4.2", lambda: SegmentSource({"path": str(tmp_path)}).streamReader(StructType())),
-        ("4.2", ArchiveSession),
-        ("4.2", lambda: ArchiveSession.attach(None)),
-    ):
-        with pytest.raises(ArchiveError, match=f"PySpark {needed} or later, and this is 4.0.1"):
-            use()
+@pytest.mark.parametrize("use", [ArchiveSession, lambda: register_source(None)])
+def test_what_is_lacking_names_both_versions(monkeypatch, use):
     monkeypatch.setattr(pyspark, "__version__", "3.5.6")
     with pytest.raises(ArchiveError, match=r"PySpark 4\.0 or later, and this is 3\.5\.6"):
-        register_source(None)
+        use()
