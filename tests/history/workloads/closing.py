@@ -21,7 +21,7 @@ from mock_partner import MockPartner
 from partner_lies import frame, mark, new_sender, now_ms, signed
 
 from luxrelay.bus import topic_namespace
-from luxrelay.client import Outgoing
+from luxrelay.client import Outgoing, Query
 from luxrelay.errors import LuxRelayError
 
 from .. import periods
@@ -71,6 +71,9 @@ class Closing(Workload):
         """By lane, of the brief topics."""
         self._closed_ms: dict[tuple[str, str], int] = {}
         self._last: dict[tuple[str, str], object] = {}
+        self._whole: dict[tuple[int, bytes], set[str]] = {}
+        """The words that were read of each lane, by the relay's process."""
+        self._writers = {each.name: each.client() for each in self.relays}
         self._wiped_at: dict[str, float] = {}
         self._stopped, self._over = threading.Event(), threading.Event()
         self._threads, self._tasks, self._lies = ThreadPoolExecutor(8), [], 0
@@ -85,8 +88,8 @@ class Closing(Workload):
         for relay in self.relays:
             self.liar.visit(relay.direct)
             rng, numbers = Random(f"{self.run.seed} {relay.name}"), count(1)
-            self._repeat(partial(self._write, relay, rng, numbers, {}), 0.3, self._stopped)
-            self._repeat(partial(self._ask, relay), 3, self._over)
+            self._repeat(partial(self._write, relay, rng, numbers, {}), 0.5, self._stopped)
+            self._repeat(partial(self._ask, relay), 8, self._over)
         wait_for(lambda: self._raise_errors() or (self._finished() and self._last), "the first job")
 
     def _repeat(self, step: Callable[[], None], pause_s: float, until: threading.Event) -> None:
@@ -105,9 +108,8 @@ class Closing(Workload):
         payload = f"{word} ".encode() + rng.randbytes(size)
         header = signed(topic, payload, key, seq=seq, timestamp=now_ms() + skew_ms).header
         self._words[header.namespace_id] = word
-        with relay.client() as client:
-            sent = Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(topic))
-            (receipt,) = client.publish([sent])
+        sent = Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(topic))
+        (receipt,) = self._writers[relay.name].publish([sent])
         if receipt.stored:
             self.messages.append(Acknowledged(relay.name, topic, header.timestamp, word))
             if topic not in BRIEF and rng.random() < 0.9:
@@ -146,11 +148,17 @@ class Closing(Workload):
                     self._closed_ms[key] = period.stop
 
     def _had(self, relay: FirmRelay, topic: str) -> set[str]:
-        if topic in BRIEF:
-            with relay.client() as client:
-                heads = client.heads(topic_namespace(topic))
-                return {self._words[each.namespace_id] for each in heads if each.latest_seq}
-        words = {each.partition(b" ")[0].decode() for each in relay.payloads(topic) if each}
+        words, pid = set[str](), relay.pid
+        with relay.client() as client:
+            heads = [each for each in client.heads(topic_namespace(topic)) if each.latest_seq]
+            if topic in BRIEF:
+                return {self._words[each.namespace_id] for each in heads}
+            for head in (each for each in heads if each.namespace_id in self._words):
+                known = self._whole.setdefault((pid, head.namespace_id), set())
+                if len(known) < head.latest_seq:  # this process also carries the relays' links
+                    stored = client.messages(Query(namespace_id=head.namespace_id))
+                    known |= {x.payload.partition(b" ")[0].decode() for x in stored if x.payload}
+                words |= known
         if topic == JOBS and relay is self.relays[2]:
             return words | self._finished(self._wiped_at.get(relay.name, 0))
         return words
@@ -250,7 +258,8 @@ class Closing(Workload):
         self._stopped.set()
         self._over.set()
         self._threads.shutdown()
-        self.liar.close()
+        for each in (self.liar, *self._writers.values()):
+            each.close()
 
 
 WORKLOAD = Closing

@@ -21,7 +21,8 @@ from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
-from luxrelay._relay.resolved.values import Source
+from luxrelay._relay.resolved.outlook import marked_ms
+from luxrelay._relay.resolved.values import Source, Topics
 from luxrelay.bus import Code, ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
@@ -84,9 +85,16 @@ class PartnerReceiver(Receiver):
 
     def _refused(self, refusals: Sequence[Refusal], names: Mapping[NamespaceId, str]) -> None:
         super()._refused(refusals, names)
-        for each in {(x.cause, x.again): x for x in refusals if x.certain}.values():
+        for each in {(x.cause, x.again): x for x in refusals if self._is_news(x)}.values():
             name = names.get(each.topic) or self._parts.names.name_of(each.topic)
             self._parts.declined.message(self._peer.member, name, each)
+
+    def _is_news(self, refusal: Refusal) -> bool:
+        if not refusal.certain or refusal.cause is not Cause.TOO_OLD:
+            return refusal.certain
+        # Each comparison offers again what has expired here, long after its lane was forgotten.
+        table, member = self._parts.resolved.book.table, Source(self._peer.member, is_member=True)
+        return refusal.timestamp >= marked_ms(table, member, Topics(refusal.topic))
 
     def _held(self, keys: list[bytes]) -> list[bytes]:
         # A partner has no blob stream, so it sends a payload only with a message that seems absent.

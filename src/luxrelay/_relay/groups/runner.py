@@ -600,7 +600,12 @@ class GroupRunner:
         """Return `QueueRelease.released`; any thread may call it."""
         if self._release is None or self._unchecked_since is not None:
             return Releasable()
-        return self._release.released(head)
+        free, partners = self._release.released(head), self._parts.partners
+        has_hole = head.contiguous_seq < head.latest_seq
+        if has_hole and partners and partners.is_unshared(self._topic, head.namespace_id):
+            # No mark speaks for that member now, and the topic may be shared with it again.
+            return free._replace(last=min(free.last, head.contiguous_seq), has_partners=True)
+        return free
 
     # Administration.
 

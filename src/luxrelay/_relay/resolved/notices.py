@@ -11,10 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from luxrelay._model.events import Missed
+from luxrelay._relay.resolved.outlook import STALE_MS, marked_ms, possible_losses
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import LostSpan, Topics
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, Topics
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.store import RelayStoreConfig
 
 PAUSE_MS: Final = 10_000
 
@@ -35,8 +38,10 @@ class _Announced(NamedTuple):
 class LossNotices:
     """On the loop."""
 
-    def __init__(self, resolved: ResolvedTime) -> None:
-        self._resolved = resolved
+    def __init__(self, resolved: ResolvedTime, config: RelayStoreConfig) -> None:
+        self._resolved, self._config = resolved, config
+        self._moved: dict[Source, tuple[int, int]] = {}
+        """The time of each member, and since when it has stood there."""
         self._members: dict[str, _Announced] = {}
         self.listeners: set[Callable[[], None]] = set()
         """Called when `missed` may have news."""
@@ -51,14 +56,15 @@ class LossNotices:
     def look(self, *, starting: bool = False) -> None:
         """Pass on the losses that are due."""
         now_ms, before, self._members = self._resolved.clock_ms(), self._members, {}
-        for source, recorded in self._resolved.book.table.losses.items():
-            if not (source.is_member and any(each.reason.is_loss for each in recorded)):
+        table = self._resolved.book.table
+        for source in sorted(each for each in {*table.rows, *table.losses} if each.is_member):
+            if not (recorded := [*possible_losses(table, source), *self._silences(source, now_ms)]):
                 continue
             old = self._members[source.name] = before.get(source.name, _Announced(0, (), {}))
             if old.recorded == recorded or 0 <= now_ms - old.at_ms < PAUSE_MS:
                 continue
             by_topic = dict[bytes, dict[LostSpan, int]]()
-            for span in (each for each in recorded if each.reason.is_loss):
+            for span in recorded:
                 # It must be later than the progress of any reader that has not heard of it.
                 at_ms = min(now_ms, span.learned_ms + 2 * PAUSE_MS) if starting else now_ms + 1
                 at_ms = old.by_topic.get(span.topics.id, {}).get(span, at_ms)
@@ -66,6 +72,30 @@ class LossNotices:
             self._members[source.name] = _Announced(now_ms, recorded, by_topic)
         for listener in list(self.listeners) if self._members != before else ():
             listener()
+
+    def _silences(self, member: Source, now_ms: int) -> Iterator[LostSpan]:
+        """Yield a span of each time to live that a member has been silent for."""
+        table = self._resolved.book.table
+        if (
+            (row := table.rows.get(member)) is None
+            or row.unknown
+            or not marked_ms(table, member, ANY)
+        ):
+            self._moved.pop(member, None)
+            return
+        if self._moved.get(member, (0, 0))[0] != row.time_ms:
+            self._moved[member] = row.time_ms, now_ms
+        # After a stop of this relay every row is old, until the links have opened.
+        if now_ms - self._moved[member][1] >= STALE_MS:
+            for until_ms in sorted({row.time_ms + each for each in self._config.ttls_ms()}):
+                if (due_ms := until_ms + LIVE_TOLERANCE_MS) <= now_ms:
+                    yield LostSpan(ANY, LossReason.SILENT, row.time_ms, until_ms, due_ms)
+
+    def _concerns(self, span: LostSpan, topics: Topics) -> bool:
+        if span.reason is not LossReason.SILENT:
+            return span.topics.overlaps(topics)
+        ttl_ms = self._config.ttl_ms_of(topics.id, topics.name or topics.pattern)
+        return span.until_ms - span.since_ms == ttl_ms
 
     def missed(
         self, followed: Followed, told: Told, since_ms: int = 0
@@ -96,7 +126,7 @@ class LossNotices:
             asked = map(resolved.topic, followed)
         crossing = [each for each in asked if resolved.crosses(member, each)]
         for span, at_ms in by_topic.get(b"", {}).items() if crossing else ():
-            if any(map(span.topics.overlaps, crossing)):
+            if any(self._concerns(span, each) for each in crossing):
                 yield span, at_ms
         if not isinstance(followed, TopicSelection):
             # By id, because the relay may not know the name of a topic that has lost all messages.

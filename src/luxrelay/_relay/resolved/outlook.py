@@ -10,7 +10,14 @@ from typing import Final
 
 from luxrelay._relay.fitness.assessment import Impairment
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import LossReason, Source, SourceRow, Topics
+from luxrelay._relay.resolved.values import (
+    LossReason,
+    LostSpan,
+    ResolvedTable,
+    Source,
+    SourceRow,
+    Topics,
+)
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStore
@@ -19,7 +26,33 @@ STALE_MS: Final = 60_000
 """A member whose time is this old owes messages, although its link has no backlog."""
 UNLINKED_STALE_MS: Final = LIVE_TOLERANCE_MS + 10_000
 """The same without a link; its marks may still come through the cluster."""
+JOINING_MS: Final = 600_000
+"""For this long a member that has not connected yet marks also the pages from before it joined."""
 _OWED: Final = Impairment("member-owes", "a partner's messages may still arrive", False)
+
+
+def joined_ms(table: ResolvedTable, member: Source) -> int:
+    """Return the time at which a member's row has begun."""
+    spans = table.losses.get(member, ())
+    return max([table.since_ms, *(x.until_ms for x in spans if x.reason is LossReason.JOINED)])
+
+
+def marked_ms(table: ResolvedTable, member: Source, topics: Topics) -> int:
+    """Return a member's time; 0 until a mark has moved it, because its past may yet come."""
+    time_ms = table.rows.get(member, SourceRow(0)).at(topics)
+    return time_ms if time_ms > joined_ms(table, member) else 0
+
+
+def possible_losses(table: ResolvedTable, member: Source) -> list[LostSpan]:
+    """Return a member's losses, and the periods that it has lost the records of.
+
+    A relay that was replaced, with its disk and its identity, can only say that it has none.
+    """
+    since_ms, unrecorded = joined_ms(table, member), LossReason.UNRECORDED
+    spans = table.losses.get(member, ())
+    return [
+        x for x in spans if x.reason.is_loss or (x.reason is unrecorded and x.since_ms > since_ms)
+    ]
 
 
 class PartnerOutlook:
@@ -32,12 +65,6 @@ class PartnerOutlook:
         rows, crosses = self._resolved.book.table.rows.items(), self._resolved.crosses
         return {x: row for x, row in rows if x.is_member and crosses(x.name, topics)}
 
-    def _time_ms(self, member: Source, row: SourceRow, topics: Topics) -> int:
-        """Return a member's time; 0 until a mark has moved it, because its past may yet come."""
-        table = self._resolved.book.table
-        joined = (x.until_ms for x in table.losses.get(member, ()) if x.reason is LossReason.JOINED)
-        return time_ms if (time_ms := row.at(topics)) > max([table.since_ms, *joined]) else 0
-
     def settled_ms(self, topic: NamespaceId) -> int | None:
         """Return by when a job must have arrived, so that no partner fills the hole below it.
 
@@ -46,23 +73,31 @@ class PartnerOutlook:
         resolved = self._resolved
         if not (rows := self._rows(topics := resolved.topic(topic))):
             return None
-        times = [self._time_ms(member, row, topics) for member, row in rows.items()]
+        table = resolved.book.table
+        times = [marked_ms(table, member, topics) for member in rows]
         # What was refused comes when its cause is gone, and a third firm may have any lost job.
         expired_ms = resolved.clock_ms() - self._store.config.ttl_ms_of(topic)
-        times += (x.since_ms for _, x in resolved.losses(topics) if x.until_ms > expired_ms)
+        lost = [span for _, span in resolved.losses(topics)]
+        lost += (x for each in rows for x in possible_losses(table, each) if x[0].overlaps(topics))
+        times += (each.since_ms for each in lost if each.until_ms > expired_ms)
         return max(0, min(times) - LIVE_TOLERANCE_MS)  # a job may be dated after its arrival
+
+    def is_unshared(self, topic: NamespaceId, lane: NamespaceId) -> bool:
+        """Return whether a lane has come from a member with which its topic no longer crosses."""
+        members = {each.name for each in self._rows(self._resolved.topic(topic))}
+        return not members.issuperset(self._store._route_of(lane))  # noqa: SLF001
 
     def _owing(self, topic: NamespaceId) -> dict[str, int]:
         """Return the members that have a backlog or are overdue, each with its time."""
         resolved, found = self._resolved, {}
         for member, row in self._rows(topics := resolved.topic(topic)).items():
-            time_ms, links = self._time_ms(member, row, topics), resolved.links_through(member)
-            dated_ms, stale_ms = (
-                (row.at(topics), STALE_MS) if links else (time_ms, UNLINKED_STALE_MS)
-            )
-            is_overdue = not row.unknown and resolved.clock_ms() - dated_ms > stale_ms
-            if is_overdue or not all(links):
+            time_ms = marked_ms(resolved.book.table, member, topics)
+            links, age_ms = resolved.links_through(member), resolved.clock_ms() - row.at(topics)
+            is_joining = not (time_ms or links) and age_ms < JOINING_MS
+            if not all(links) or (is_joining and not row.unknown):
                 found[member.name] = time_ms
+            elif age_ms > (STALE_MS if links else UNLINKED_STALE_MS) and not row.unknown:
+                found[member.name] = row.at(topics)
         return found
 
     def awaited(self, topic: NamespaceId, lanes: list[NamespaceId]) -> set[NamespaceId]:

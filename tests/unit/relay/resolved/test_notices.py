@@ -8,23 +8,33 @@ from luxrelay import Missed
 from luxrelay._relay.groups.coordination import frames
 from luxrelay._relay.groups.records import Output
 from luxrelay._relay.resolved.notices import PAUSE_MS, LossNotices
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, Topics
+from luxrelay._relay.resolved.outlook import JOINING_MS, STALE_MS, PartnerOutlook
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, SourceRow, Topics
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.store import RelayStoreConfig
 
 ORDERS, PRIVATE = map(Topics.named, ("/freight/orders", "/payroll/salaries"))
+SHIPPER = Source("shipper", is_member=True)
 
 
 class Relay:
     def __init__(self):
         self.now_ms, self.losses, self.woken = 1_000_000, {}, []
+        self.since_ms, self.rows, self.config = 1, {}, RelayStoreConfig()
         resolved = SimpleNamespace(
             book=SimpleNamespace(table=self),
+            links_through=lambda _: [],
+            losses=lambda _: [],
             clock_ms=lambda: self.now_ms,
             topic={each.id: each for each in (ORDERS, PRIVATE)}.get,
             crosses=lambda _, topics: topics.overlaps(Topics(pattern="/freight/**")),
         )
-        self.notices = LossNotices(resolved)
+        self.notices = LossNotices(resolved, self.config)
+        store = SimpleNamespace(
+            config=self.config, _route_of={b"own": (), b"theirs": ("shipper",)}.get
+        )
+        self.outlook = PartnerOutlook(resolved, store)
         self.notices.listeners.add(lambda: self.woken.append(self.now_ms))
 
     def lose(self, name, topics=ORDERS, reason=LossReason.DELETED, *, is_member=True):
@@ -71,3 +81,38 @@ def test_a_private_topic_a_later_group_and_what_is_no_members_loss_get_no_notice
 def test_an_output_without_a_loss_has_no_field_that_an_earlier_relay_would_refuse(missed):
     encoded = frames.encode(sent := frames.OutputFrame(1, Output(missed=missed), None))
     assert (frames.decode(encoded), b"missed" in encoded) == (sent, bool(missed))
+
+
+@pytest.mark.parametrize(("joined_ms", "is_loss"), [(1, True), (5, False)])
+def test_a_member_without_records_has_lost_them_only_if_it_had_sent_marks(joined_ms, is_loss):
+    relay = Relay()
+    relay.since_ms, relay.rows[SHIPPER] = joined_ms, SourceRow(relay.now_ms)
+    relay.lose("shipper", ANY, LossReason.UNRECORDED)
+    assert (bool(relay.woken), relay.outlook.settled_ms(ORDERS.id) == 0) == (is_loss, is_loss)
+
+
+def test_a_silence_beyond_the_time_to_live_is_reported_once():
+    relay, told, heard = Relay(), {}, []
+    relay.rows[SHIPPER] = SourceRow(since_ms := relay.now_ms)
+    for step_ms in (0, STALE_MS, *[relay.config.cold_store_ttl_ms] * 2):
+        relay.now_ms += step_ms
+        relay.notices.look()
+        events, told = relay.notices.missed([ORDERS.id], told)
+        heard.append(events)
+    assert heard == [[], [], [Missed(since_ms, "shipper")], []]
+
+
+def test_a_member_that_never_connects_stops_marking_the_time_before_it_joined():
+    relay = Relay()
+    relay.since_ms, relay.rows[SHIPPER] = relay.now_ms, SourceRow(relay.now_ms)
+    assert relay.outlook.impairment(ORDERS.id, 7)
+    relay.now_ms += JOINING_MS
+    assert not relay.outlook.impairment(ORDERS.id, 7)
+    assert relay.outlook.impairment(ORDERS.id, relay.now_ms)
+
+
+def test_a_partners_lane_is_known_after_its_topic_has_stopped_crossing():
+    relay = Relay()
+    relay.rows[SHIPPER] = SourceRow(relay.now_ms)
+    asked = (ORDERS.id, b"theirs"), (PRIVATE.id, b"own"), (PRIVATE.id, b"theirs")
+    assert [relay.outlook.is_unshared(*each) for each in asked] == [False, False, True]
