@@ -15,10 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, product
+from pathlib import Path
 from random import Random
 
 from mock_partner import MockPartner
 from partner_lies import frame, mark, new_sender, now_ms, signed
+from ports import held_port
 
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Outgoing, Query
@@ -28,11 +30,12 @@ from .. import periods
 from ..clients import program
 from ..events import Event, Finding, of_kind
 from ..faults import bring_back
-from ..firms import FirmRelay
+from ..firms import FirmRelay, Firms
+from ..links import Link
 from ..periods import Acknowledged, Closed
 from ..relays import wait_for
 from ..workload import Run, Workload
-from .consortium import AWAY_S, CARRIER, SHIPPER, Network
+from .consortium import AWAY_S, CARRIER, SHIPPER
 
 ORDERS, JOBS, QUOTES, SCANS = (f"/freight/1/{x}" for x in ("orders", "jobs", "quotes", "scans"))
 PRIVATE = "/shipper/1/own"
@@ -45,8 +48,42 @@ SKEW_MS = 25_000
 PERIOD_MS = 5_000
 
 
-class ThreeFirms(Network):
-    sites = 3
+class ThreeFirms(Firms):
+    """It stands in for `Cluster`. The carrier only dials, so each link has one known caller."""
+
+    def __init__(self, folder: Path, *_: object, **__: object) -> None:
+        super().__init__(folder, front=lambda _: held_port())
+        self.variables: dict[str, str] = {}
+        self._links: dict[tuple[int, int], Link] = {}
+        self.found("shipper", 2, listed=False)
+        self.found("carrier")
+        self.steward("add", "shipper", *(self._address(2, site) for site in SHIPPER))
+        for site, relay in enumerate(self.relays):
+            relay.name = f"relay-{site + 1}"
+            if site in SHIPPER:
+                relay.set("gossip", peers=[self._address(site, 1 - site)], outbound_target=0)
+                relay.set("sync", peers=[])  # a catch-up would get around a cut
+
+    def _address(self, caller: int, site: int) -> str:
+        link = self._links[caller, site] = Link((relay := self.relays[site]).ports[0])
+        return f"/ip4/127.0.0.1/tcp/{link.port}/p2p/{relay.peer_id}"
+
+    def gateways(self, site: int) -> list[str]:
+        return [self.relays[site].gateway]
+
+    def site_of(self, address: str) -> int | None:
+        return next((n for n, x in enumerate(self.relays) if address.endswith(x.gateway)), None)
+
+    def links_between(self, sites: Sequence[int]) -> list[Link]:
+        return [x for (one, other), x in self._links.items() if (one in sites) != (other in sites)]
+
+    def start(self, *relays: FirmRelay) -> None:
+        super().start(*relays or self.relays)
+
+    def close(self) -> None:
+        super().close()
+        for link in self._links.values():
+            link.close()
 
 
 class Closing(Workload):

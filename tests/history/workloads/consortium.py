@@ -43,21 +43,18 @@ AWAY_S = 6
 class Network(Firms):
     """It stands in for `Cluster`. A site's clients know the relays of its own firm alone."""
 
-    sites = 4
-
     def __init__(self, folder: Path, *_: object, **__: object) -> None:
         self._announced: list[Announced] = []
         super().__init__(folder, front=self._announce)
         self.variables: dict[str, str] = {}
         self.found("shipper", 2, private=["/internal/**"])
         self.found("carrier", share=(SHARED, "/internal/**"))
-        if self.sites > NEWCOMER[0]:
-            self.found("newcomer", listed=False)
+        self.found("newcomer", listed=False)
         for number, relay in enumerate(self.relays, 1):
             relay.name = f"relay-{number}"
 
     def _announce(self, port: int) -> int:
-        self._announced.append(Announced(port, self.relays, self.sites))
+        self._announced.append(Announced(port, self.relays, 4))
         return self._announced[-1].port
 
     def gateways(self, site: int) -> list[str]:

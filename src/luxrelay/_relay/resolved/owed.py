@@ -279,7 +279,9 @@ class OwedMessages:
             _lower(holds, topics, from_ms)
         queued_ms = min(part.queued.values(), default=now_ms)
         has_waited = queued_ms < max(now_ms - BEHIND_MS, self._opened_ms)
-        behind = bool(compared or (part.queued and has_waited))
+        # A topic that the peer keeps refusing is held, and says nothing of the other topics.
+        refused = {each.parent for each in part.waiting} if compared else ()
+        behind = any(x.id not in refused for x, _ in compared) or bool(part.queued and has_waited)
         return Debt(holds, 0 if compared or part.waiting else queued_ms, part.losses, behind)
 
     def lag(self, now_ms: int) -> tuple[int, int | None]:
