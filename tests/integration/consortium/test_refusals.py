@@ -4,10 +4,10 @@ import signal
 import time
 
 import pytest
-from partner_lies import frame, new_sender, now_ms, signed
+from partner_lies import frame, mark, new_sender, now_ms, signed
 from tests.history.relays import wait_for
 
-from luxrelay._cluster.link.wire import Kind
+from luxrelay._cluster.link.wire import Kind, encode
 
 pytestmark = pytest.mark.slow
 ORDERS = "/freight/1/orders"
@@ -119,3 +119,21 @@ def test_a_queue_runs_older_jobs_after_newer_ones_have_filled_it_many_times(firm
     restart(firms, carrier)
     run_jobs(2)
     run_jobs(1)
+
+
+@pytest.mark.long
+def test_an_expired_message_that_the_marks_have_passed_is_no_refusal(firms, new_partner):
+    (carrier,), shipper = firms.found("carrier"), new_partner("shipper")
+    carrier.carry(ORDERS, ttl_ms=1_000)
+    firms.start(carrier)
+    passed = signed(ORDERS, b"passed")
+    time.sleep(31)
+    shipper.call(carrier.address, mark(["shipper"], now_ms()))
+    late = signed(ORDERS, b"late", timestamp=now_ms() - 2_000)
+    with carrier.application() as client:
+        wait_for(lambda: client.resolved(ORDERS, 0).resolved_ms, "the mark")
+    for message in (passed, late):
+        assert not said(carrier, "declined")
+        assert shipper.call(carrier.address, encode(Kind.OFFER, [message.entry.encode()])) != b"\1"
+        time.sleep(2)
+    until_said(carrier, "declined", "older than")

@@ -163,6 +163,18 @@ def test_a_malformed_mark_is_refused_or_can_be_saved():
             )
 
 
+@pytest.mark.parametrize("refused", [False, True])
+def test_an_overflow_makes_a_link_behind_unless_the_peer_refuses_that_topic(refused):
+    owed = OwedMessages(lambda _: "")
+    owed.begin_comparison(), owed.end_comparison([])
+    first, second = jobs = [Entry(ORDERS.id, NOW, ORDERS.id, seq, b"") for seq in (1, 2)]
+    owed.owe(jobs, AcceptedBy.SELF, NOW)
+    if refused:
+        owed.postpone(first)
+    owed.leave_to_comparison(second)
+    assert owed.debts(NOW, NOW)[AcceptedBy.SELF].behind != refused
+
+
 def test_a_link_is_behind_until_it_has_sent_what_a_short_break_has_left():
     owed, missed = OwedMessages(lambda _: ""), Entry(ORDERS.id, NOW, ORDERS.id, 1, b"")
     owed.begin_comparison(), owed.end_comparison([])
