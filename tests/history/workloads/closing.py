@@ -33,7 +33,7 @@ from ..faults import bring_back
 from ..firms import FirmRelay, Firms
 from ..links import Link
 from ..periods import Acknowledged, Closed
-from ..relays import wait_for
+from ..relays import StuckError, wait_for
 from ..workload import Run, Workload
 from .consortium import AWAY_S, CARRIER, SHIPPER
 
@@ -119,6 +119,8 @@ class Closing(Workload):
         return [ORDERS, JOBS, *BRIEF, *[PRIVATE] * (relay is not self.relays[2])]
 
     def start(self) -> None:
+        self._recorded_ms = now_ms()
+        """From then on every relay has kept records, so no period may be unknown."""
         rules = {"group": "drivers", "ordered": False, "reliable": True}
         self.worker = self.run.add_client("driver", program("worker"), 2, topic=JOBS, **rules)
         self._repeat(partial(self._lie, Random(self.run.seed)), 0.7, self._over)
@@ -173,6 +175,8 @@ class Closing(Workload):
                 since_ms = max(latest.known_since_ms, self._closed_ms.get(key, 0))
                 for start in range(since_ms, (latest.resolved_ms or 0) - PERIOD_MS, PERIOD_MS):
                     self._last[key] = answer = ask(start, start + PERIOD_MS)
+                    if answer.state == "unknown" and start < self._recorded_ms:
+                        continue
                     if answer.state not in {"complete", "lost"}:
                         break
                     answers.append((range(start, start + PERIOD_MS), answer))
@@ -252,6 +256,7 @@ class Closing(Workload):
             self._wiped_at[relay.name] = time.monotonic()
             relay.wipe()
         bring_back(self.run, relay)
+        self._recorded_ms = now_ms()
 
     def _raise_errors(self) -> None:
         for task in self._tasks:
@@ -266,7 +271,11 @@ class Closing(Workload):
     def _until_closed(self) -> None:
         if self.run.rng.random() < 0.5:
             ended_ms = now_ms()
-            wait_for(lambda: not self._open(ended_ms), "the closing of the fault's periods")
+            try:
+                wait_for(lambda: not self._open(ended_ms), "the closing of the fault's periods")
+            except StuckError as error:
+                last = {key: self._last.get(key) for key in self._open(ended_ms)}
+                raise StuckError(f"{error}: {last}") from None
 
     def stop(self) -> None:
         self._stopped.set()
