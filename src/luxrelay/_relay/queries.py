@@ -23,7 +23,7 @@ from luxrelay._relay.access.visibility import EncryptedCursors, Visibility
 from luxrelay._relay.commit.receipt_cache import unknown_receipt
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.history.store_and_archive import Found, StoreAndArchive
-from luxrelay._relay.history.topic_page import TopicPage, read_page
+from luxrelay._relay.history.topic_page import HistoryAnswer, read_page
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.reports import limits_report, peers_report, user_limits
@@ -256,7 +256,7 @@ class Queries:
         topic: NamespaceId,
         limit: int,
         before: bytes,
-        encode: Callable[[TopicPage, Fitness], Encoded],
+        encode: Callable[[HistoryAnswer, Fitness], Encoded],
         *,
         displaced: bool = False,
     ) -> Encoded:

@@ -25,7 +25,7 @@ _POLL_S: Final = 0.1
 _MAKE_ONE: Final = "`luxrelay node token new` makes a token"
 
 
-class TokenFile:
+class TokenFileReader:
     """A file whose token may be replaced at any time."""
 
     def __init__(self, path: Path, where: str) -> None:
@@ -70,10 +70,10 @@ class TokenFile:
             logging.getLogger("luxrelay.archive").warning(words, self._where, error.what)
 
 
-_shared = lru_cache(_FILES_MAX)(TokenFile)
+_shared = lru_cache(_FILES_MAX)(TokenFileReader)
 
 
-def token_file(path: Path, where: str) -> TokenFile:
+def token_file(path: Path, where: str) -> TokenFileReader:
     """Return the reader of a file; the connections of one process share its last token."""
     return _shared(path.absolute(), where)
 

@@ -35,7 +35,7 @@ from luxrelay._relay.access.auth import Scope
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.fitness.assessment import IMPAIRED, Fitness
 from luxrelay._relay.history.store_and_archive import Found
-from luxrelay._relay.history.topic_page import TopicPage
+from luxrelay._relay.history.topic_page import HistoryAnswer
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
 from luxrelay.bus import Code, NamespaceId, topic_namespace
@@ -168,7 +168,7 @@ class Handlers:
         values = request.values
         topic = topic_of_query(values)
 
-        def encode(found: TopicPage, fitness: Fitness) -> Response:
+        def encode(found: HistoryAnswer, fitness: Fitness) -> Response:
             page = found.page
             about: dict[str, Any] = {
                 "complete": not (page.has_more or Service.HISTORY in fitness.impaired),

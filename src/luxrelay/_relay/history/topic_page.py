@@ -21,7 +21,7 @@ _LOSSES_MAX: Final = 16
 """They travel in a response header."""
 
 
-class TopicPage(NamedTuple):
+class HistoryAnswer(NamedTuple):
     """Messages, the newest first, and what is known of their sequences."""
 
     page: IndexPage
@@ -31,13 +31,15 @@ class TopicPage(NamedTuple):
     """Where displaced messages of the page's sequences were dropped."""
 
 
-def read_page(store: RelayStore, query: TopicQuery, now_ms: int, *, displaced: bool) -> TopicPage:
+def read_page(
+    store: RelayStore, query: TopicQuery, now_ms: int, *, displaced: bool
+) -> HistoryAnswer:
     """Return a page; the query must state its ``limit`` and ``max_bytes``. Blocks."""
     # In this order, a message that is displaced in between is read twice instead of never.
     page = store.query_topic(query, now_ms)
     _, records = store.losers.since(0, now_ms, query.topic)
     if not records:
-        return TopicPage(page)
+        return HistoryAnswer(page)
     losers = {x.order_key: x for x in records if isinstance(x, Displacement)}
     keys = (x for x in losers if x >= page.next_cursor and (not query.before or x < query.before))
     in_range = [losers[key] for key in heapq.nlargest(query.limit + 1, keys)]
@@ -47,7 +49,7 @@ def read_page(store: RelayStore, query: TopicQuery, now_ms: int, *, displaced: b
     lost = {x.namespace_id: x for x in records if isinstance(x, DisplacedLoss)}
     losses = {x for lane, seq in slots if (x := lost.get(lane)) and x.first <= seq <= x.last}
     contested = slots & _slots(losers.values()) | _slots(in_range)
-    return TopicPage(page, contested, tuple(sorted(losses)[:_LOSSES_MAX]))
+    return HistoryAnswer(page, contested, tuple(sorted(losses)[:_LOSSES_MAX]))
 
 
 def _slots(found: Iterable[StoredMessage | Displacement]) -> frozenset[tuple[NamespaceId, int]]:

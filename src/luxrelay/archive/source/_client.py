@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay.archive._tokens import TokenFile
+from luxrelay.archive._tokens import TokenFileReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
@@ -47,7 +47,7 @@ class SourceClient(RelaySyncClient):
         self,
         relay: str,
         options: SourceOptions,
-        token_file: TokenFile | None = None,
+        token_file: TokenFileReader | None = None,
         **settings: Any,
     ) -> None:
         super().__init__(relay, **settings)
