@@ -11,7 +11,7 @@ and are sent only to a relay that has confirmed the limit, because any other wou
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product, starmap
 
@@ -70,8 +70,6 @@ class PeerMembership:
         self._limit_index = PatternIndex[tuple[str, frozenset[str]]]()
         self._confirmed: Mapping[bytes, TopicLimits] = {}
         self.own_firm = ""
-        self.holds_back: Callable[[bytes], bool] = lambda _: False
-        """Whether a relay must get no message now; `PeerRosters` decides it."""
 
     def update(
         self,

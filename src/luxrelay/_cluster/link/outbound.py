@@ -38,6 +38,7 @@ class LinkServer:
         table: Gets the backlogs.
         direct: Called with a peer, and whether its link now replaces gossip.
         random: Returns so many unpredictable bytes.
+        cleared: With a roster, waits until a peer knows enough of it to be sent anything.
 
     """
 
@@ -47,11 +48,11 @@ class LinkServer:
         table: LinkTable,
         direct: Callable[[PeerId, bool], None],
         random: Callable[[int], bytes],
+        cleared: Callable[[PeerId], Awaitable[None]] | None,
     ) -> None:
         self._parts, self._table, self._direct, self._random = parts, table, direct, random
         self._streams = InboundStreams()
-        self.cleared: Callable[[PeerId], Awaitable[None]] | None = None
-        """With a roster: waits until a peer knows enough of it to be sent anything."""
+        self._cleared = cleared
         self._turns = defaultdict[PeerId, trio.Lock](trio.Lock)
         self._due = defaultdict[PeerId, dict[WorkKind, LoopWakeup]](
             lambda: {kind: LoopWakeup() for kind in WorkKind}
@@ -101,7 +102,7 @@ class LinkServer:
             await refuse(raw, wire.encode(Kind.REFUSED))
             return
         with self._streams.serving(raw):
-            stream = FrameStream(raw, other, cleared=self.cleared)
+            stream = FrameStream(raw, other, cleared=self._cleared)
             with trio.fail_after(_SUBSCRIBE_S):
                 ((kind, fields),) = await stream.receive()
             if kind is not Kind.SUBSCRIBE:

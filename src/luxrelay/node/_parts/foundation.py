@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from luxrelay._cluster.consortium.files import RosterFiles
-from luxrelay._cluster.consortium.versions import put_in_force
+from luxrelay._cluster.consortium.versions import RosterVersions, put_in_force
 from luxrelay._cluster.link.table import LinkTable
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
@@ -68,7 +68,7 @@ class BaseParts:
     certificates: Certificates
     meters: Meters
     membership: PeerMembership
-    roster: RosterFiles | None
+    roster: RosterVersions | None
     host: RelayHost
     router: GossipRouter
     """Only its driver may call it, apart from the methods that allow any thread."""
@@ -109,8 +109,14 @@ def base_of(
         put_in_force(roster.at_start, membership)
     peer_clocks = PeerClocks(membership.cluster, peers_min=config.peering.clock_peers_min)
     clock = RelayClock(peer_clocks, clock_ms, steady_ms)
-    certificates, meters = Certificates(config, clock.now_ms), meters_of(config, membership)
+
+    def holds_back(peer: bytes) -> bool:
+        return versions is not None and versions.peers.holds_back(peer)
+
+    certificates = Certificates(config, clock.now_ms)
+    meters = meters_of(config, membership, holds_back)
     host = _host(config, identity, meters.peers, membership, clock.machine_ms)
+    versions: RosterVersions | None = RosterVersions(host, membership, roster) if roster else None
     router = _router(config, rng, host.peer_id, EnvelopeSigner(identity, clock.now_ms))
 
     def peer_follows(namespace: NamespaceId) -> bool:
@@ -143,7 +149,7 @@ def base_of(
         certificates=certificates,
         meters=meters,
         membership=membership,
-        roster=roster,
+        roster=versions,
         host=host,
         router=router,
         gossip=GossipState(host.config),

@@ -73,7 +73,8 @@ def links_of(
         take_losses=take_losses,
         exchange_policies=exchange_policies,
     )
-    server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes)
+    cleared = None if base.roster is None else base.roster.peers.cleared
+    server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes, cleared)
     patience_s = config.sync_limits.refill_wait_ms / 1000
     partners = PartnerLinks(
         parts,

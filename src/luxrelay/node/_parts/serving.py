@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
 from luxrelay._limits.cost import CostConfig
@@ -59,14 +60,16 @@ def meter_of(config: NodeConfig) -> SharedMeter:
     return SharedMeter(_budgets(config), known_hosts=known_hosts(config), pace=pace_here())
 
 
-def _peer_meter(config: NodeConfig, membership: PeerMembership) -> PeerMeter:
+def _peer_meter(
+    config: NodeConfig, membership: PeerMembership, holds_back: Callable[[bytes], bool]
+) -> PeerMeter:
     return PeerMeter(
         _budgets(config),
         known_hosts=known_hosts(config),
         known_peers=membership.cluster,
         pace=pace_here(),
         member_of=membership.firm_of,
-        holds_back=lambda peer: membership.holds_back(peer),  # noqa: PLW0108  it is set later
+        holds_back=holds_back,
     )
 
 
@@ -74,9 +77,11 @@ def _budgets(config: NodeConfig) -> CostConfig:
     return CostConfig(**arguments_for(CostConfig, values_in(config.sync_limits)))
 
 
-def meters_of(config: NodeConfig, membership: PeerMembership) -> Meters:
+def meters_of(
+    config: NodeConfig, membership: PeerMembership, holds_back: Callable[[bytes], bool]
+) -> Meters:
     """Return the meters of a configuration, with full buckets."""
-    return Meters(meter_of(config), _peer_meter(config, membership))
+    return Meters(meter_of(config), _peer_meter(config, membership, holds_back))
 
 
 def pages_of(config: NodeConfig) -> ObserverConfig:
