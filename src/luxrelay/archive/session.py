@@ -388,11 +388,18 @@ def register_source(spark: SparkSession) -> None:
     from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
 
     require_pyspark(SOURCES, "the format luxrelay")
+    from pyspark.errors import AnalysisException  # noqa: PLC0415  # as above
+
     from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
     from luxrelay.archive.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
-    spark.dataSource.register(LuxRelaySource)
-    spark.dataSource.register(SegmentSource)
+    for source in (LuxRelaySource, SegmentSource):
+        try:
+            spark.dataSource.register(source)
+        except AnalysisException as error:
+            # Spark 4.0 refuses a source that it has found among the installed packages.
+            if error.getCondition() != "DATA_SOURCE_ALREADY_EXISTS":
+                raise
 
 
 def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
