@@ -24,7 +24,7 @@ FINAL_REPORTED_S: Final = 3600.0
 """The same if it does so only after either relay has restarted."""
 
 
-class Cause(StrEnum):
+class RefusalCause(StrEnum):
     """Why a message is refused. A partner learns only this: details may be about private topics."""
 
     POLICY = "policy"
@@ -39,54 +39,60 @@ class Cause(StrEnum):
     OTHER = "other"
 
 
-CAUSES: Final[Mapping[Code, Cause | None]] = {
+CAUSES: Final[Mapping[Code, RefusalCause | None]] = {
     **dict.fromkeys((Code.OK, Code.DUPLICATE, Code.CONTENTION, Code.ERASED)),
-    Code.POLICY_VIOLATION: Cause.POLICY,
-    Code.UNCHECKABLE: Cause.POLICY,
-    Code.FEE_TOO_LOW: Cause.FEE,
-    Code.INVALID_SIGNATURE: Cause.SIGNATURE,
-    Code.UNSUPPORTED_COMMITMENT: Cause.UNSUPPORTED,
-    Code.UNSUPPORTED_SCHEME: Cause.UNSUPPORTED,
-    Code.SIDECAR_INVALID: Cause.UNSUPPORTED,
-    Code.EXPIRED: Cause.TOO_OLD,
-    Code.TIMESTAMP_INVALID: Cause.CLOCK,
-    Code.STORE_FULL: Cause.FULL,
-    Code.LOCAL_FAULT: Cause.DISK,
+    Code.POLICY_VIOLATION: RefusalCause.POLICY,
+    Code.UNCHECKABLE: RefusalCause.POLICY,
+    Code.FEE_TOO_LOW: RefusalCause.FEE,
+    Code.INVALID_SIGNATURE: RefusalCause.SIGNATURE,
+    Code.UNSUPPORTED_COMMITMENT: RefusalCause.UNSUPPORTED,
+    Code.UNSUPPORTED_SCHEME: RefusalCause.UNSUPPORTED,
+    Code.SIDECAR_INVALID: RefusalCause.UNSUPPORTED,
+    Code.EXPIRED: RefusalCause.TOO_OLD,
+    Code.TIMESTAMP_INVALID: RefusalCause.CLOCK,
+    Code.STORE_FULL: RefusalCause.FULL,
+    Code.LOCAL_FAULT: RefusalCause.DISK,
 }
-"""None where the relay has the message, or must not have it; any further code is `Cause.OTHER`."""
+"""None where the relay has the message, or must not have it; any further code is ``OTHER``."""
 
 ADVICE: Final = {
-    Cause.POLICY: (
+    RefusalCause.POLICY: (
         "the topic's policy does not allow them",
         (
             "give both firms the topic's policy; for what was published without it, or by a "
             "removed writer, ask its owner to run `luxrelay policy close` with the sender's relay"
         ),
     ),
-    Cause.FEE: ("their fee is not accepted", "give both firms the same fees and issuers"),
-    Cause.SIGNATURE: (
+    RefusalCause.FEE: ("their fee is not accepted", "give both firms the same fees and issuers"),
+    RefusalCause.SIGNATURE: (
         "their signatures do not verify",
         "give all firms the same node.signing and node.network",
     ),
-    Cause.UNSUPPORTED: (
+    RefusalCause.UNSUPPORTED: (
         "their signature scheme, commitment or sidecar is not supported",
         "install the same extras at both firms, and give them the same node.unsigned_sidecars",
     ),
-    Cause.TOO_OLD: (
+    RefusalCause.TOO_OLD: (
         "they are older than the receiver's time to live",
         "raise the topic's ttl_ms at the receiver; they come if the sender still has them",
     ),
-    Cause.CLOCK: ("they are dated in the receiver's future", "check the clocks of both firms"),
-    Cause.PAYLOAD: (
+    RefusalCause.CLOCK: (
+        "they are dated in the receiver's future",
+        "check the clocks of both firms",
+    ),
+    RefusalCause.PAYLOAD: (
         "their payloads are too large or too old for the receiver, which keeps only the headers",
         "raise store.blob_bytes_max, blob_cache_bytes or blob_ttl_ms at the receiver",
     ),
-    Cause.FULL: (
+    RefusalCause.FULL: (
         "the receiver has no room for them in its quota or store",
         "at the receiver, raise the topic's quota_bytes or store.lanes_max, or run its workers",
     ),
-    Cause.DISK: ("the receiver cannot write to its disk", "see the receiver's health page"),
-    Cause.OTHER: ("they are not valid at the receiver", "compare the releases of both relays"),
+    RefusalCause.DISK: ("the receiver cannot write to its disk", "see the receiver's health page"),
+    RefusalCause.OTHER: (
+        "they are not valid at the receiver",
+        "compare the releases of both relays",
+    ),
 }
 """The words and the remedy for each cause; they are the same at both firms."""
 
@@ -96,12 +102,12 @@ _GIVE_POLICY: Final = (
 )
 
 
-class Refusal(NamedTuple):
+class LinkRefusal(NamedTuple):
     """A message that a peer has sent or offered, and that this relay has not stored whole."""
 
     topic: NamespaceId
     timestamp: int
-    cause: Cause
+    cause: RefusalCause
     again: bool = False
     """Whether the peer keeps trying. If not, only its next comparison brings the message."""
     detail: str = ""
@@ -115,7 +121,7 @@ class Declined:
     def __init__(self, policies: PolicyStore, clock: Callable[[], float] = time.monotonic) -> None:
         self._policies, self._clock = policies, clock
         self._topics: dict[str, list[str]] = {}
-        self._refusals: dict[tuple[str, Cause, bool], tuple[str, str, float]] = {}
+        self._refusals: dict[tuple[str, RefusalCause, bool], tuple[str, str, float]] = {}
         """The last topic and detail, and until when they are reported."""
         self._lock = threading.Lock()
 
@@ -125,7 +131,7 @@ class Declined:
             if name not in (names := self._lacking(member)):
                 self._topics[member] = [*names, name][-MEMBER_TOPICS_MAX:]
 
-    def message(self, member: str, name: str, refusal: Refusal) -> None:
+    def message(self, member: str, name: str, refusal: LinkRefusal) -> None:
         """Note a message of a member that was not taken."""
         until = self._clock() + (REPORTED_S if refusal.again else FINAL_REPORTED_S)
         with self._lock:
@@ -137,11 +143,11 @@ class Declined:
             self._topics.pop(member, None)
             self._refusals = {k: v for k, v in self._refusals.items() if k[0] != member}
 
-    def causes(self, member: str) -> dict[Cause, str]:
+    def causes(self, member: str) -> dict[RefusalCause, str]:
         """Return why a member's messages are refused, each cause with the last topic."""
         return {cause: name for (of, cause), (name, _) in self._current().items() if of == member}
 
-    def _current(self) -> dict[tuple[str, Cause], tuple[str, str]]:
+    def _current(self) -> dict[tuple[str, RefusalCause], tuple[str, str]]:
         now, rows = self._clock(), sorted(self._refusals.copy().items())
         return {key[:2]: (name, detail) for key, (name, detail, until) in rows if now < until}
 
@@ -160,7 +166,7 @@ class Declined:
                 )
                 yield Problem("policy", text, _GIVE_POLICY, failing=False)
         for (member, cause), (name, detail) in self._current().items():
-            if not (cause is Cause.POLICY and name in self._lacking(member)):
+            if not (cause is RefusalCause.POLICY and name in self._lacking(member)):
                 words, remedy = ADVICE[cause]
                 text = (
                     f"the member {member} has messages of {clean(name, 200)} that this relay does "

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.declined import Cause, Refusal
+from luxrelay._cluster.link.declined import LinkRefusal, RefusalCause
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.pushes import is_whole
@@ -62,18 +62,22 @@ class PartnerReceiver(Receiver):
         if topic not in parts.policies.chains:  # also where the configuration names the topic
             parts.declined.policy(self._peer.member, name)
 
-    def _left_out(self, batch: Batch) -> dict[int, Refusal]:
+    def _left_out(self, batch: Batch) -> dict[int, LinkRefusal]:
         beyond_share = self._parts.store._lanes_beyond_share  # noqa: SLF001  no user needs it
         refused = beyond_share(*batch.provenance) if batch.provenance else set()
-        left_out = dict[int, Refusal]()
+        left_out = dict[int, LinkRefusal]()
         for row, (header, topic) in enumerate(zip(batch.headers, batch.parents, strict=True)):
             # A header alone could withhold its payload for good, or name a private message's.
             if not is_whole(batch, row):
                 detail = "they came without their payloads"
-                left_out[row] = Refusal(topic, header.timestamp, Cause.OTHER, detail=detail)
+                left_out[row] = LinkRefusal(
+                    topic, header.timestamp, RefusalCause.OTHER, detail=detail
+                )
             elif header.namespace_id in refused:
                 detail = "that member has used up its part of store.lanes_max"
-                left_out[row] = Refusal(topic, header.timestamp, Cause.FULL, True, detail)
+                left_out[row] = LinkRefusal(
+                    topic, header.timestamp, RefusalCause.FULL, True, detail
+                )
         return left_out
 
     def _commit(self, batch: Batch) -> Commit:
@@ -83,14 +87,14 @@ class PartnerReceiver(Receiver):
         self._peer.charge(failed * Price.SIGNATURE)
         return commit
 
-    def _refused(self, refusals: Sequence[Refusal], names: Mapping[NamespaceId, str]) -> None:
+    def _refused(self, refusals: Sequence[LinkRefusal], names: Mapping[NamespaceId, str]) -> None:
         super()._refused(refusals, names)
         for each in {(x.cause, x.again): x for x in refusals if self._is_news(x)}.values():
             name = names.get(each.topic) or self._parts.names.name_of(each.topic)
             self._parts.declined.message(self._peer.member, name, each)
 
-    def _is_news(self, refusal: Refusal) -> bool:
-        if not refusal.certain or refusal.cause is not Cause.TOO_OLD:
+    def _is_news(self, refusal: LinkRefusal) -> bool:
+        if not refusal.certain or refusal.cause is not RefusalCause.TOO_OLD:
             return refusal.certain
         # Each comparison offers again what has expired here, long after its lane was forgotten.
         table, member = self._parts.resolved.book.table, Source(self._peer.member, is_member=True)
@@ -112,7 +116,7 @@ class PartnerReceiver(Receiver):
         is_open = row is not None and timestamp >= row.floor_ms
         return is_open and not self._parts.store.is_whole(content_id, 0)
 
-    def _wants(self, entry: Entry, now_ms: int) -> bool | Refusal:
+    def _wants(self, entry: Entry, now_ms: int) -> bool | LinkRefusal:
         parts, store = self._parts, self._parts.store
         if not self._shared.allows(parts.names.name_of(entry.parent)):
             return True  # as for a topic that is new here; the name comes with the message
@@ -121,7 +125,7 @@ class PartnerReceiver(Receiver):
             lacks_payload = content_id in wanted.unfetched or wanted.lists((content_id, False))
             if topic != entry.parent or lacks_payload:
                 return True
-            refusal = Refusal(topic, entry.timestamp, Cause.PAYLOAD, certain=False)
+            refusal = LinkRefusal(topic, entry.timestamp, RefusalCause.PAYLOAD, certain=False)
             return self._is_bare(entry.timestamp, content_id) and refusal
         head = store.head(entry.lane)
         return (head.latest_seq > 0 and head.parent != entry.parent) or self._lacks(entry, now_ms)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.declined import CAUSES, Cause, Refusal
+from luxrelay._cluster.link.declined import CAUSES, LinkRefusal, RefusalCause
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.routes import StatedRoutes
@@ -109,9 +109,9 @@ class Receiver:
             case Kind.OFFER, _:
                 now_ms = self._parts.clock_ms()
                 answers = [self._wants(Entry.decode(each), now_ms) for each in fields]
-                self._refused([each for each in answers if isinstance(each, Refusal)], {})
+                self._refused([each for each in answers if isinstance(each, LinkRefusal)], {})
                 declined = Disposition.DECLINED * self.has_marks
-                return bytes([declined if isinstance(x, Refusal) else x for x in answers])
+                return bytes([declined if isinstance(x, LinkRefusal) else x for x in answers])
             case Kind.COMPARED, []:
                 self.lacking, self._declined = self._declined, 0
             case Kind.LOSSES, _ if self._linked:
@@ -223,27 +223,32 @@ class Receiver:
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
 
-    def _left_out(self, batch: Batch) -> dict[int, Refusal]:  # noqa: ARG002  for partners
+    def _left_out(self, batch: Batch) -> dict[int, LinkRefusal]:  # noqa: ARG002  for partners
         """Return the rows that are not even validated."""
         return {}
 
-    def _fates_of(self, refusals: Mapping[int, Refusal], rows: Sequence[int | None]) -> list[int]:
+    def _fates_of(
+        self, refusals: Mapping[int, LinkRefusal], rows: Sequence[int | None]
+    ) -> list[int]:
         declined = Disposition.DECLINED * self.has_marks
         fates = {row: Disposition.AGAIN if x.again else declined for row, x in refusals.items()}
         return [0 if row is None else fates.get(row, 0) for row in rows]
 
-    def _refusals(self, commit: Commit) -> Iterator[tuple[int, Refusal]]:
+    def _refusals(self, commit: Commit) -> Iterator[tuple[int, LinkRefusal]]:
         batch, store = commit.batch, self._parts.store
         if commit.stored is batch and not store.config.bounds_blobs():
             return
         for row, verdict in enumerate(commit.verdicts):
             header, topic = batch.headers[row], batch.parents[row]
-            if cause := CAUSES.get(verdict.code, Cause.OTHER):
+            if cause := CAUSES.get(verdict.code, RefusalCause.OTHER):
                 again = self._may_come_again(header, topic, verdict)
-                had = cause is Cause.TOO_OLD and self._may_have_had(Entry.of(topic, header))
-                yield row, Refusal(topic, header.timestamp, cause, again, verdict.reason, not had)
+                had = cause is RefusalCause.TOO_OLD and self._may_have_had(Entry.of(topic, header))
+                yield (
+                    row,
+                    LinkRefusal(topic, header.timestamp, cause, again, verdict.reason, not had),
+                )
             elif verdict.accepted and store.config.bounds_blobs() and self._is_stripped(batch, row):
-                yield row, Refusal(topic, header.timestamp, Cause.PAYLOAD)
+                yield row, LinkRefusal(topic, header.timestamp, RefusalCause.PAYLOAD)
 
     def _is_stripped(self, batch: Batch, row: int) -> bool:
         """Return whether the store has kept a header without a payload that came with it."""
@@ -255,7 +260,7 @@ class Receiver:
         head = self._parts.store.head(entry.lane)
         return head.parent == entry.parent and entry.seq <= head.contiguous_seq
 
-    def _refused(self, refusals: Sequence[Refusal], names: Mapping[NamespaceId, str]) -> None:
+    def _refused(self, refusals: Sequence[LinkRefusal], names: Mapping[NamespaceId, str]) -> None:
         """Act on refusals before the peer gets its answer; ``names`` came with the messages."""
 
     def _commit(self, batch: Batch) -> Commit:
@@ -305,10 +310,10 @@ class Receiver:
         """Return those keys of stored messages that the peer need not offer."""
         return keys
 
-    def _wants(self, entry: Entry, now_ms: int) -> bool | Refusal:
+    def _wants(self, entry: Entry, now_ms: int) -> bool | LinkRefusal:
         return not self._parts.store.has(entry.content_id) and self._lacks(entry, now_ms)
 
-    def _lacks(self, entry: Entry, now_ms: int) -> bool | Refusal:
+    def _lacks(self, entry: Entry, now_ms: int) -> bool | LinkRefusal:
         """Return whether a message that is not stored is needed, or why it would be refused."""
         parts, store = self._parts, self._parts.store
         if store.keeps_loser(entry.content_id, now_ms):
@@ -323,7 +328,7 @@ class Receiver:
             return True  # its time to live and its quota follow from the name, which comes with it
         if entry.timestamp + store.config.ttl_ms_of(entry.parent) <= now_ms:
             certain = not self._may_have_had(entry)
-            return Refusal(entry.parent, entry.timestamp, Cause.TOO_OLD, certain=certain)
+            return LinkRefusal(entry.parent, entry.timestamp, RefusalCause.TOO_OLD, certain=certain)
         head = store.head(entry.lane)
         # One that is newer than all that was deleted is of a lane that has begun again.
         if entry.seq > head.floor or entry.timestamp > (head.floor_ms or head.newest_ms):
@@ -331,7 +336,7 @@ class Receiver:
         if entry.timestamp <= head.floor_ms and inside(head.erased, entry.seq):
             return False
         # What was evicted here would only evict something else.
-        no_room = Refusal(entry.parent, entry.timestamp, Cause.FULL, certain=False)
+        no_room = LinkRefusal(entry.parent, entry.timestamp, RefusalCause.FULL, certain=False)
         return store.keeps_older(entry.lane, entry.parent) or no_room
 
 

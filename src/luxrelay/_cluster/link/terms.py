@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import islice, product, starmap
 from typing import Final
 
-from luxrelay._cluster.link.declined import Cause
+from luxrelay._cluster.link.declined import RefusalCause
 from luxrelay._cluster.link.selection import Selection
 from luxrelay._parsing.text import clean, parse_json
 from luxrelay.bus._patterns import TopicPattern, is_name
@@ -38,7 +38,7 @@ class Terms:
     settings: Settings = field(default_factory=dict)
     topics: Mapping[str, Settings] = field(default_factory=dict)
     """By sample."""
-    refused: Mapping[Cause, str] = field(default_factory=dict)
+    refused: Mapping[RefusalCause, str] = field(default_factory=dict)
     """Why it does not take messages of the partner's firm, each cause with a topic."""
 
     def encode(self) -> bytes:
@@ -52,11 +52,15 @@ class Terms:
             match parse_json(frame):
                 case {"settings": dict(settings), "topics": dict(topics), "refused": dict(refused)}:
                     samples = islice(topics.items(), 2 * SAMPLES_MAX)
-                    known = {each.value: each for each in Cause}
+                    known = {each.value: each for each in RefusalCause}
                     return cls(
                         settings,
                         {k: v for k, v in samples if is_name(k) and isinstance(v, dict)},
-                        {known.get(k, Cause.OTHER): v for k, v in refused.items() if is_name(v)},
+                        {
+                            known.get(k, RefusalCause.OTHER): v
+                            for k, v in refused.items()
+                            if is_name(v)
+                        },
                     )
         raise FrameError("the frame is malformed", where="terms of a partner")
 
@@ -105,7 +109,7 @@ class OwnTerms:
         crossing: Sequence[str],
         selection: Selection,
         theirs: Terms,
-        refused: Mapping[Cause, str],
+        refused: Mapping[RefusalCause, str],
     ) -> Terms:
         """Return what concerns the topics that a partner has selected, and may read."""
         common = _common(crossing, selection.patterns)

@@ -7,10 +7,11 @@ possible loss follows every wipe there, even if each message had a second copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from luxrelay._model.events import Missed
+from luxrelay._observers import Observers
 from luxrelay._relay.resolved.outlook import STALE_MS, marked_ms, possible_losses
 from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, Topics
@@ -43,8 +44,8 @@ class LossNotices:
         self._moved: dict[Source, tuple[int, int]] = {}
         """The time of each member, and since when it has stood there."""
         self._members: dict[str, _Announced] = {}
-        self.listeners: set[Callable[[], None]] = set()
-        """Called when `missed` may have news."""
+        self.changed: Observers[()] = Observers()
+        """Notified when `missed` may have news."""
         self.look(starting=True)
 
     async def keep(self) -> None:
@@ -70,8 +71,8 @@ class LossNotices:
                 at_ms = old.by_topic.get(span.topics.id, {}).get(span, at_ms)
                 by_topic.setdefault(span.topics.id, {})[span] = at_ms
             self._members[source.name] = _Announced(now_ms, recorded, by_topic)
-        for listener in list(self.listeners) if self._members != before else ():
-            listener()
+        if self._members != before:
+            self.changed.notify()
 
     def _silences(self, member: Source, now_ms: int) -> Iterator[LostSpan]:
         """Yield a span of each time to live that a member has been silent for."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, takewhile
@@ -277,13 +278,9 @@ class SubscriptionDriver:
     async def run(self) -> None:
         """Read and send whatever is due, then sleep until there is more; for ever."""
         losses = self._shared.losses
-        listeners = losses.listeners if losses else set()
-        listeners.add(self._note_losses)
-        try:
+        with losses.changed.subscribed(self._note_losses) if losses else nullcontext():
             self._note_losses()
             await self._run()
-        finally:
-            listeners.discard(self._note_losses)
 
     def _note_losses(self) -> None:
         if self._shared.losses and self._sink.takes_missed:

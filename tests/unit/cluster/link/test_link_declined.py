@@ -6,9 +6,9 @@ from luxrelay._cluster.link.declined import (
     FINAL_REPORTED_S,
     MEMBER_TOPICS_MAX,
     REPORTED_S,
-    Cause,
     Declined,
-    Refusal,
+    LinkRefusal,
+    RefusalCause,
 )
 from luxrelay.bus import topic_namespace
 
@@ -24,7 +24,9 @@ def test_a_lacking_policy_is_reported_until_the_operator_gives_it():
     declined = Declined(policies)
     declined.policy("carrier", "/freight/\x1b[2J")
     declined.message(
-        "carrier", "/freight/\x1b[2J", Refusal(b"", 0, Cause.POLICY, True, "unknown policy")
+        "carrier",
+        "/freight/\x1b[2J",
+        LinkRefusal(b"", 0, RefusalCause.POLICY, True, "unknown policy"),
     )
     for number in range(10 * MEMBER_TOPICS_MAX):
         declined.policy("liar", f"/freight/{number}")
@@ -42,7 +44,9 @@ def test_a_lacking_policy_is_reported_until_the_operator_gives_it():
 def test_a_refusal_is_reported_while_it_is_repeated():
     now = [0.0]
     declined = Declined(SimpleNamespace(chains={}), lambda: now[0])
-    declined.message("carrier", "/freight/own", Refusal(b"", 0, Cause.POLICY, True, "not a writer"))
+    declined.message(
+        "carrier", "/freight/own", LinkRefusal(b"", 0, RefusalCause.POLICY, True, "not a writer")
+    )
 
     (text,) = texts(declined)
     assert "carrier has messages of /freight/own that this relay does not admit: not a" in text
@@ -53,11 +57,13 @@ def test_a_refusal_is_reported_while_it_is_repeated():
 def test_a_refusal_that_is_not_repeated_outlasts_later_ones():
     now = [0.0]
     declined = Declined(SimpleNamespace(chains={}), lambda: now[0])
-    declined.message("carrier", "/freight/lost", Refusal(b"", 0, Cause.FULL))
-    declined.message("carrier", "/freight/queue", Refusal(b"", 0, Cause.FULL, again=True))
+    declined.message("carrier", "/freight/lost", LinkRefusal(b"", 0, RefusalCause.FULL))
+    declined.message(
+        "carrier", "/freight/queue", LinkRefusal(b"", 0, RefusalCause.FULL, again=True)
+    )
 
     now[0] = REPORTED_S
-    assert declined.causes("carrier") == {Cause.FULL: "/freight/lost"}
+    assert declined.causes("carrier") == {RefusalCause.FULL: "/freight/lost"}
     assert not declined.causes("shipper")
     now[0] = FINAL_REPORTED_S
     assert not texts(declined)

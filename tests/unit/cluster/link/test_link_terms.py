@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from luxrelay._cluster.link.declined import ADVICE, Cause
+from luxrelay._cluster.link.declined import ADVICE, RefusalCause
 from luxrelay._cluster.link.selection import Selection
 from luxrelay._cluster.link.terms import SAMPLES_MAX, OwnTerms, Terms
 from luxrelay.bus._patterns import TopicPattern
@@ -53,7 +53,7 @@ def test_a_queue_may_keep_its_jobs_for_longer(jobs_ms, differs):
 
 def test_a_partner_learns_nothing_of_topics_that_it_may_not_read():
     own, asked = firm({"/payroll/**": 1}, signing="bound"), Terms(topics={"/payroll/1": {}})
-    refused = {Cause.FULL: "/payroll/1"}
+    refused = {RefusalCause.FULL: "/payroll/1"}
     assert b"payroll" not in own.told(SHARED, WANTS_ALL, asked, refused).encode()
     assert own.told(SHARED, Selection(patterns=("/customs/**",)), asked, refused) == Terms()
 
@@ -66,8 +66,8 @@ def test_what_a_partner_says_is_bounded_and_stays_text():
     (text,) = ours.differences(theirs)
     assert text.isprintable()
     assert len(text) < 200
-    assert (len(ours.topics), theirs.refused) == (2 * SAMPLES_MAX, {Cause.OTHER: "/a"})
-    assert ADVICE.keys() == set(Cause)
+    assert (len(ours.topics), theirs.refused) == (2 * SAMPLES_MAX, {RefusalCause.OTHER: "/a"})
+    assert ADVICE.keys() == set(RefusalCause)
 
 
 @pytest.mark.parametrize("frame", [b"\xff", b"[]", b'{"settings":{},"topics":[],"refused":{}}'])

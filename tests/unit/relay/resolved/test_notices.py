@@ -35,7 +35,7 @@ class Relay:
             config=self.config, _route_of={b"own": (), b"theirs": ("shipper",)}.get
         )
         self.outlook = PartnerOutlook(resolved, store)
-        self.notices.listeners.add(lambda: self.woken.append(self.now_ms))
+        self.notices.changed.subscribe(lambda: self.woken.append(self.now_ms))
 
     def lose(self, name, topics=ORDERS, reason=LossReason.DELETED, *, is_member=True):
         self.now_ms += 1
