@@ -11,7 +11,7 @@ from mock_partner import NETWORK, MockPartner, protocols
 
 from luxrelay._cluster.erasure.streams import ERASURES
 from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.terms import Terms
+from luxrelay._cluster.link.terms import StatedTerms
 from luxrelay._cluster.link.terms_exchange import TERMS
 from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._cluster.peer_fitness import FITNESS
@@ -87,7 +87,7 @@ def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[s
     lanes = sorted({each.header.namespace_id.hex() for each in targets})
     yield HELLO, [mock.hello()]
     yield POLICIES, [mock.policy_question()]
-    yield TERMS, [Terms(topics={each: {} for each in mock.guesses}).encode()]
+    yield TERMS, [StatedTerms(topics={each: {} for each in mock.guesses}).encode()]
     yield FITNESS, [b'{"retention":true}']
     yield REVOCATIONS, [b'"next"']
     yield ERASURES, [json.dumps({"lanes": lanes}).encode()]

@@ -1,4 +1,4 @@
-"""`Terms`: the settings and refusals that partners tell each other; no I/O.
+"""`StatedTerms`: the settings and refusals that partners tell each other; no I/O.
 
 Two firms may describe the same topics by different patterns, so rules cannot be compared one by
 one. Each relay instead gives its values for *samples*: a name or pattern for each of its own rules,
@@ -32,7 +32,7 @@ Settings = Mapping[str, object]
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class StatedTerms:
     """What one relay tells one partner."""
 
     settings: Settings = field(default_factory=dict)
@@ -46,7 +46,7 @@ class Terms:
         return json.dumps(asdict(self), ensure_ascii=False).encode()
 
     @classmethod
-    def decode(cls, frame: bytes) -> Terms:
+    def decode(cls, frame: bytes) -> StatedTerms:
         """Parse a frame; raises only `FrameError`."""
         with suppress(ValueError):
             match parse_json(frame):
@@ -64,7 +64,7 @@ class Terms:
                     )
         raise FrameError("the frame is malformed", where="terms of a partner")
 
-    def differences(self, theirs: Terms) -> list[str]:
+    def differences(self, theirs: StatedTerms) -> list[str]:
         """Return each setting that a partner has otherwise, once."""
         found = dict(_differing(self.settings, theirs.settings, ""))
         for sample, own in self.topics.items():
@@ -108,15 +108,15 @@ class OwnTerms:
         self,
         crossing: Sequence[str],
         selection: Selection,
-        theirs: Terms,
+        theirs: StatedTerms,
         refused: Mapping[RefusalCause, str],
-    ) -> Terms:
+    ) -> StatedTerms:
         """Return what concerns the topics that a partner has selected, and may read."""
         common = _common(crossing, selection.patterns)
         candidates = [*common, *_common(common, self.patterns), *self.names]
         own = islice(filter(selection.matches, dict.fromkeys(candidates)), SAMPLES_MAX)
         samples = dict.fromkeys([*own, *filter(selection.matches, theirs.topics)])
-        return Terms(
+        return StatedTerms(
             self.settings if samples else {},
             {each: self.of_topic(each) for each in islice(samples, 2 * SAMPLES_MAX)},
             {cause: name for cause, name in refused.items() if selection.matches(name)},

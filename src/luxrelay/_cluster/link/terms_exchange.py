@@ -1,4 +1,4 @@
-"""`TermsExchange`: sends each partner this relay's `Terms` when they change, and reports theirs.
+"""`TermsExchange`: sends each partner this relay's terms when they change, and reports theirs.
 
 What a partner says only causes warnings. A relay before 0.6.0 declines the protocol.
 """
@@ -16,7 +16,7 @@ from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.selection import Selection
 from luxrelay._cluster.link.table import LinkTable
-from luxrelay._cluster.link.terms import BYTES_MAX, OwnTerms, Terms
+from luxrelay._cluster.link.terms import BYTES_MAX, OwnTerms, StatedTerms
 from luxrelay._limits.cost import Price, price_of_bytes
 from luxrelay._parsing.text import clean
 from luxrelay._relay.fitness.assessment import Problem
@@ -29,7 +29,7 @@ from luxrelay.net.streams import FrameDecoder, RelayStream, encode_frame
 TERMS: Final = "/lux/relay/terms/1.0.0"
 _LOOK_S: Final = 1.0
 _SEND_S: Final = 120.0
-_UNHEARD: Final = Terms()
+_UNHEARD: Final = StatedTerms()
 _AGREE: Final = (
     "agree on one value: a firm that keeps less, or verifies otherwise, misses the other's messages"
 )
@@ -43,7 +43,7 @@ class TermsExchange:
     ) -> None:
         self._parts, self._host, self._table, self._own = parts, host, table, own
         self._inbound = InboundStreams()
-        self._heard: dict[PeerId, Terms] = {}
+        self._heard: dict[PeerId, StatedTerms] = {}
         self._problems: dict[PeerId, list[Problem]] = {}
         if parts.membership.closed:
             host.handle(TERMS, self._hear, partners=True)
@@ -94,14 +94,16 @@ class TermsExchange:
                 await partner.pace(Price.READ + price_of_bytes(len(data)))
                 decoder.feed(data)
                 while frames := decoder.take(1):
-                    terms = partner.measured(partial(Terms.decode, frames[0]))
+                    terms = partner.measured(partial(StatedTerms.decode, frames[0]))
                     self._heard[partner.id] = terms
                     await trio.sleep(_LOOK_S / 2)
         if self._heard.get(partner.id) is terms:  # or its next stream has replaced them
             del self._heard[partner.id]
 
 
-def _warnings(member: str, selection: Selection, ours: Terms, theirs: Terms) -> Iterator[Problem]:
+def _warnings(
+    member: str, selection: Selection, ours: StatedTerms, theirs: StatedTerms
+) -> Iterator[Problem]:
     if differences := ours.differences(theirs):
         text = f"the member {member} has other settings: {'; '.join(differences)}"
         yield Problem("member-settings", text, _AGREE, failing=False)

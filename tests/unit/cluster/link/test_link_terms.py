@@ -6,7 +6,7 @@ import pytest
 
 from luxrelay._cluster.link.declined import ADVICE, RefusalCause
 from luxrelay._cluster.link.selection import Selection
-from luxrelay._cluster.link.terms import SAMPLES_MAX, OwnTerms, Terms
+from luxrelay._cluster.link.terms import SAMPLES_MAX, OwnTerms, StatedTerms
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import FrameError
 
@@ -25,10 +25,10 @@ def firm(ttls=(), **settings):
 
 def differences(*firms):
     """Return what each of two firms reports once neither has more to say."""
-    said, before = [Terms(), Terms()], None
+    said, before = [StatedTerms(), StatedTerms()], None
     for _ in range(3):
         told = (x.told(SHARED, WANTS_ALL, y, {}) for x, y in zip(firms, said[::-1], strict=True))
-        before, said = said, [Terms.decode(each.encode()) for each in told]
+        before, said = said, [StatedTerms.decode(each.encode()) for each in told]
     assert said == before
     return said[0].differences(said[1]), said[1].differences(said[0])
 
@@ -52,16 +52,16 @@ def test_a_queue_may_keep_its_jobs_for_longer(jobs_ms, differs):
 
 
 def test_a_partner_learns_nothing_of_topics_that_it_may_not_read():
-    own, asked = firm({"/payroll/**": 1}, signing="bound"), Terms(topics={"/payroll/1": {}})
+    own, asked = firm({"/payroll/**": 1}, signing="bound"), StatedTerms(topics={"/payroll/1": {}})
     refused = {RefusalCause.FULL: "/payroll/1"}
     assert b"payroll" not in own.told(SHARED, WANTS_ALL, asked, refused).encode()
-    assert own.told(SHARED, Selection(patterns=("/customs/**",)), asked, refused) == Terms()
+    assert own.told(SHARED, Selection(patterns=("/customs/**",)), asked, refused) == StatedTerms()
 
 
 def test_what_a_partner_says_is_bounded_and_stays_text():
     topics = {f"/freight/{number}": {"ttl_ms": []} for number in range(5 * SAMPLES_MAX)}
     said = {"settings": {"signing": "\x1b[2J" * 999}, "topics": topics, "refused": {"new": "/a"}}
-    theirs = Terms.decode(json.dumps(said).encode())
+    theirs = StatedTerms.decode(json.dumps(said).encode())
     ours = firm(signing="bound").told(SHARED, WANTS_ALL, theirs, {})
     (text,) = ours.differences(theirs)
     assert text.isprintable()
@@ -73,4 +73,4 @@ def test_what_a_partner_says_is_bounded_and_stays_text():
 @pytest.mark.parametrize("frame", [b"\xff", b"[]", b'{"settings":{},"topics":[],"refused":{}}'])
 def test_a_malformed_frame_is_an_error(frame):
     with pytest.raises(FrameError):
-        Terms.decode(frame)
+        StatedTerms.decode(frame)
