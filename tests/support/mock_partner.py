@@ -33,7 +33,7 @@ from luxrelay._cluster.revocations import REVOCATIONS
 from luxrelay._model.fitness import Service
 from luxrelay._relay.groups import exchange as groups
 from luxrelay._relay.resolved.codec import encode_position
-from luxrelay._relay.resolved.values import MarkCursor, MarkPosition, Source
+from luxrelay._relay.resolved.values import MarkCursor, MarkPosition, MarkSource
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
@@ -238,7 +238,9 @@ class MockPartner:
             answer = bytes([Kind.ROUTES, *[Kind.MARK] * (self.marks is not None)])
         elif kind is Kind.MARK:
             self.marks += fields
-            answer = encode_position(MarkPosition(MarkCursor(), {Source("any", is_member=True): 1}))
+            answer = encode_position(
+                MarkPosition(MarkCursor(), {MarkSource("any", is_member=True): 1})
+            )
         elif kind is Kind.OFFER:
             answer = b"\x01" * len(fields)
         elif kind is Kind.COMPARE:

@@ -12,7 +12,11 @@ from luxrelay.cli._cluster_changes import add_authority_key, add_folder, print_l
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.output import print_json
 from luxrelay.node._deployment import certificates
-from luxrelay.node._deployment.certificates import AUTHORITY_KEY_FILE, OLD_KEY_FILE, Holder
+from luxrelay.node._deployment.certificates import (
+    AUTHORITY_KEY_FILE,
+    OLD_KEY_FILE,
+    CertificateHolder,
+)
 from luxrelay.node._deployment.folder import ClusterMember, members_of, runs_in_containers
 from luxrelay.node._deployment.plan import AUTHORITY_FILE
 
@@ -44,7 +48,9 @@ def register(actions: SubParsers) -> None:
 
 def spark_options(folder: Path, sync_addresses: Sequence[str], *, tls: bool) -> dict[str, str]:
     """Return the options with which Spark reads a cluster."""
-    spark = Holder.spark(folder.absolute())  # Spark's tasks have other working directories
+    spark = CertificateHolder.spark(
+        folder.absolute()
+    )  # Spark's tasks have other working directories
     files = {"tlsCa": spark.authorities, "tlsCertificate": spark.certificate, "tlsKey": spark.key}
     return {"relays": ",".join(sync_addresses)} | {k: str(v) for k, v in files.items() if tls}
 
@@ -62,13 +68,16 @@ def spark_lines(options: dict[str, str]) -> list[str]:
     ]
 
 
-def _holders(folder: Path, members: Sequence[ClusterMember]) -> list[Holder]:
-    return [*(Holder.relay(each.place, each.path.parent) for each in members), Holder.spark(folder)]
+def _holders(folder: Path, members: Sequence[ClusterMember]) -> list[CertificateHolder]:
+    return [
+        *(CertificateHolder.relay(each.place, each.path.parent) for each in members),
+        CertificateHolder.spark(folder),
+    ]
 
 
 def _renew(arguments: argparse.Namespace) -> int:
     folder: Path = arguments.dir
-    members, had_spark = members_of(folder), Holder.spark(folder).certificate.exists()
+    members, had_spark = members_of(folder), CertificateHolder.spark(folder).certificate.exists()
     holders, key = _holders(folder, members), arguments.ca_key or folder / AUTHORITY_KEY_FILE
     with writing(folder):
         done = certificates.renew(
@@ -96,7 +105,10 @@ def _renew(arguments: argparse.Namespace) -> int:
 
 
 def _left_to_do(member: ClusterMember, *, new_keys: bool) -> list[str]:
-    limits, written = member.config.sync_limits, Holder.relay(member.place, member.path.parent)
+    limits, written = (
+        member.config.sync_limits,
+        CertificateHolder.relay(member.place, member.path.parent),
+    )
     named = {Path(x) for x in (limits.tls_certificate, member.config.gateway.tls_certificate) if x}
     notes = [
         f"{member.name} uses {path}, which this command does not write."

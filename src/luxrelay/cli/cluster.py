@@ -28,7 +28,7 @@ from luxrelay.errors import ConfigError, UsageError
 from luxrelay.keyfile import create_key_file, read_key_file, read_or_create
 from luxrelay.node._config.retention import bounds_text
 from luxrelay.node._deployment.authority import CERTIFICATE_DAYS
-from luxrelay.node._deployment.certificates import Holder, create
+from luxrelay.node._deployment.certificates import CertificateHolder, create
 from luxrelay.node._deployment.compose import compose_deployment, compose_relays
 from luxrelay.node._deployment.containers import DATA_DIR, Deployment
 from luxrelay.node._deployment.folder import grown_file
@@ -333,8 +333,8 @@ def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, s
     for keys in () if plan.in_containers else others:  # containers mount the first relay's
         write_whole(keys / TOKENS_FILE, (first / TOKENS_FILE).read_bytes())
     if plan.tls:
-        holders = [Holder.relay(each, out / each.name) for each in plan.relays]
-        create(out, [*holders, Holder.spark(out)], datetime.now(UTC))
+        holders = [CertificateHolder.relay(each, out / each.name) for each in plan.relays]
+        create(out, [*holders, CertificateHolder.spark(out)], datetime.now(UTC))
     for relay in plan.relays:
         path = out / relay.name / CONFIG_FILE
         text = plan.configuration(relay, peer_ids)

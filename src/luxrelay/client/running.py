@@ -24,7 +24,7 @@ import anyio
 import anyio.lowlevel
 
 from luxrelay.client._arguments import expect, optional_timeout
-from luxrelay.client._core.activity import LOG, Activity, Outage, Receiving, Signal, not_open
+from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving, Signal, not_open
 from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, read_status, status_of
 from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.multiplexed_relay import SocketUse
@@ -137,7 +137,7 @@ class AsyncForm(ABC):
         return await read_status(self._core, self._readers(), timeout_s)
 
     def _closed_status(self) -> ClientStatus:
-        return status_of(Outage(self._changed_ms, "it is not open"))
+        return status_of(Disconnection(self._changed_ms, "it is not open"))
 
     def _readers(self) -> Iterable[Activity]:
         return [each for each in self._core.readers if not each.closed]

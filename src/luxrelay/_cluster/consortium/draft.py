@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from luxrelay._cluster.consortium.branches import RosterBranches
-from luxrelay._cluster.consortium.extension import STAMPS_MAX, RosterExtension, TopicLimit
+from luxrelay._cluster.consortium.extension import STAMPS_MAX, RosterExtension, RosterLimit
 from luxrelay._cluster.consortium.roster import (
     ADDRESSES_MAX,
     SHARED_MAX,
@@ -68,7 +68,7 @@ class RosterDraft:
     def _extension(self, stamps: tuple[int, ...]) -> RosterExtension:
         before, stamp = self.before, stamps[-1]
         earlier = [each.extension for each in before.versions]
-        removed, limits = dict[str, int](), dict[str, TopicLimit]()
+        removed, limits = dict[str, int](), dict[str, RosterLimit]()
         for name, old in (x for each in earlier for x in each.removed.items()):
             # A restriction that two branches have made gets a stamp that neither of them follows.
             removed[name] = old if removed.get(name, old) == old else stamp
@@ -79,7 +79,7 @@ class RosterDraft:
             olds = {each.limits[pattern].stamp for each in earlier if pattern in each.limits}
             is_same = len(olds) == 1 and before.limits.get(pattern) == to
             # A later member of the same name does not inherit a removed one's place in a limit.
-            limits[pattern] = TopicLimit(to & set(self.members), olds.pop() if is_same else stamp)
+            limits[pattern] = RosterLimit(to & set(self.members), olds.pop() if is_same else stamp)
         narrowed = {each.narrowed for each in earlier}
         narrows = len(narrowed) > 1 or uncovered(before.share, self.share)
         return RosterExtension(

@@ -25,7 +25,7 @@ STAMPS_MAX: Final = 512
 _PART_CHARS: Final = NAME_BYTES_MAX - len(PREFIX)
 
 
-class TopicLimit(NamedTuple):
+class RosterLimit(NamedTuple):
     """The members that may have the topics of a pattern, and the version that has set them."""
 
     to: frozenset[str]
@@ -40,7 +40,7 @@ class RosterExtension:
     """Ascending, up to this version's own. The first also stands for all below it."""
     share: tuple[str, ...] = ()
     """The shared patterns that relays of 0.5.0 do not see."""
-    limits: Mapping[str, TopicLimit] = field(default_factory=dict)
+    limits: Mapping[str, RosterLimit] = field(default_factory=dict)
     removed: Mapping[str, int] = field(default_factory=dict)
     """The latest removals, by a member's name or a peer id."""
     narrowed: int = 0
@@ -82,7 +82,7 @@ class RosterExtension:
             stamps=tuple(accumulate(steps)),
             share=tuple(fields.get("share", ())),
             limits={
-                pattern: TopicLimit(frozenset(to.split(",")) - {""}, int(stamp, 16))
+                pattern: RosterLimit(frozenset(to.split(",")) - {""}, int(stamp, 16))
                 for pattern, to, stamp in limits
             },
             removed={name: int(stamp, 16) for name, stamp in removed},

@@ -22,7 +22,7 @@ from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay._relay.resolved.outlook import marked_ms
-from luxrelay._relay.resolved.values import Source, Topics
+from luxrelay._relay.resolved.values import MarkSource, TopicScope
 from luxrelay.bus import Code, ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
@@ -97,8 +97,11 @@ class PartnerReceiver(Receiver):
         if not refusal.certain or refusal.cause is not RefusalCause.TOO_OLD:
             return refusal.certain
         # Each comparison offers again what has expired here, long after its lane was forgotten.
-        table, member = self._parts.resolved.book.table, Source(self._peer.member, is_member=True)
-        return refusal.timestamp >= marked_ms(table, member, Topics(refusal.topic))
+        table, member = (
+            self._parts.resolved.book.table,
+            MarkSource(self._peer.member, is_member=True),
+        )
+        return refusal.timestamp >= marked_ms(table, member, TopicScope(refusal.topic))
 
     def _held(self, keys: list[bytes]) -> list[bytes]:
         # A partner has no blob stream, so it sends a payload only with a message that seems absent.
@@ -112,7 +115,9 @@ class PartnerReceiver(Receiver):
         """Return whether the member's marks must not pass a stored header without a loss."""
         if not (self.has_marks and self._parts.store.config.bounds_blobs()):
             return False
-        row = self._parts.resolved.book.table.rows.get(Source(self._peer.member, is_member=True))
+        row = self._parts.resolved.book.table.rows.get(
+            MarkSource(self._peer.member, is_member=True)
+        )
         is_open = row is not None and timestamp >= row.floor_ms
         return is_open and not self._parts.store.is_whole(content_id, 0)
 

@@ -13,9 +13,9 @@ from luxrelay._relay.resolved.values import (
     ANY,
     LossReason,
     LostSpan,
+    MarkSource,
     ResolvedTable,
-    Source,
-    Topics,
+    TopicScope,
     parsed,
 )
 
@@ -23,10 +23,10 @@ SILENCE_MIN_MS: Final = 30_000
 """A healthy link's marks take some seconds, which must be no loss for a short time to live."""
 
 
-class Question(NamedTuple):
+class PeriodQuery(NamedTuple):
     """A period of some topics."""
 
-    ttls_ms: Mapping[Topics, int]
+    ttls_ms: Mapping[TopicScope, int]
     """The topics, each with its longest time to live at this relay."""
     since_ms: int
     until_ms: int
@@ -34,7 +34,7 @@ class Question(NamedTuple):
     """None for all. The relay's own cluster always counts."""
 
 
-def resolve(table: ResolvedTable, question: Question) -> Resolution:
+def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
     """Return the answer, without what has expired since."""
     carried = [_carried_since(table, each) for each in question.ttls_ms]
     if not carried or None in carried:
@@ -43,7 +43,7 @@ def resolve(table: ResolvedTable, question: Question) -> Resolution:
     reason = "the period begins before this relay's records" * (question.since_ms < known_ms)
     if _is_unshared(table, question):
         reason = "the topic was not shared with that member then"
-    times, losses = dict[Source, int](), list[PossibleLoss]()
+    times, losses = dict[MarkSource, int](), list[PossibleLoss]()
     for source in sorted({*table.rows, *table.losses}):
         if not _is_named(source, question):
             continue
@@ -70,12 +70,12 @@ def resolve(table: ResolvedTable, question: Question) -> Resolution:
     )
 
 
-def _no_marks(source: Source) -> str:
+def _no_marks(source: MarkSource) -> str:
     cause = "a relay is of a release before 0.6.0, or those of a cluster do not all list each other"
     return f"{source.name} states no time: {cause}"
 
 
-def _carried_since(table: ResolvedTable, topics: Topics) -> int | None:
+def _carried_since(table: ResolvedTable, topics: TopicScope) -> int | None:
     """Return since when the relay has carried a topic, or its part of a pattern."""
     if topics.id and not topics.name:
         return table.carried.get(ANY, table.carried.get(topics))
@@ -88,28 +88,28 @@ def _carried_since(table: ResolvedTable, topics: Topics) -> int | None:
     return min(covering, default=max(found.values(), default=None))
 
 
-def _is_named(source: Source, question: Question) -> bool:
+def _is_named(source: MarkSource, question: PeriodQuery) -> bool:
     return not source.is_member or question.members is None or source.name in question.members
 
 
-def _asked_of(table: ResolvedTable, source: Source, question: Question) -> list[Topics]:
+def _asked_of(table: ResolvedTable, source: MarkSource, question: PeriodQuery) -> list[TopicScope]:
     """Return the topics that wait for a source's row."""
     history = table.shared.get(source)
     return [x for x in question.ttls_ms if history is None or crosses(history[-1], x)]
 
 
-def _is_unshared(table: ResolvedTable, question: Question) -> bool:
+def _is_unshared(table: ResolvedTable, question: PeriodQuery) -> bool:
     """Return whether the reader names members, of which none could have sent these topics."""
     named = [x for k, x in table.shared.items() if k.name in (question.members or ())]
     pairs, period = product(named, question.ttls_ms), (question.since_ms, question.until_ms)
     return bool(named) and not any(crossed(history, topics, *period) for history, topics in pairs)
 
 
-def _overlaps(span: LostSpan, question: Question) -> bool:
+def _overlaps(span: LostSpan, question: PeriodQuery) -> bool:
     return span.since_ms < question.until_ms and question.since_ms < span.until_ms
 
 
-def concerns(table: ResolvedTable, source: Source, span: LostSpan, topics: Topics) -> bool:
+def concerns(table: ResolvedTable, source: MarkSource, span: LostSpan, topics: TopicScope) -> bool:
     """Return whether a source's loss may be of some topics."""
     if not span.topics.overlaps(topics):
         return False
@@ -117,7 +117,9 @@ def concerns(table: ResolvedTable, source: Source, span: LostSpan, topics: Topic
     return history is None or crossed(history, topics, span.since_ms, span.until_ms)
 
 
-def _recorded(table: ResolvedTable, source: Source, question: Question) -> Iterator[LostSpan]:
+def _recorded(
+    table: ResolvedTable, source: MarkSource, question: PeriodQuery
+) -> Iterator[LostSpan]:
     for span in table.losses.get(source, ()):
         asked = question.ttls_ms if _overlaps(span, question) else ()
         if any(concerns(table, source, span, each) for each in asked):
@@ -126,7 +128,9 @@ def _recorded(table: ResolvedTable, source: Source, question: Question) -> Itera
     yield from merged(each for each in changed if _overlaps(each, question))
 
 
-def _silence(table: ResolvedTable, source: Source, topics: Topics, question: Question) -> LostSpan:
+def _silence(
+    table: ResolvedTable, source: MarkSource, topics: TopicScope, question: PeriodQuery
+) -> LostSpan:
     """Return the period after a row whose messages would be too old to store; mostly empty.
 
     It is not recorded: if the source returns, its marks say what was lost, which may be nothing.
@@ -135,7 +139,7 @@ def _silence(table: ResolvedTable, source: Source, topics: Topics, question: Que
     return LostSpan(topics, LossReason.SILENT, table.rows[source].at(topics), until_ms)
 
 
-def _unrecorded_until(source: Source, spans: Sequence[LostSpan], question: Question) -> int:
+def _unrecorded_until(source: MarkSource, spans: Sequence[LostSpan], question: PeriodQuery) -> int:
     """Return the end of the last time of which nothing is known, not even a loss; 0 for none."""
     # A period stays complete when somebody joins later, unless the reader asks for that member.
     named = source.is_member and question.members is not None
@@ -150,6 +154,6 @@ def _unrecorded_until(source: Source, spans: Sequence[LostSpan], question: Quest
     return max(ends, default=0)
 
 
-def _loss(source: Source, span: LostSpan) -> PossibleLoss:
+def _loss(source: MarkSource, span: LostSpan) -> PossibleLoss:
     topic = span.topics.name or span.topics.pattern or ANY.pattern
     return PossibleLoss(source.name, topic, span.since_ms, span.until_ms, span.reason.value)

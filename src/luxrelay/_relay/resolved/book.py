@@ -31,11 +31,11 @@ from luxrelay._relay.resolved.values import (
     Mark,
     MarkCursor,
     MarkPosition,
+    MarkSource,
     ResolvedTable,
     Sharing,
-    Source,
     SourceRow,
-    Topics,
+    TopicScope,
 )
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
@@ -47,13 +47,13 @@ _DAY_MS: Final = 24 * 3_600_000
 _AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
 """How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
 
-Holds = Mapping[Source, Sequence[tuple[Topics, int]]]
+Holds = Mapping[MarkSource, Sequence[tuple[TopicScope, int]]]
 
 
 class ResolvedBook:
     """Continues from a ``saved`` table, or begins the records at ``now_ms``."""
 
-    def __init__(self, own: Source, saved: ResolvedTable | None, now_ms: int) -> None:
+    def __init__(self, own: MarkSource, saved: ResolvedTable | None, now_ms: int) -> None:
         # Records that begin in the future were begun by a wrong clock, and would answer nothing.
         self._is_new = saved is None or saved.own != own or saved.since_ms > now_ms + _DAY_MS
         self.table = ResolvedTable(
@@ -77,7 +77,7 @@ class ResolvedBook:
         self._runs, self._run = runs, (now_ms, now_ms)
         self._since_ms, self._losses = self.table.since_ms, self.table.losses
         self._carried, self._shared = self.table.carried, self.table.shared
-        self._links: Mapping[str, Source] = {}
+        self._links: Mapping[str, MarkSource] = {}
         self._rows = {k: v for k, v in self.table.rows.items() if k != own}
         self._cursors = dict(self.table.cursors)
 
@@ -88,7 +88,9 @@ class ResolvedBook:
 
     # The configuration.
 
-    def follow(self, sources: Collection[Source], links: Mapping[str, Source], now_ms: int) -> None:
+    def follow(
+        self, sources: Collection[MarkSource], links: Mapping[str, MarkSource], now_ms: int
+    ) -> None:
         """Take the other sources, and the source of each relay that has a link to this one."""
         for gone in self._rows.keys() - sources:
             self.lose(gone, [LostSpan(ANY, LossReason.REMOVED, 0, now_ms + _AHEAD_MS)], now_ms)
@@ -102,7 +104,7 @@ class ResolvedBook:
             self._shared = {k: v for k, v in self._shared.items() if k not in stale}
 
     def share(
-        self, member: Source, ours: tuple[str, ...], closed: tuple[str, ...], now_ms: int
+        self, member: MarkSource, ours: tuple[str, ...], closed: tuple[str, ...], now_ms: int
     ) -> None:
         """Take what this firm exchanges with a member; call `follow` first."""
         if history := self._shared.get(member):
@@ -110,7 +112,7 @@ class ResolvedBook:
         else:
             self._shared = {**self._shared, member: (Sharing(ours, closed),)}
 
-    def _change_sharing(self, member: Source, new: Sharing, now_ms: int) -> None:
+    def _change_sharing(self, member: MarkSource, new: Sharing, now_ms: int) -> None:
         *earlier, last = self._shared[member]
         if new == last:
             return
@@ -125,20 +127,20 @@ class ResolvedBook:
             self._record(member, [LostSpan(ANY, LossReason.UNRECORDED, 0, second.until_ms)], now_ms)
         self._shared = {**self._shared, member: (*earlier, new)}
 
-    def carry(self, topics: Iterable[Topics], now_ms: int) -> None:
+    def carry(self, topics: Iterable[TopicScope], now_ms: int) -> None:
         """Take what the relay carries; the rows say nothing of a topic's time before that."""
         since_ms = now_ms if now_ms > self._since_ms else 0
         self._carried = {each: self._carried.get(each, since_ms) for each in topics}
 
     # Marks.
 
-    def position(self, sender: Source, relay: str) -> MarkPosition:
+    def position(self, sender: MarkSource, relay: str) -> MarkPosition:
         """Return what this relay has of another; a partner learns only its own row."""
         rows = (x for x in self._rows.items() if x[0] == sender or not sender.is_member)
         floors = {source: row.floor_ms for source, row in rows}
         return MarkPosition(self._cursors.get(relay, MarkCursor()), floors)
 
-    def take(self, sender: Source, relay: str, mark: Mark, now_ms: int) -> None:
+    def take(self, sender: MarkSource, relay: str, mark: Mark, now_ms: int) -> None:
         """Take a mark of one of a source's relays."""
         if sender not in self._rows or self._is_of_new_relay(sender, relay, mark):
             return
@@ -156,7 +158,7 @@ class ResolvedBook:
             elif not any(beyond(old, losses, new.time_ms)):
                 self._rows[source] = old.advanced(replace(new, unknown=old.unknown))
 
-    def _is_of_new_relay(self, sender: Source, relay: str, mark: Mark) -> bool:
+    def _is_of_new_relay(self, sender: MarkSource, relay: str, mark: Mark) -> bool:
         """Return whether another relay of that member must speak for the time before this one."""
         if relay in self._cursors or sender not in map(self._links.get, self._cursors):
             return False
@@ -165,7 +167,7 @@ class ResolvedBook:
         passed_ms = max(self._rows[sender].time_ms, mark.cursor.marked_ms - _AHEAD_MS)
         return any(each.until_ms > passed_ms for each in early)
 
-    def _as_of_joining(self, source: Source, spans: Sequence[LostSpan]) -> Sequence[LostSpan]:
+    def _as_of_joining(self, source: MarkSource, spans: Sequence[LostSpan]) -> Sequence[LostSpan]:
         """Let a source that was listed before its first start join at that start."""
         row, joined = self._rows[source], LossReason.JOINED
         known = (x for x in self._losses.get(source, ()) if x.reason is joined)
@@ -175,26 +177,26 @@ class ResolvedBook:
             x._replace(reason=joined) if x.reason is LossReason.UNRECORDED else x for x in spans
         ]
 
-    def check_own(self, sender: Source, marked_ms: int, now_ms: int) -> None:
+    def check_own(self, sender: MarkSource, marked_ms: int, now_ms: int) -> None:
         """Record a loss if a peer has a mark of this relay that its store does not know."""
         if sender.is_member:  # a partner's word moves only its own row
             self.lose(sender, self.table.reset(marked_ms), now_ms)
         else:
             self._record(self.table.own, self.table.reset(marked_ms), now_ms)
 
-    def unmarked(self, source: Source) -> None:
+    def unmarked(self, source: MarkSource) -> None:
         """Note that a relay of a source sends no marks."""
         if source in self._rows:
             self._rows[source] = replace(self._rows[source], unknown=True)
 
-    def lose(self, source: Source, spans: Sequence[LostSpan], now_ms: int) -> None:
+    def lose(self, source: MarkSource, spans: Sequence[LostSpan], now_ms: int) -> None:
         """Record the parts of some losses that the source's row has not passed."""
         if spans and source in self._rows:
             # The saved row, because a missing payload may hold it behind the marks.
             row = self.table.rows.get(source, self._rows[source])
             self._record(source, list(beyond(row, spans, now_ms + _AHEAD_MS)), now_ms)
 
-    def _record(self, source: Source, spans: Sequence[LostSpan], now_ms: int) -> None:
+    def _record(self, source: MarkSource, spans: Sequence[LostSpan], now_ms: int) -> None:
         old, new = self._losses.get(source, ()), (x._replace(learned_ms=now_ms) for x in spans)
         if spans and (joined := merged([*old, *new])) != old:
             self._losses = {**self._losses, source: joined}
@@ -243,7 +245,7 @@ class ResolvedBook:
             cursors = {k: MarkCursor(x[0], min(x[1], whole_ms)) for k, x in cursors.items()}
         return replace(draft, rows=rows, cursors=cursors, whole_ms=whole_ms, losses=self._losses)
 
-    def publish(self, table: ResolvedTable) -> list[tuple[Source, LostSpan]]:
+    def publish(self, table: ResolvedTable) -> list[tuple[MarkSource, LostSpan]]:
         """Put a saved table in force; return its new and widened losses."""
         before, self.table = self.table.losses, table
         return [

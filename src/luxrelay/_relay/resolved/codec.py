@@ -20,11 +20,11 @@ from luxrelay._relay.resolved.values import (
     Mark,
     MarkCursor,
     MarkPosition,
+    MarkSource,
     ResolvedTable,
     Sharing,
-    Source,
     SourceRow,
-    Topics,
+    TopicScope,
     parsed,
 )
 from luxrelay.bus import NamespaceId
@@ -97,7 +97,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
     with _reading(times) as found, _reading(records) as rest:
         since_ms, taken_ms, whole_ms = map(_time_in, found["times"])
         return ResolvedTable(
-            own=Source(found["own"]),
+            own=MarkSource(found["own"]),
             since_ms=since_ms,
             taken_ms=taken_ms,
             whole_ms=whole_ms,
@@ -122,13 +122,13 @@ def _reading(data: bytes) -> Iterator[Any]:
         raise ValueError("a field is missing or of another type") from error
 
 
-def _by_source(values: Mapping[Source, _Value], encode: Callable[[_Value], object]) -> object:
+def _by_source(values: Mapping[MarkSource, _Value], encode: Callable[[_Value], object]) -> object:
     return {_MEMBER * key.is_member + key.name: encode(each) for key, each in values.items()}
 
 
-def _sources_in(found: Any, decode: Callable[[Any], _Value]) -> dict[Source, _Value]:
+def _sources_in(found: Any, decode: Callable[[Any], _Value]) -> dict[MarkSource, _Value]:
     pairs = found.items()
-    return {Source(k.removeprefix(_MEMBER), k.startswith(_MEMBER)): decode(v) for k, v in pairs}
+    return {MarkSource(k.removeprefix(_MEMBER), k.startswith(_MEMBER)): decode(v) for k, v in pairs}
 
 
 def _time_in(found: Any) -> int:
@@ -150,28 +150,28 @@ def _cursor_in(found: Any) -> MarkCursor:
     return MarkCursor(*map(_time_in, found))
 
 
-def _topics(topics: Topics) -> str:
+def _topics(topics: TopicScope) -> str:
     if topics.pattern:
         return f"pattern {topics.pattern}"
     return f"name {topics.name}" if is_name(topics.name) else f"id {topics.id.hex()}"
 
 
-def _topics_in(found: Any) -> Topics:
+def _topics_in(found: Any) -> TopicScope:
     kind, _, text = found.partition(" ")
     if kind == "pattern":
-        return Topics(pattern=parsed(text).text)
+        return TopicScope(pattern=parsed(text).text)
     if kind == "name" and is_name(text):
-        return Topics.named(text)
+        return TopicScope.named(text)
     if kind == "id" and len(topic := bytes.fromhex(text)) == NAMESPACE_BYTES:
-        return Topics(NamespaceId(topic))
+        return TopicScope(NamespaceId(topic))
     raise ValueError("a topic is malformed")
 
 
-def _dates(dates: Mapping[Topics, int]) -> dict[str, int]:
+def _dates(dates: Mapping[TopicScope, int]) -> dict[str, int]:
     return {_topics(topics): ms for topics, ms in dates.items()}
 
 
-def _dates_in(found: Any) -> dict[Topics, int]:
+def _dates_in(found: Any) -> dict[TopicScope, int]:
     return {_topics_in(topics): _time_in(ms) for topics, ms in found.items()}
 
 

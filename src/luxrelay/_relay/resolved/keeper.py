@@ -17,7 +17,13 @@ from luxrelay._relay.resolved.book import Holds
 from luxrelay._relay.resolved.payloads import LackingPayloads, Periods
 from luxrelay._relay.resolved.report import ResolvedReport
 from luxrelay._relay.resolved.service import RECORDS_KEY, TIMES_KEY, ResolvedTime
-from luxrelay._relay.resolved.values import LossReason, LostSpan, ResolvedTable, Source, Topics
+from luxrelay._relay.resolved.values import (
+    LossReason,
+    LostSpan,
+    MarkSource,
+    ResolvedTable,
+    TopicScope,
+)
 from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.bus import NamespaceId
@@ -94,7 +100,7 @@ class ResolvedKeeper:
             self.time.publish(table)
 
     async def _lacking(self, draft: ResolvedTable) -> Holds:
-        holds: dict[Source, list[tuple[Topics, int]]] = {}
+        holds: dict[MarkSource, list[tuple[TopicScope, int]]] = {}
         if self._payloads:
             cluster = (peer for peer, (x, _) in self.time.links.items() if not x.is_member)
             is_linked = all(map(self.time.is_through, cluster))
@@ -108,7 +114,7 @@ class ResolvedKeeper:
 
     def _by_source(
         self, draft: ResolvedTable, periods: Periods
-    ) -> Iterator[tuple[Source, list[LostSpan]]]:
+    ) -> Iterator[tuple[MarkSource, list[LostSpan]]]:
         """Yield for each source the periods of the headers that it may have acknowledged."""
         spans = [
             (firms, LostSpan(topic, LossReason.PAYLOAD, oldest, newest + 1))

@@ -13,10 +13,10 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     Mark,
     MarkCursor,
+    MarkSource,
     ResolvedTable,
-    Source,
     SourceRow,
-    Topics,
+    TopicScope,
 )
 from luxrelay.store._routes import AcceptedBy
 
@@ -26,7 +26,7 @@ class MarkReader(NamedTuple):
 
     relay: str
     is_partner: bool
-    gets: Callable[[Topics], bool]
+    gets: Callable[[TopicScope], bool]
     """Whether the link carries any of these topics."""
     is_covered: bool = True
     """Whether this relay carries all that a peer of the cluster does, and so can pass rows on."""
@@ -72,14 +72,14 @@ def _of_peers(table: ResolvedTable, floor_ms: int) -> list[LostSpan]:
     return [each for each in spans if each.reason in local and each.until_ms > floor_ms]
 
 
-def _sources_in(source: Source, reader: MarkReader, table: ResolvedTable) -> list[Source]:
+def _sources_in(source: MarkSource, reader: MarkReader, table: ResolvedTable) -> list[MarkSource]:
     """Return the rows of which one row of the peer is the minimum."""
     if reader.is_partner:
         return [each for each in table.rows if not each.is_member]
     return [source] if source == table.own or (reader.is_covered and source in table.rows) else []
 
 
-def _widest(source: Source, table: ResolvedTable) -> AcceptedBy:
+def _widest(source: MarkSource, table: ResolvedTable) -> AcceptedBy:
     """Return the last kind of messages that may be a source's; a relay cannot tell more exactly."""
     if source == table.own:
         return AcceptedBy.SELF
@@ -87,8 +87,8 @@ def _widest(source: Source, table: ResolvedTable) -> AcceptedBy:
 
 
 def _holds(
-    source: Source, debts: Iterable[Debt], tables: Sequence[ResolvedTable]
-) -> Iterator[tuple[Topics, int]]:
+    source: MarkSource, debts: Iterable[Debt], tables: Sequence[ResolvedTable]
+) -> Iterator[tuple[TopicScope, int]]:
     row = tables[-1].rows[source]
     yield ANY, row.time_ms
     yield from row.held.items()
@@ -100,7 +100,7 @@ def _holds(
 
 
 def _losses(
-    source: Source, reader: MarkReader, table: ResolvedTable, debts: Iterable[Debt]
+    source: MarkSource, reader: MarkReader, table: ResolvedTable, debts: Iterable[Debt]
 ) -> Iterator[LostSpan]:
     yield LostSpan(ANY, LossReason.UNRECORDED, 0, table.since_ms)
     for debt in debts:
@@ -121,8 +121,10 @@ def _shown(spans: Iterable[LostSpan], reader: MarkReader) -> Iterator[LostSpan]:
             yield span._replace(learned_ms=0)
 
 
-def _has_further_sources(table: ResolvedTable, reader: MarkReader, known: Iterable[Source]) -> bool:
+def _has_further_sources(
+    table: ResolvedTable, reader: MarkReader, known: Iterable[MarkSource]
+) -> bool:
     """Return whether the peer gets messages through this relay from a source that it lacks."""
-    theirs = {*known, Source(reader.relay)}
+    theirs = {*known, MarkSource(reader.relay)}
     has_roster = any(each.is_member for each in theirs)  # a new version reaches it in a moment
     return any(not (each.is_member and has_roster) for each in table.rows.keys() - theirs)

@@ -14,7 +14,7 @@ from luxrelay._model.events import Missed
 from luxrelay._observers import Observers
 from luxrelay._relay.resolved.outlook import STALE_MS, marked_ms, possible_losses
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, Topics
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicScope
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -41,7 +41,7 @@ class LossNotices:
 
     def __init__(self, resolved: ResolvedTime, config: RelayStoreConfig) -> None:
         self._resolved, self._config = resolved, config
-        self._moved: dict[Source, tuple[int, int]] = {}
+        self._moved: dict[MarkSource, tuple[int, int]] = {}
         """The time of each member, and since when it has stood there."""
         self._members: dict[str, _Announced] = {}
         self.changed: Observers[()] = Observers()
@@ -74,7 +74,7 @@ class LossNotices:
         if self._members != before:
             self.changed.notify()
 
-    def _silences(self, member: Source, now_ms: int) -> Iterator[LostSpan]:
+    def _silences(self, member: MarkSource, now_ms: int) -> Iterator[LostSpan]:
         """Yield a span of each time to live that a member has been silent for."""
         table = self._resolved.book.table
         if (
@@ -92,7 +92,7 @@ class LossNotices:
                 if (due_ms := until_ms + LIVE_TOLERANCE_MS) <= now_ms:
                     yield LostSpan(ANY, LossReason.SILENT, row.time_ms, until_ms, due_ms)
 
-    def _concerns(self, span: LostSpan, topics: Topics) -> bool:
+    def _concerns(self, span: LostSpan, topics: TopicScope) -> bool:
         if span.reason is not LossReason.SILENT:
             return span.topics.overlaps(topics)
         ttl_ms = self._config.ttl_ms_of(topics.id, topics.name or topics.pattern)
@@ -120,9 +120,9 @@ class LossNotices:
 
     def _of(self, member: str, followed: Followed) -> Iterator[tuple[LostSpan, int]]:
         resolved, by_topic = self._resolved, self._members[member].by_topic
-        asked: Iterable[Topics]
+        asked: Iterable[TopicScope]
         if isinstance(followed, TopicSelection):
-            asked = map(Topics.matching, followed.patterns)
+            asked = map(TopicScope.matching, followed.patterns)
         else:
             asked = map(resolved.topic, followed)
         crossing = [each for each in asked if resolved.crosses(member, each)]

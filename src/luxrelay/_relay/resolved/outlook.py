@@ -13,10 +13,10 @@ from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.resolved.values import (
     LossReason,
     LostSpan,
+    MarkSource,
     ResolvedTable,
-    Source,
     SourceRow,
-    Topics,
+    TopicScope,
 )
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -31,19 +31,19 @@ JOINING_MS: Final = 600_000
 _OWED: Final = Impairment("member-owes", "a partner's messages may still arrive", False)
 
 
-def joined_ms(table: ResolvedTable, member: Source) -> int:
+def joined_ms(table: ResolvedTable, member: MarkSource) -> int:
     """Return the time at which a member's row has begun."""
     spans = table.losses.get(member, ())
     return max([table.since_ms, *(x.until_ms for x in spans if x.reason is LossReason.JOINED)])
 
 
-def marked_ms(table: ResolvedTable, member: Source, topics: Topics) -> int:
+def marked_ms(table: ResolvedTable, member: MarkSource, topics: TopicScope) -> int:
     """Return a member's time; 0 until a mark has moved it, because its past may yet come."""
     time_ms = table.rows.get(member, SourceRow(0)).at(topics)
     return time_ms if time_ms > joined_ms(table, member) else 0
 
 
-def possible_losses(table: ResolvedTable, member: Source) -> list[LostSpan]:
+def possible_losses(table: ResolvedTable, member: MarkSource) -> list[LostSpan]:
     """Return a member's losses, and the periods that it has lost the records of.
 
     A relay that was replaced, with its disk and its identity, can only say that it has none.
@@ -61,7 +61,7 @@ class PartnerOutlook:
     def __init__(self, resolved: ResolvedTime, store: RelayStore) -> None:
         self._resolved, self._store = resolved, store
 
-    def _rows(self, topics: Topics) -> dict[Source, SourceRow]:
+    def _rows(self, topics: TopicScope) -> dict[MarkSource, SourceRow]:
         rows, crosses = self._resolved.book.table.rows.items(), self._resolved.crosses
         return {x: row for x, row in rows if x.is_member and crosses(x.name, topics)}
 

@@ -22,7 +22,7 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     MarkCursor,
     MarkPosition,
-    Topics,
+    TopicScope,
 )
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -39,7 +39,7 @@ DEFER_MS: Final = 5000
 """Long enough for the marks of the cluster's other relays to reach a partner."""
 
 
-class Dated(Protocol):
+class DatedMessage(Protocol):
     """A message; hashable."""
 
     @property
@@ -58,7 +58,7 @@ class Dated(Protocol):
 class Debt(NamedTuple):
     """What is owed of the messages that one kind of relay has accepted."""
 
-    holds: Mapping[Topics, int]
+    holds: Mapping[TopicScope, int]
     """The oldest date in each topic."""
     queued_ms: int
     """When the first of them was queued; 0 if that is not known."""
@@ -70,12 +70,12 @@ class _Part:
     """The messages of one `AcceptedBy`."""
 
     def __init__(self) -> None:
-        self.queued: dict[Dated, int] = {}
+        self.queued: dict[DatedMessage, int] = {}
         """Each with the time of its commit."""
-        self.waiting: set[Dated] = set()
+        self.waiting: set[DatedMessage] = set()
         """Refused for the moment, or completed by a payload; they may have arrived at any time."""
-        self.to_compare: dict[Topics, int] = {}
-        self.comparing: dict[Topics, int] = {}
+        self.to_compare: dict[TopicScope, int] = {}
+        self.comparing: dict[TopicScope, int] = {}
         self.losses: tuple[LostSpan, ...] = ()
 
 
@@ -86,21 +86,21 @@ class OwedMessages:
         self._name_of = name_of
         self._lock = threading.Lock()
         self._parts = {by: _Part() for by in AcceptedBy}
-        self._found: dict[Dated, AcceptedBy] = {}
+        self._found: dict[DatedMessage, AcceptedBy] = {}
         self.position = MarkPosition(MarkCursor(), {})
         """The peer's last; it has no floors if the peer takes no marks."""
         self._opened_ms = self._deferred_ms = 0
         self._names: dict[NamespaceId, str] = {}
         """The relay may forget a topic's name while its messages are owed."""
         self._names_max = _NAMES_MIN
-        self._foreign: dict[Dated, LossReason] = {}
+        self._foreign: dict[DatedMessage, LossReason] = {}
         """The latest lost messages of other firms, which may turn out to be this firm's."""
         self.compare(0)
 
-    def _topic(self, topic: NamespaceId) -> Topics:
-        return Topics(topic, self._names.get(topic) or self._name_of(topic))
+    def _topic(self, topic: NamespaceId) -> TopicScope:
+        return TopicScope(topic, self._names.get(topic) or self._name_of(topic))
 
-    def _remember_names(self, messages: Iterable[Dated]) -> None:
+    def _remember_names(self, messages: Iterable[DatedMessage]) -> None:
         for topic in {each.parent for each in messages}:
             self._names[topic] = self._name_of(topic) or self._names.get(topic, "")
         if len(self._names) > self._names_max:
@@ -109,13 +109,13 @@ class OwedMessages:
             self._names = {topic: name for topic, name in self._names.items() if topic in owed}
             self._names_max = 2 * len(self._names) + _NAMES_MIN
 
-    def owe(self, messages: Sequence[Dated], by: AcceptedBy, at_ms: int) -> None:
+    def owe(self, messages: Sequence[DatedMessage], by: AcceptedBy, at_ms: int) -> None:
         """List the messages of a commit, before the link queues them."""
         with self._lock:
             self._parts[by].queued.update(dict.fromkeys(messages, at_ms))
             self._remember_names(messages)
 
-    def owe_again(self, messages: Sequence[Dated], by: AcceptedBy) -> None:
+    def owe_again(self, messages: Sequence[DatedMessage], by: AcceptedBy) -> None:
         """List messages of earlier commits."""
         with self._lock:
             self._parts[by].waiting.update(messages)
@@ -140,7 +140,7 @@ class OwedMessages:
 
     # Answers.
 
-    def settle(self, messages: Iterable[Dated]) -> None:
+    def settle(self, messages: Iterable[DatedMessage]) -> None:
         """Strike off messages that the peer has, or is not meant to get."""
         answered = set(messages)
         with self._lock:
@@ -151,13 +151,13 @@ class OwedMessages:
                     part.queued.pop(each, None)
                 part.waiting -= answered
 
-    def postpone(self, message: Dated) -> None:
+    def postpone(self, message: DatedMessage) -> None:
         """Keep a message that the peer has refused for the moment."""
         with self._lock:
             if (by := self._remove(message)) is not None:
                 self._parts[by].waiting.add(message)
 
-    def lose(self, messages: Iterable[Dated], reason: LossReason) -> None:
+    def lose(self, messages: Iterable[DatedMessage], reason: LossReason) -> None:
         """Turn messages that the peer will never get into losses."""
         dates: dict[AcceptedBy, dict[NamespaceId, list[int]]] = {}
         with self._lock:
@@ -180,7 +180,7 @@ class OwedMessages:
     def _add_losses(self, by: AcceptedBy, spans: Iterable[LostSpan]) -> None:
         self._parts[by].losses = merged([*self._parts[by].losses, *spans])
 
-    def _remove(self, message: Dated) -> AcceptedBy | None:
+    def _remove(self, message: DatedMessage) -> AcceptedBy | None:
         found = [self._found.pop(message)] if message in self._found else []
         for by, part in self._parts.items():
             if part.queued.pop(message, None) is not None or message in part.waiting:
@@ -195,7 +195,7 @@ class OwedMessages:
         with self._lock:
             _lower(self._parts[AcceptedBy.SELF].to_compare, ANY, from_ms)
 
-    def leave_to_comparison(self, message: Dated) -> None:
+    def leave_to_comparison(self, message: DatedMessage) -> None:
         """Replace a message that the link no longer queues by a comparison of its topic."""
         with self._lock:
             if (by := self._remove(message)) is not None:
@@ -215,7 +215,7 @@ class OwedMessages:
         """Whether a comparison has begun and not ended."""
         return any(part.comparing for part in self._parts.values())
 
-    def found(self, arrivals: Iterable[tuple[Dated, AcceptedBy, int]]) -> None:
+    def found(self, arrivals: Iterable[tuple[DatedMessage, AcceptedBy, int]]) -> None:
         """Take the messages that a comparison offers next, each with the time of its arrival."""
         # The peer may refuse an earlier one just because it has had it, and has deleted it since.
         since_ms = self.position.cursor.answered_ms
@@ -223,7 +223,7 @@ class OwedMessages:
             self._found = {each: by for each, by, at_ms in arrivals if at_ms >= since_ms}
             self._remember_names(self._found)
 
-    def end_comparison(self, deleted: Iterable[tuple[Topics, AcceptedBy, int]]) -> None:
+    def end_comparison(self, deleted: Iterable[tuple[TopicScope, AcceptedBy, int]]) -> None:
         """End it with the newest dates of what has arrived and gone since the peer's cursor."""
         spans: dict[AcceptedBy, list[LostSpan]] = {}
         with self._lock:
@@ -290,7 +290,7 @@ class OwedMessages:
         What the peer gets from another relay counts only once it has waited.
         """
         with self._lock:
-            lists: list[Mapping[Dated, int] | set[Dated]] = [self._found]
+            lists: list[Mapping[DatedMessage, int] | set[DatedMessage]] = [self._found]
             for by, part in self._parts.items():
                 waited_ms = now_ms - next(iter(part.queued.values()), now_ms)
                 counts = by is AcceptedBy.SELF or waited_ms > BEHIND_MS
@@ -299,5 +299,5 @@ class OwedMessages:
             return sum(map(len, lists)), min(first, default=None)
 
 
-def _lower(dates: dict[Topics, int], topics: Topics, time_ms: int) -> None:
+def _lower(dates: dict[TopicScope, int], topics: TopicScope, time_ms: int) -> None:
     dates[topics] = min(time_ms, dates.get(topics, time_ms))

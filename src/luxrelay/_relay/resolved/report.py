@@ -12,7 +12,7 @@ from typing import Any, Final
 from luxrelay._metrics import counter, gauge
 from luxrelay._relay.commit.batch import Commit
 from luxrelay._relay.resolved.service import ResolvedTime, log
-from luxrelay._relay.resolved.values import LostSpan, Source
+from luxrelay._relay.resolved.values import LostSpan, MarkSource
 
 LOSSES_SHOWN: Final = 8
 """The latest of each source."""
@@ -50,11 +50,11 @@ class ResolvedReport:
     def __init__(self, resolved: ResolvedTime) -> None:
         self._resolved = resolved
         self.writes = 0
-        self._late = Counter[Source]()
-        self._logged_at: dict[Source, float] = {}
+        self._late = Counter[MarkSource]()
+        self._logged_at: dict[MarkSource, float] = {}
         resolved.lost.subscribe(self._log)
 
-    def _log(self, source: Source, span: LostSpan) -> None:
+    def _log(self, source: MarkSource, span: LostSpan) -> None:
         if time.monotonic() - self._logged_at.get(source, -math.inf) >= _LOG_INTERVAL_S:
             self._logged_at[source] = time.monotonic()
             log(logging.WARNING, "messages may be lost", **_loss_view(source, span))
@@ -67,7 +67,7 @@ class ResolvedReport:
             if late := [x for x in batch.headers if floor_ms > x.timestamp >= table.since_ms]:
                 self._late[link[0]] += len(late)
 
-    def _losses(self) -> dict[Source, list[LostSpan]]:
+    def _losses(self) -> dict[MarkSource, list[LostSpan]]:
         losses = self._resolved.book.table.losses.items()
         found = {source: [x for x in spans if x.reason.is_loss] for source, spans in losses}
         return {
@@ -99,7 +99,7 @@ class ResolvedReport:
         )
 
 
-def _loss_view(source: Source, span: LostSpan) -> dict[str, Any]:
+def _loss_view(source: MarkSource, span: LostSpan) -> dict[str, Any]:
     return {
         "source": source.name,
         "topic": span.topics.name or span.topics.pattern or span.topics.id.hex(),

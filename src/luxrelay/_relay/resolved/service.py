@@ -18,7 +18,7 @@ from luxrelay._parsing.text import clean
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved import codec
-from luxrelay._relay.resolved.answer import Question, concerns, resolve
+from luxrelay._relay.resolved.answer import PeriodQuery, concerns, resolve
 from luxrelay._relay.resolved.book import ResolvedBook
 from luxrelay._relay.resolved.owed import BEHIND_MS
 from luxrelay._relay.resolved.retention import TopicRetention
@@ -28,10 +28,10 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     Mark,
     MarkPosition,
+    MarkSource,
     ResolvedTable,
     Sharing,
-    Source,
-    Topics,
+    TopicScope,
     parsed,
 )
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -59,7 +59,7 @@ class ResolvedTime:
         names: The relay's.
         own: This relay's id.
         carried: Returns the topics and patterns that the relay carries.
-        headers_only: Topics whose payloads it does not keep.
+        headers_only: TopicScope whose payloads it does not keep.
         is_open: Whether it gets messages from relays beyond its cluster and its consortium.
         clock_ms: The clock by which it accepts messages.
         rolled_back: Whether the last run was of a release that records no deletions.
@@ -73,7 +73,7 @@ class ResolvedTime:
         names: TopicDirectory,
         *,
         own: bytes,
-        carried: Callable[[], Iterable[Topics]],
+        carried: Callable[[], Iterable[TopicScope]],
         headers_only: Collection[NamespaceId],
         is_open: Callable[[], bool],
         clock_ms: Callable[[], int],
@@ -85,13 +85,13 @@ class ResolvedTime:
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide_deletions)
         saved = None if rolled_back else _saved(store)
-        self.book = book = ResolvedBook(Source(peer_text(own)), saved, now_ms := clock_ms())
-        self.links: Mapping[bytes, tuple[Source, str]] = {}
+        self.book = book = ResolvedBook(MarkSource(peer_text(own)), saved, now_ms := clock_ms())
+        self.links: Mapping[bytes, tuple[MarkSource, str]] = {}
         """The source and the id as text of each relay that may have a link to this one."""
         self._through_at: Mapping[bytes, float] = {}
         """For each open link with marks, when it last had no backlog."""
         self.shares: tuple[str, ...] = ()
-        self._shares_of: dict[Source, tuple[str, ...]] = {}
+        self._shares_of: dict[MarkSource, tuple[str, ...]] = {}
         self._follow(now_ms)
         book.carry(carried(), now_ms)
         book.publish(book.seal(book.draft(now_ms), {}))
@@ -100,20 +100,22 @@ class ResolvedTime:
         """The last ones that were saved."""
         self.published = trio.Event()
         """Set, and replaced, with each of them."""
-        self.lost: Observers[Source, LostSpan] = Observers()
+        self.lost: Observers[MarkSource, LostSpan] = Observers()
         """Notified on the loop of each new or widened loss, once it is saved."""
         membership.changed.subscribe(lambda: self._follow(clock_ms()))
 
     def _follow(self, now_ms: int) -> None:
         membership = self._membership
         cluster = membership.cluster | {self._own}
-        links = {peer: Source(peer_text(peer)) for peer in cluster - {self._own}}
-        links |= {peer: Source(x.name, is_member=True) for peer, x in membership.partners.items()}
+        links = {peer: MarkSource(peer_text(peer)) for peer in cluster - {self._own}}
+        links |= {
+            peer: MarkSource(x.name, is_member=True) for peer, x in membership.partners.items()
+        }
         sources = set(links.values())
         # A relay that the roster leaves out still gets the members' messages from its cluster.
         if any(map(membership.member_of, cluster)):
             others = (each for each in membership.members if each.peers - cluster)
-            sources |= {Source(each.name, is_member=True) for each in others}
+            sources |= {MarkSource(each.name, is_member=True) for each in others}
         self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
         self.book.follow(sources, {text: source for source, text in self.links.values()}, now_ms)
         self.shares = membership.crossing
@@ -146,7 +148,7 @@ class ResolvedTime:
             self.book.take(*link, self._believed(link[0], mark), self.clock_ms())
         return self.book.position(*link)
 
-    def _believed(self, sender: Source, mark: Mark) -> Mark:
+    def _believed(self, sender: MarkSource, mark: Mark) -> Mark:
         """Return a mark without what its sender cannot know, or has no say in."""
         if not sender.is_member:
             self._shares_of[sender] = shares = mark.shares or ()
@@ -176,9 +178,9 @@ class ResolvedTime:
             x in self._shares_of and covers(self.shares, self._shares_of[x]) for x in cluster
         )
 
-    def may_tell(self, member: str, topics: Topics) -> bool:
+    def may_tell(self, member: str, topics: TopicScope) -> bool:
         """Return whether a pattern's loss is for a member; a wider one is of private topics."""
-        history = self.book.table.shared.get(Source(member, is_member=True), ())
+        history = self.book.table.shared.get(MarkSource(member, is_member=True), ())
         shared = [*self.shares, *(pattern for each in history for pattern in each.ours)]
         return covers(shared, [topics.pattern]) and self.crosses(member, topics)
 
@@ -197,15 +199,15 @@ class ResolvedTime:
 
     # The relay's own readers.
 
-    def topic(self, topic: NamespaceId) -> Topics:
+    def topic(self, topic: NamespaceId) -> TopicScope:
         """Return a topic with its name."""
-        return Topics(topic, self._names.get(topic))
+        return TopicScope(topic, self._names.get(topic))
 
-    def crosses(self, member: str, topics: Topics) -> bool:
+    def crosses(self, member: str, topics: TopicScope) -> bool:
         """Return whether this firm exchanges any of some topics with a member now."""
         return crosses(Sharing(self.shares, self._membership.closed_to(member)), topics)
 
-    def links_through(self, source: Source) -> list[bool]:
+    def links_through(self, source: MarkSource) -> list[bool]:
         """Return `is_through` for each open link with marks from the relays of a source."""
         peers = (x for x in self._through_at if (link := self.links.get(x)) and link[0] == source)
         return list(map(self.is_through, peers))
@@ -215,7 +217,7 @@ class ResolvedTime:
         firms = (self._membership.firm_of(x) for x in self._through_at if not self.is_through(x))
         return any(self.crosses(firm, self.topic(topic)) for firm in firms if firm)
 
-    def losses(self, topics: Topics) -> list[tuple[Source, LostSpan]]:
+    def losses(self, topics: TopicScope) -> list[tuple[MarkSource, LostSpan]]:
         """Return the recorded losses that concern some topics."""
         return [
             (source, span)
@@ -246,7 +248,7 @@ class ResolvedTime:
         if until_ms and until_ms <= since_ms:
             raise BusArgumentError("the period must end after its start", where="until")
         self._require_members(table, members or ())
-        asked = {self.topic(x) if isinstance(x, bytes) else Topics.matching(x) for x in wanted}
+        asked = {self.topic(x) if isinstance(x, bytes) else TopicScope.matching(x) for x in wanted}
         ttls_ms = {each: self._retention.ttls_ms(each) for each in asked}
         partial = map(self.topic, self.headers_only)
         if self.is_open:
@@ -256,7 +258,9 @@ class ResolvedTime:
             found = Resolution(state="unknown", reason="this relay keeps only the topic's headers")
         else:
             longest = {topics: max(each) for topics, each in ttls_ms.items()}
-            question = Question(longest, since_ms, until_ms or max(now_ms, since_ms + 1), members)
+            question = PeriodQuery(
+                longest, since_ms, until_ms or max(now_ms, since_ms + 1), members
+            )
             found = resolve(table, question)
         if confined:
             given = {each.name for each in asked}

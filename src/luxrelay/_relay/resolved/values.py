@@ -21,7 +21,7 @@ HELD_MAX: Final = 64
 parsed: Final = lru_cache(1024)(TopicPattern.parse)
 
 
-class Source(NamedTuple):
+class MarkSource(NamedTuple):
     """Who acknowledges messages: a relay of the cluster, or all relays of another member."""
 
     name: str
@@ -30,7 +30,7 @@ class Source(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Topics:
+class TopicScope:
     """One topic, or without an ``id`` the topics of a pattern."""
 
     id: NamespaceId = NamespaceId(b"")  # noqa: RUF009  bytes are immutable
@@ -39,12 +39,12 @@ class Topics:
     pattern: str = ""
 
     @classmethod
-    def named(cls, name: str) -> Topics:
+    def named(cls, name: str) -> TopicScope:
         """Return the topic of a name."""
         return cls(topic_namespace(name), name)
 
     @classmethod
-    def matching(cls, pattern: TopicPattern) -> Topics:
+    def matching(cls, pattern: TopicPattern) -> TopicScope:
         """Return the topics of a pattern, which is one topic if it has no wildcard."""
         is_name = all(isinstance(each, str) for each in pattern.parts)
         return cls.named(pattern.text) if is_name else cls(pattern=pattern.text)
@@ -53,7 +53,7 @@ class Topics:
         """Return whether a topic may be one of them; one without a name may match any pattern."""
         return topic == self.id if self.id else not name or parsed(self.pattern).matches(name)
 
-    def overlaps(self, other: Topics) -> bool:
+    def overlaps(self, other: TopicScope) -> bool:
         """Return whether they may have a topic in common."""
         if other.id:
             return self.includes(other.id, other.name)
@@ -62,7 +62,7 @@ class Topics:
         return parsed(self.pattern).overlaps(parsed(other.pattern))
 
 
-ANY: Final = Topics(pattern="**")
+ANY: Final = TopicScope(pattern="**")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class SourceRow:
     """A source's messages that are dated before this have been stored, or lie in a loss."""
 
     time_ms: int
-    held: Mapping[Topics, int] = field(default_factory=dict)
+    held: Mapping[TopicScope, int] = field(default_factory=dict)
     """Single topics with an earlier time."""
     unknown: bool = False
     """The time cannot advance, because a relay on the way sends no marks."""
@@ -80,13 +80,13 @@ class SourceRow:
         """The time that holds for all topics."""
         return min(self.held.values(), default=self.time_ms)
 
-    def at(self, topics: Topics) -> int:
+    def at(self, topics: TopicScope) -> int:
         """Return the time of some topics."""
         if topics.id:
             return self.held.get(topics, self.time_ms)
         return min((ms for x, ms in self.held.items() if x.overlaps(topics)), default=self.time_ms)
 
-    def holding(self, holds: Iterable[tuple[Topics, int]]) -> SourceRow:
+    def holding(self, holds: Iterable[tuple[TopicScope, int]]) -> SourceRow:
         """Return it with these topics at these times at most; a pattern holds back all topics."""
         time_ms, held = self.time_ms, dict(self.held)
         for topics, ms in holds:
@@ -127,7 +127,7 @@ class LossReason(StrEnum):
 class LostSpan(NamedTuple):
     """A period of some topics in which messages may be missing."""
 
-    topics: Topics
+    topics: TopicScope
     reason: LossReason
     since_ms: int
     until_ms: int
@@ -162,7 +162,7 @@ class MarkPosition(NamedTuple):
     """What a receiver has of a sender."""
 
     cursor: MarkCursor
-    floors: Mapping[Source, int]
+    floors: Mapping[MarkSource, int]
     """The `SourceRow.floor_ms` of each row that the sender may move."""
 
 
@@ -170,8 +170,8 @@ class Mark(NamedTuple):
     """A sender's statement of what the receiver has answered."""
 
     cursor: MarkCursor
-    rows: Mapping[Source, SourceRow]
-    losses: Mapping[Source, tuple[LostSpan, ...]]
+    rows: Mapping[MarkSource, SourceRow]
+    losses: Mapping[MarkSource, tuple[LostSpan, ...]]
     yours_ms: int = 0
     """The `MarkCursor.marked_ms` that the sender keeps for the receiver."""
     behind: bool = False
@@ -184,7 +184,7 @@ class Mark(NamedTuple):
 class ResolvedTable:
     """A relay's rows and losses at one moment."""
 
-    own: Source
+    own: MarkSource
     since_ms: int
     """When its records begin."""
     taken_ms: int
@@ -192,13 +192,13 @@ class ResolvedTable:
     """Every message that had arrived before this is whole, or lies in a loss."""
     runs: tuple[tuple[int, int], ...]
     """The first and the last `taken_ms` of each run of the relay on this store."""
-    rows: Mapping[Source, SourceRow]
+    rows: Mapping[MarkSource, SourceRow]
     """With the relay's own."""
     cursors: Mapping[str, MarkCursor]
-    losses: Mapping[Source, tuple[LostSpan, ...]]
-    carried: Mapping[Topics, int]
+    losses: Mapping[MarkSource, tuple[LostSpan, ...]]
+    carried: Mapping[TopicScope, int]
     """Since when the relay has carried each topic and pattern; 0 for all the time."""
-    shared: Mapping[Source, tuple[Sharing, ...]]
+    shared: Mapping[MarkSource, tuple[Sharing, ...]]
     """For each member, the oldest first; it outlasts a removal while the member has losses."""
 
     def reset(self, marked_ms: int) -> list[LostSpan]:

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from luxrelay.client._blocking.loop_thread import LoopBlockedError, LoopEndedError, LoopThread
 from luxrelay.client._blocking.process_exit import ExitHooks
-from luxrelay.client._core.activity import Outage, ProgramEnd, Receiving
+from luxrelay.client._core.activity import Disconnection, ProgramEnd, Receiving
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, status_of
 from luxrelay.client._io.references import alias, when_unreferenced
@@ -136,7 +136,7 @@ class BlockingForm(Generic[Inner]):
             if self._open:
                 return self._thread.call(partial(inner.status, timeout_s), _BLOCKED_MIN_S)
         except LoopBlockedError:
-            return status_of(Outage(asked_ms, _BLOCKED))
+            return status_of(Disconnection(asked_ms, _BLOCKED))
         except LoopEndedError:
             pass
         return inner._closed_status()  # noqa: SLF001

@@ -23,7 +23,7 @@ class Receiving:
     raised: bool = False
 
 
-class Outage(NamedTuple):
+class Disconnection(NamedTuple):
     """Since when something does not work, in Unix milliseconds, and why."""
 
     since_ms: int
@@ -125,10 +125,10 @@ class Activity:
         self._tasks: set[Task] = set()
         self.failure: Exception | None = None
         self.closed = False
-        self._ended: Outage | None = None
+        self._ended: Disconnection | None = None
 
     @property
-    def outage(self) -> Outage | None:
+    def outage(self) -> Disconnection | None:
         """What keeps it from working, if anything does."""
         return self._ended
 
@@ -143,7 +143,7 @@ class Activity:
             except Exception as error:  # noqa: BLE001 - raised by the application's next call
                 self._explain(error)
                 self.failure = self.failure or error
-                self._ended = self._ended or Outage(self._runtime.wall_ms(), str(error))
+                self._ended = self._ended or Disconnection(self._runtime.wall_ms(), str(error))
                 self._changes.notify()
             finally:
                 self._tasks.discard(task)

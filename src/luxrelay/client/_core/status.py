@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
-from luxrelay.client._core.activity import Activity, Outage
+from luxrelay.client._core.activity import Activity, Disconnection
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.errors import LuxRelayError
@@ -38,7 +38,7 @@ class ClientStatus:
     group, whose backlog the relay reports."""
 
 
-def status_of(outage: Outage | None, lag_s: float | None = None) -> ClientStatus:
+def status_of(outage: Disconnection | None, lag_s: float | None = None) -> ClientStatus:
     """Return the status of a client with this outage, or without one."""
     if outage is None:
         return ClientStatus(connected=True, lag_s=lag_s)
@@ -55,7 +55,7 @@ async def read_status(
     asked_ms = core.runtime.wall_ms()
     reason = await _probe(core, timeout_s)
     since_ms = core.relays.note_outage(asked_ms if reason else None)
-    outages, lags = [Outage(since_ms, reason) if since_ms else None], []
+    outages, lags = [Disconnection(since_ms, reason) if since_ms else None], []
     for each in readers:
         outages.append(each.outage)
         lags += [] if (lag_ms := each.lag_ms()) is None else [lag_ms]

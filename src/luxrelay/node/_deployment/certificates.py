@@ -44,7 +44,7 @@ _PEM_BYTES_MAX: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class CertificateHolder:
     """A relay or Spark, with the files of its certificate."""
 
     name: str
@@ -54,14 +54,14 @@ class Holder:
     """What it serves as; none for a client."""
 
     @classmethod
-    def relay(cls, place: PlannedRelay, home: Path) -> Holder:
+    def relay(cls, place: PlannedRelay, home: Path) -> CertificateHolder:
         """Return the relay whose folder is ``home``."""
         # Loopback is for the admin listener, and for forwarded ports.
         hosts = place.host, *place.aliases, LOOPBACK
         return cls(place.name, home / CERTIFICATE_FILE, home / CERTIFICATE_KEY_FILE, hosts)
 
     @classmethod
-    def spark(cls, folder: Path) -> Holder:
+    def spark(cls, folder: Path) -> CertificateHolder:
         """Return the client of the sync ports in a cluster's folder."""
         return cls("spark", folder / "spark" / "client.pem", folder / "spark" / "client.key")
 
@@ -77,13 +77,13 @@ class CertificateRenewal:
 
     ends: dict[str, datetime]
     """When each new certificate expires, by its holder."""
-    foreign: list[Holder]
+    foreign: list[CertificateHolder]
     """Those whose certificate is of another authority, and was left as it is."""
     replaced: x509.Certificate | None
     """The authority's earlier certificate, if that was extended too."""
 
 
-def create(folder: Path, holders: Iterable[Holder], now: datetime) -> None:
+def create(folder: Path, holders: Iterable[CertificateHolder], now: datetime) -> None:
     """Write a new cluster's authority and certificates."""
     authority = Authority("LuxRelay cluster", now)
     write_whole(folder / AUTHORITY_FILE, authority.own.certificate)
@@ -111,7 +111,9 @@ def saved_authority(folder: Path, key: Path, now: datetime) -> Authority:
         ) from error
 
 
-def issue(folder: Path, authority: Authority, holder: Holder, *, new_key: bool = False) -> datetime:
+def issue(
+    folder: Path, authority: Authority, holder: CertificateHolder, *, new_key: bool = False
+) -> datetime:
     """Write a holder's files, and return when its certificate expires.
 
     It keeps the names that it has. It keeps its key too, because validators' proofs and
@@ -128,7 +130,12 @@ def issue(folder: Path, authority: Authority, holder: Holder, *, new_key: bool =
 
 
 def renew(
-    folder: Path, holders: Sequence[Holder], key: Path, now: datetime, *, new_keys: bool = False
+    folder: Path,
+    holders: Sequence[CertificateHolder],
+    key: Path,
+    now: datetime,
+    *,
+    new_keys: bool = False,
 ) -> CertificateRenewal:
     """Give each holder a new certificate, whatever the dates of the old one.
 
@@ -152,7 +159,7 @@ def renew(
     return CertificateRenewal(ends, foreign, own if extends else None)
 
 
-def add_authority(folder: Path, holders: Sequence[Holder], now: datetime) -> None:
+def add_authority(folder: Path, holders: Sequence[CertificateHolder], now: datetime) -> None:
     """Have all trust a new authority beside the old, and sign with it from now on.
 
     Raises:
@@ -173,7 +180,7 @@ def add_authority(folder: Path, holders: Sequence[Holder], now: datetime) -> Non
     _replace(key, authority.own.key)
 
 
-def retire_authorities(folder: Path, holders: Sequence[Holder]) -> None:
+def retire_authorities(folder: Path, holders: Sequence[CertificateHolder]) -> None:
     """Have all trust only the newest of the cluster's authorities.
 
     Raises:
@@ -211,14 +218,14 @@ def _is_key_of(key: bytes, authority: x509.Certificate, now: datetime) -> bool:
     return True
 
 
-def _is_signed(holder: Holder, authorities: Sequence[x509.Certificate]) -> bool:
+def _is_signed(holder: CertificateHolder, authorities: Sequence[x509.Certificate]) -> bool:
     own = _certificates(holder.certificate)[:1]
     return any(is_issuer(authority, each) for each in own for authority in authorities)
 
 
 def _change_trust(
     folder: Path,
-    holders: Sequence[Holder],
+    holders: Sequence[CertificateHolder],
     *,
     add: Sequence[x509.Certificate] = (),
     drop: Sequence[x509.Certificate] = (),

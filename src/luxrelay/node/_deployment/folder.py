@@ -23,7 +23,7 @@ from luxrelay._parsing.textfile import read_text
 from luxrelay._relay.access.tokens import TOKENS_FILE
 from luxrelay.errors import UsageError
 from luxrelay.keyfile import read_key_file, read_or_create
-from luxrelay.node._deployment.certificates import Holder, issue, saved_authority
+from luxrelay.node._deployment.certificates import CertificateHolder, issue, saved_authority
 from luxrelay.node._deployment.containers import COMPOSE_FILE, KUSTOMIZATION_FILE
 from luxrelay.node._deployment.plan import (
     CERTIFICATE_FILE,
@@ -147,7 +147,7 @@ def add_member(
         document = _own_document(model, place, members, peer_id)
         if _has_tls(model.config):
             authority = saved_authority(folder, authority_key, datetime.now(UTC))
-            issue(folder, authority, Holder.relay(place, draft))
+            issue(folder, authority, CertificateHolder.relay(place, draft))
         _copy_named_files(document, model.path.parent, draft)
         write_whole(draft / CONFIG_FILE, tomlkit.dumps(document).encode())
         _connect([_member(draft / CONFIG_FILE)], members)

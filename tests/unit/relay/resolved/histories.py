@@ -15,14 +15,14 @@ import random
 from concurrent.futures import ProcessPoolExecutor
 from itertools import count, permutations
 
-from luxrelay._relay.resolved.answer import Question, resolve
+from luxrelay._relay.resolved.answer import PeriodQuery, resolve
 from luxrelay._relay.resolved.values import (
     ANY,
     LossReason,
     LostSpan,
     Mark,
     MarkCursor,
-    Source,
+    MarkSource,
     SourceRow,
 )
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -105,7 +105,7 @@ class History:
         relay.validated.append(Message(*place, relay.firm, relay.name, self.rng.random() < 0.3))
 
     def ask(self, relay, topic, since_ms=0, until_ms=2**62, ttl_ms=TTL_MS):
-        question = Question(
+        question = PeriodQuery(
             {topic: ttl_ms}, since_ms, until_ms, None if topic == PRIVATE else HONEST
         )
         return resolve(relay.book.table, question)
@@ -176,7 +176,7 @@ class History:
         span = LostSpan(rng.choice([ANY, PRIVATE]), rng.choice(list(LossReason)), 0, time_ms)
         row = SourceRow(time_ms, unknown=rng.random() < 0.2)
         mark = Mark(MarkCursor(time_ms, time_ms), {source: row}, {source: (span,)}, time_ms)
-        relay.book.take(Source(LIAR, True), LIAR, mark, relay.now_ms)
+        relay.book.take(MarkSource(LIAR, True), LIAR, mark, relay.now_ms)
         if relay.name == "s1":
             relay.store(junk := Message(next(self.numbers), QUOTES.id, 1, LIAR, LIAR), LIAR)
             # The other firm's policy or retention may differ.

@@ -12,10 +12,10 @@ from typing import NamedTuple
 from luxrelay._relay.resolved.book import ResolvedBook
 from luxrelay._relay.resolved.marking import MarkReader, mark_for
 from luxrelay._relay.resolved.owed import OwedMessages
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, Topics
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicScope
 from luxrelay.store._routes import AcceptedBy
 
-ORDERS, QUOTES, PRIVATE = TOPICS = [*map(Topics.named, ("/f/orders", "/f/quotes", "/own"))]
+ORDERS, QUOTES, PRIVATE = TOPICS = [*map(TopicScope.named, ("/f/orders", "/f/quotes", "/own"))]
 BY_ID = {each.id: each for each in TOPICS}
 LIAR = "liar"
 
@@ -58,13 +58,13 @@ class Relay:
         return self.world.now_ms + self.skew_ms
 
     def source_of(self, other):
-        return Source(other.name) if other.firm == self.firm else Source(other.firm, True)
+        return MarkSource(other.name) if other.firm == self.firm else MarkSource(other.firm, True)
 
     def is_linked(self, other):
         return other is not self and (other.firm == self.firm or (self.listed and other.listed))
 
     def start(self):
-        self.book = ResolvedBook(Source(self.name), self.disk.table, self.now_ms)
+        self.book = ResolvedBook(MarkSource(self.name), self.disk.table, self.now_ms)
         self.follow()
         self.has_lost = False
         self.book.carry([ANY], self.now_ms)
@@ -75,7 +75,7 @@ class Relay:
     def follow(self):
         others = [each for each in self.world.relays if each is not self]
         links = {x.name: self.source_of(x) for x in others if self.is_linked(x)}
-        liars = {LIAR: Source(LIAR, True)} if self.world.has_liar else {}
+        liars = {LIAR: MarkSource(LIAR, True)} if self.world.has_liar else {}
         sources = {*map(self.source_of, others), *liars.values()}
         self.book.follow(sources, links | (liars if self.listed else {}), self.now_ms)
         for member in (each for each in sources if each.is_member):

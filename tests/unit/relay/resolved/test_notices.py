@@ -9,13 +9,20 @@ from luxrelay._relay.groups.coordination import frames
 from luxrelay._relay.groups.records import Output
 from luxrelay._relay.resolved.notices import PAUSE_MS, LossNotices
 from luxrelay._relay.resolved.outlook import JOINING_MS, STALE_MS, PartnerOutlook
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Source, SourceRow, Topics
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    MarkSource,
+    SourceRow,
+    TopicScope,
+)
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.store import RelayStoreConfig
 
-ORDERS, PRIVATE = map(Topics.named, ("/freight/orders", "/payroll/salaries"))
-SHIPPER = Source("shipper", is_member=True)
+ORDERS, PRIVATE = map(TopicScope.named, ("/freight/orders", "/payroll/salaries"))
+SHIPPER = MarkSource("shipper", is_member=True)
 
 
 class Relay:
@@ -28,7 +35,7 @@ class Relay:
             losses=lambda _: [],
             clock_ms=lambda: self.now_ms,
             topic={each.id: each for each in (ORDERS, PRIVATE)}.get,
-            crosses=lambda _, topics: topics.overlaps(Topics(pattern="/freight/**")),
+            crosses=lambda _, topics: topics.overlaps(TopicScope(pattern="/freight/**")),
         )
         self.notices = LossNotices(resolved, self.config)
         store = SimpleNamespace(
@@ -40,7 +47,7 @@ class Relay:
     def lose(self, name, topics=ORDERS, reason=LossReason.DELETED, *, is_member=True):
         self.now_ms += 1
         span = LostSpan(topics, reason, 5, self.now_ms, self.now_ms)
-        self.losses[Source(name, is_member)] = (span,)
+        self.losses[MarkSource(name, is_member)] = (span,)
         self.notices.look()
 
 

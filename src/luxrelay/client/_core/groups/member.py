@@ -37,7 +37,14 @@ from luxrelay._model.groups import WINDOW_MAX, JoinRequest, member_name
 from luxrelay.bus import ContentId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap
-from luxrelay.client._core.activity import LOG, Activity, Outage, Receiving, Signal, interrupted
+from luxrelay.client._core.activity import (
+    LOG,
+    Activity,
+    Disconnection,
+    Receiving,
+    Signal,
+    interrupted,
+)
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
@@ -109,7 +116,7 @@ class GroupMember(Activity):
         self._name, self._topics, self._on_event = group.name, Topics(topic), on_event
         self._in_flight_max, self._owners = in_flight_max, OwnerCheck(core)
         self._link: JoinedStream | None = None
-        self._lost: Outage | None = None
+        self._lost: Disconnection | None = None
         self._queue: deque[JobDelivered] = deque()
         self._held: dict[ContentId, Held] = {}
         self.jobs: WeakValueDictionary[int, Job] = WeakValueDictionary()
@@ -140,7 +147,7 @@ class GroupMember(Activity):
         self._core.readers.add(self)
 
     @property
-    def outage(self) -> Outage | None:
+    def outage(self) -> Disconnection | None:
         """Why it is not in its group."""
         return super().outage or (self._lost if self._link is None else None)
 
@@ -388,7 +395,9 @@ class GroupMember(Activity):
             return None
         finally:
             self._link = None
-            self._lost = Outage(self._runtime.wall_ms(), f"it is rejoining the group {self._name}")
+            self._lost = Disconnection(
+                self._runtime.wall_ms(), f"it is rejoining the group {self._name}"
+            )
             self._queue.clear()
             self._reports.stream_ended()
 

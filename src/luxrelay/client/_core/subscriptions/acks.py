@@ -82,7 +82,7 @@ class PendingAcks:
             yield self._waiting.popleft()
 
 
-class PendingMessage(BoundMessage):
+class UnackedMessage(BoundMessage):
     """A message that the application acknowledges itself, outside a group."""
 
     __slots__ = ("_acks", "_number")

@@ -18,7 +18,7 @@ from typing import NamedTuple, NoReturn, Protocol
 from luxrelay._model.events import Dropped, Live, Progress, Withheld
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
-from luxrelay.client._core.activity import Outage, Signal
+from luxrelay.client._core.activity import Disconnection, Signal
 from luxrelay.client._core.backoff import RETRY
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.owners.check import OwnerCheck
@@ -97,7 +97,7 @@ class StreamFeed:
         """From when to when the stream was last not read."""
         self._received = self.searches = 0
         """The connection's bytes at the last check, and the steps that are waiting for a relay."""
-        self.outage: Outage | None = None
+        self.outage: Disconnection | None = None
         self._reading_ms = self._delay_ms = 0
         """The timestamp of the message that waits here, and the last one's age when it came."""
         self._has_read = False
@@ -144,7 +144,7 @@ class StreamFeed:
                     await self._read(again, relay, stream)
         except FAULTS as fault:
             since_ms = self.outage.since_ms if self.outage else self._runtime.wall_ms()
-            self.outage = Outage(since_ms, f"{self._relays.place(relay)}: {fault.what}")
+            self.outage = Disconnection(since_ms, f"{self._relays.place(relay)}: {fault.what}")
             return again.failed(relay, fault)
         finally:
             reader.closed()

@@ -32,7 +32,7 @@ from weakref import WeakValueDictionary
 
 from luxrelay._model.events import Beyond, Live, Missed
 from luxrelay._model.topics import WATCHED_TOPICS_MAX
-from luxrelay.client._core.activity import LOG, Activity, Outage, Receiving
+from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
 from luxrelay.client._core.message import TopicMessage
@@ -43,7 +43,7 @@ from luxrelay.client._core.reader.lanes import ReaderMemory
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.senders import KnownSenders
-from luxrelay.client._core.subscriptions.acks import PendingAcks, PendingMessage
+from luxrelay.client._core.subscriptions.acks import PendingAcks, UnackedMessage
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
 from luxrelay.client._core.subscriptions.handover import ThreadHandover
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
@@ -131,7 +131,7 @@ class ClientSubscription(Activity):
         """The call that took it."""
         self._handover: ThreadHandover | None = None
         self.acks = PendingAcks(self.flush) if explicit else None
-        self.jobs: WeakValueDictionary[int, PendingMessage] = WeakValueDictionary()
+        self.jobs: WeakValueDictionary[int, UnackedMessage] = WeakValueDictionary()
         """The messages with an ``ack`` of their own that the application still refers to."""
 
     def load(self) -> None:
@@ -216,7 +216,7 @@ class ClientSubscription(Activity):
         return bool(self._log.name) and self._in_hand is not None and not self._receiving.raised
 
     @property
-    def outage(self) -> Outage | None:
+    def outage(self) -> Disconnection | None:
         """The longest of any of its streams."""
         return super().outage or min(filter(None, (x.outage for x in self._feeds)), default=None)
 
@@ -259,11 +259,11 @@ class ClientSubscription(Activity):
         return None if taken is None else self._for_application(*taken)
 
     def _for_application(self, message: Message, number: int) -> TopicMessage:
-        payload, kind = message.payload, PendingMessage if self.acks else TopicMessage
+        payload, kind = message.payload, UnackedMessage if self.acks else TopicMessage
         assert payload is not None
         topic, network = self._topics.of(message), self._core.bound_network
         made = kind._of(payload, message.header, topic, network, late=message.late)  # noqa: SLF001
-        if self.acks and isinstance(made, PendingMessage):
+        if self.acks and isinstance(made, UnackedMessage):
             made.belongs_to(self.acks, number)
             self.jobs[number] = made
         return made
