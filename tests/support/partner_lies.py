@@ -24,7 +24,7 @@ from luxrelay._relay.resolved.values import (
     MarkCursor,
     MarkSource,
     SourceRow,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus._storage_receipt import NONCE_BYTES
@@ -100,7 +100,7 @@ def false_loss(topic: str, lane_id: bytes, last: int) -> bytes:
 def mark(sources: Sequence[str], time_ms: int, lost: Sequence[str] = (), **fields) -> bytes:
     """Return a mark for members or relays; ``lost`` has topics that lack all up to now."""
     named = [MarkSource(each, is_member=not each.startswith("12D3")) for each in sources]
-    topics = (ANY if each == "**" else TopicScope.named(each) for each in lost)
+    topics = (ANY if each == "**" else TopicCover.named(each) for each in lost)
     spans = tuple(LostSpan(each, LossReason.DELETED, 0, now_ms()) for each in topics)
     rows, losses = dict.fromkeys(named, SourceRow(time_ms)), dict.fromkeys(named, spans)
     said = Mark(MarkCursor(time_ms, time_ms), rows, losses, **fields)

@@ -18,7 +18,7 @@ from luxrelay._cluster.link.wire import Kind
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.marking import MarkReader, mark_for
 from luxrelay._relay.resolved.retention import deleted_topics
-from luxrelay._relay.resolved.values import Mark, MarkPosition, SourceRow, TopicScope
+from luxrelay._relay.resolved.values import Mark, MarkPosition, SourceRow, TopicCover
 from luxrelay.errors import StoreError
 
 MARK_BYTES_MAX: Final = 1024 * 1024
@@ -82,7 +82,7 @@ class MarkSender:
         rows = {key: SourceRow(0, unknown=lasts or row.unknown) for key, row in mark.rows.items()}
         return mark._replace(cursor=cursor, rows=rows)
 
-    def _gets(self, topics: TopicScope) -> bool:
+    def _gets(self, topics: TopicCover) -> bool:
         if topics.id:
             return bool(self._backlog.selection.share(topics.id, topics.name))
         return not self._peer.member or self._resolved.may_tell(self._peer.member, topics)

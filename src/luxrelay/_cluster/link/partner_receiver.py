@@ -22,7 +22,7 @@ from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._limits.cost import Price
 from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay._relay.resolved.outlook import marked_ms
-from luxrelay._relay.resolved.values import MarkSource, TopicScope
+from luxrelay._relay.resolved.values import MarkSource, TopicCover
 from luxrelay.bus import Code, ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
@@ -101,7 +101,7 @@ class PartnerReceiver(Receiver):
             self._parts.resolved.book.table,
             MarkSource(self._peer.member, is_member=True),
         )
-        return refusal.timestamp >= marked_ms(table, member, TopicScope(refusal.topic))
+        return refusal.timestamp >= marked_ms(table, member, TopicCover(refusal.topic))
 
     def _held(self, keys: list[bytes]) -> list[bytes]:
         # A partner has no blob stream, so it sends a payload only with a message that seems absent.

@@ -15,7 +15,7 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     MarkSource,
     ResolvedTable,
-    TopicScope,
+    TopicCover,
     parsed,
 )
 
@@ -26,7 +26,7 @@ SILENCE_MIN_MS: Final = 30_000
 class PeriodQuery(NamedTuple):
     """A period of some topics."""
 
-    ttls_ms: Mapping[TopicScope, int]
+    ttls_ms: Mapping[TopicCover, int]
     """The topics, each with its longest time to live at this relay."""
     since_ms: int
     until_ms: int
@@ -75,7 +75,7 @@ def _no_marks(source: MarkSource) -> str:
     return f"{source.name} states no time: {cause}"
 
 
-def _carried_since(table: ResolvedTable, topics: TopicScope) -> int | None:
+def _carried_since(table: ResolvedTable, topics: TopicCover) -> int | None:
     """Return since when the relay has carried a topic, or its part of a pattern."""
     if topics.id and not topics.name:
         return table.carried.get(ANY, table.carried.get(topics))
@@ -92,7 +92,7 @@ def _is_named(source: MarkSource, question: PeriodQuery) -> bool:
     return not source.is_member or question.members is None or source.name in question.members
 
 
-def _asked_of(table: ResolvedTable, source: MarkSource, question: PeriodQuery) -> list[TopicScope]:
+def _asked_of(table: ResolvedTable, source: MarkSource, question: PeriodQuery) -> list[TopicCover]:
     """Return the topics that wait for a source's row."""
     history = table.shared.get(source)
     return [x for x in question.ttls_ms if history is None or crosses(history[-1], x)]
@@ -109,7 +109,7 @@ def _overlaps(span: LostSpan, question: PeriodQuery) -> bool:
     return span.since_ms < question.until_ms and question.since_ms < span.until_ms
 
 
-def concerns(table: ResolvedTable, source: MarkSource, span: LostSpan, topics: TopicScope) -> bool:
+def concerns(table: ResolvedTable, source: MarkSource, span: LostSpan, topics: TopicCover) -> bool:
     """Return whether a source's loss may be of some topics."""
     if not span.topics.overlaps(topics):
         return False
@@ -129,7 +129,7 @@ def _recorded(
 
 
 def _silence(
-    table: ResolvedTable, source: MarkSource, topics: TopicScope, question: PeriodQuery
+    table: ResolvedTable, source: MarkSource, topics: TopicCover, question: PeriodQuery
 ) -> LostSpan:
     """Return the period after a row whose messages would be too old to store; mostly empty.
 

@@ -35,7 +35,7 @@ from luxrelay._relay.resolved.values import (
     ResolvedTable,
     Sharing,
     SourceRow,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
@@ -47,7 +47,7 @@ _DAY_MS: Final = 24 * 3_600_000
 _AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
 """How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
 
-Holds = Mapping[MarkSource, Sequence[tuple[TopicScope, int]]]
+Holds = Mapping[MarkSource, Sequence[tuple[TopicCover, int]]]
 
 
 class ResolvedBook:
@@ -127,7 +127,7 @@ class ResolvedBook:
             self._record(member, [LostSpan(ANY, LossReason.UNRECORDED, 0, second.until_ms)], now_ms)
         self._shared = {**self._shared, member: (*earlier, new)}
 
-    def carry(self, topics: Iterable[TopicScope], now_ms: int) -> None:
+    def carry(self, topics: Iterable[TopicCover], now_ms: int) -> None:
         """Take what the relay carries; the rows say nothing of a topic's time before that."""
         since_ms = now_ms if now_ms > self._since_ms else 0
         self._carried = {each: self._carried.get(each, since_ms) for each in topics}

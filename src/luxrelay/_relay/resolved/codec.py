@@ -24,7 +24,7 @@ from luxrelay._relay.resolved.values import (
     ResolvedTable,
     Sharing,
     SourceRow,
-    TopicScope,
+    TopicCover,
     parsed,
 )
 from luxrelay.bus import NamespaceId
@@ -150,28 +150,28 @@ def _cursor_in(found: Any) -> MarkCursor:
     return MarkCursor(*map(_time_in, found))
 
 
-def _topics(topics: TopicScope) -> str:
+def _topics(topics: TopicCover) -> str:
     if topics.pattern:
         return f"pattern {topics.pattern}"
     return f"name {topics.name}" if is_name(topics.name) else f"id {topics.id.hex()}"
 
 
-def _topics_in(found: Any) -> TopicScope:
+def _topics_in(found: Any) -> TopicCover:
     kind, _, text = found.partition(" ")
     if kind == "pattern":
-        return TopicScope(pattern=parsed(text).text)
+        return TopicCover(pattern=parsed(text).text)
     if kind == "name" and is_name(text):
-        return TopicScope.named(text)
+        return TopicCover.named(text)
     if kind == "id" and len(topic := bytes.fromhex(text)) == NAMESPACE_BYTES:
-        return TopicScope(NamespaceId(topic))
+        return TopicCover(NamespaceId(topic))
     raise ValueError("a topic is malformed")
 
 
-def _dates(dates: Mapping[TopicScope, int]) -> dict[str, int]:
+def _dates(dates: Mapping[TopicCover, int]) -> dict[str, int]:
     return {_topics(topics): ms for topics, ms in dates.items()}
 
 
-def _dates_in(found: Any) -> dict[TopicScope, int]:
+def _dates_in(found: Any) -> dict[TopicCover, int]:
     return {_topics_in(topics): _time_in(ms) for topics, ms in found.items()}
 
 

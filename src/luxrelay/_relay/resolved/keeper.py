@@ -22,7 +22,7 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     MarkSource,
     ResolvedTable,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -100,7 +100,7 @@ class ResolvedKeeper:
             self.time.publish(table)
 
     async def _lacking(self, draft: ResolvedTable) -> Holds:
-        holds: dict[MarkSource, list[tuple[TopicScope, int]]] = {}
+        holds: dict[MarkSource, list[tuple[TopicCover, int]]] = {}
         if self._payloads:
             cluster = (peer for peer, (x, _) in self.time.links.items() if not x.is_member)
             is_linked = all(map(self.time.is_through, cluster))

@@ -16,7 +16,7 @@ from luxrelay._relay.resolved.values import (
     MarkSource,
     ResolvedTable,
     SourceRow,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay.store._routes import AcceptedBy
 
@@ -26,7 +26,7 @@ class MarkReader(NamedTuple):
 
     relay: str
     is_partner: bool
-    gets: Callable[[TopicScope], bool]
+    gets: Callable[[TopicCover], bool]
     """Whether the link carries any of these topics."""
     is_covered: bool = True
     """Whether this relay carries all that a peer of the cluster does, and so can pass rows on."""
@@ -88,7 +88,7 @@ def _widest(source: MarkSource, table: ResolvedTable) -> AcceptedBy:
 
 def _holds(
     source: MarkSource, debts: Iterable[Debt], tables: Sequence[ResolvedTable]
-) -> Iterator[tuple[TopicScope, int]]:
+) -> Iterator[tuple[TopicCover, int]]:
     row = tables[-1].rows[source]
     yield ANY, row.time_ms
     yield from row.held.items()

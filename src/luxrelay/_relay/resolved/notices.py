@@ -14,7 +14,7 @@ from luxrelay._model.events import Missed
 from luxrelay._observers import Observers
 from luxrelay._relay.resolved.outlook import STALE_MS, marked_ms, possible_losses
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicScope
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicCover
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -92,7 +92,7 @@ class LossNotices:
                 if (due_ms := until_ms + LIVE_TOLERANCE_MS) <= now_ms:
                     yield LostSpan(ANY, LossReason.SILENT, row.time_ms, until_ms, due_ms)
 
-    def _concerns(self, span: LostSpan, topics: TopicScope) -> bool:
+    def _concerns(self, span: LostSpan, topics: TopicCover) -> bool:
         if span.reason is not LossReason.SILENT:
             return span.topics.overlaps(topics)
         ttl_ms = self._config.ttl_ms_of(topics.id, topics.name or topics.pattern)
@@ -120,9 +120,9 @@ class LossNotices:
 
     def _of(self, member: str, followed: Followed) -> Iterator[tuple[LostSpan, int]]:
         resolved, by_topic = self._resolved, self._members[member].by_topic
-        asked: Iterable[TopicScope]
+        asked: Iterable[TopicCover]
         if isinstance(followed, TopicSelection):
-            asked = map(TopicScope.matching, followed.patterns)
+            asked = map(TopicCover.matching, followed.patterns)
         else:
             asked = map(resolved.topic, followed)
         crossing = [each for each in asked if resolved.crosses(member, each)]

@@ -16,7 +16,7 @@ from luxrelay._relay.resolved.values import (
     MarkSource,
     ResolvedTable,
     SourceRow,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -37,7 +37,7 @@ def joined_ms(table: ResolvedTable, member: MarkSource) -> int:
     return max([table.since_ms, *(x.until_ms for x in spans if x.reason is LossReason.JOINED)])
 
 
-def marked_ms(table: ResolvedTable, member: MarkSource, topics: TopicScope) -> int:
+def marked_ms(table: ResolvedTable, member: MarkSource, topics: TopicCover) -> int:
     """Return a member's time; 0 until a mark has moved it, because its past may yet come."""
     time_ms = table.rows.get(member, SourceRow(0)).at(topics)
     return time_ms if time_ms > joined_ms(table, member) else 0
@@ -61,7 +61,7 @@ class PartnerOutlook:
     def __init__(self, resolved: ResolvedTime, store: RelayStore) -> None:
         self._resolved, self._store = resolved, store
 
-    def _rows(self, topics: TopicScope) -> dict[MarkSource, SourceRow]:
+    def _rows(self, topics: TopicCover) -> dict[MarkSource, SourceRow]:
         rows, crosses = self._resolved.book.table.rows.items(), self._resolved.crosses
         return {x: row for x, row in rows if x.is_member and crosses(x.name, topics)}
 

@@ -22,7 +22,7 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     MarkCursor,
     MarkPosition,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -58,7 +58,7 @@ class DatedMessage(Protocol):
 class Debt(NamedTuple):
     """What is owed of the messages that one kind of relay has accepted."""
 
-    holds: Mapping[TopicScope, int]
+    holds: Mapping[TopicCover, int]
     """The oldest date in each topic."""
     queued_ms: int
     """When the first of them was queued; 0 if that is not known."""
@@ -74,8 +74,8 @@ class _Part:
         """Each with the time of its commit."""
         self.waiting: set[DatedMessage] = set()
         """Refused for the moment, or completed by a payload; they may have arrived at any time."""
-        self.to_compare: dict[TopicScope, int] = {}
-        self.comparing: dict[TopicScope, int] = {}
+        self.to_compare: dict[TopicCover, int] = {}
+        self.comparing: dict[TopicCover, int] = {}
         self.losses: tuple[LostSpan, ...] = ()
 
 
@@ -97,8 +97,8 @@ class OwedMessages:
         """The latest lost messages of other firms, which may turn out to be this firm's."""
         self.compare(0)
 
-    def _topic(self, topic: NamespaceId) -> TopicScope:
-        return TopicScope(topic, self._names.get(topic) or self._name_of(topic))
+    def _topic(self, topic: NamespaceId) -> TopicCover:
+        return TopicCover(topic, self._names.get(topic) or self._name_of(topic))
 
     def _remember_names(self, messages: Iterable[DatedMessage]) -> None:
         for topic in {each.parent for each in messages}:
@@ -223,7 +223,7 @@ class OwedMessages:
             self._found = {each: by for each, by, at_ms in arrivals if at_ms >= since_ms}
             self._remember_names(self._found)
 
-    def end_comparison(self, deleted: Iterable[tuple[TopicScope, AcceptedBy, int]]) -> None:
+    def end_comparison(self, deleted: Iterable[tuple[TopicCover, AcceptedBy, int]]) -> None:
         """End it with the newest dates of what has arrived and gone since the peer's cursor."""
         spans: dict[AcceptedBy, list[LostSpan]] = {}
         with self._lock:
@@ -299,5 +299,5 @@ class OwedMessages:
             return sum(map(len, lists)), min(first, default=None)
 
 
-def _lower(dates: dict[TopicScope, int], topics: TopicScope, time_ms: int) -> None:
+def _lower(dates: dict[TopicCover, int], topics: TopicCover, time_ms: int) -> None:
     dates[topics] = min(time_ms, dates.get(topics, time_ms))

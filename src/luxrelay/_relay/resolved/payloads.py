@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.commit.batch import Batch, Commit, Origin
-from luxrelay._relay.resolved.values import TopicScope
+from luxrelay._relay.resolved.values import TopicCover
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStore
@@ -25,12 +25,12 @@ peer delivers count as lost. The fetcher asks for each at least twice in that ti
 _CHECKED_MAX: Final = 256
 """Headers that one `survey` looks up in the store."""
 
-Periods = dict[tuple[TopicScope, frozenset[str] | None], tuple[int, int]]
+Periods = dict[tuple[TopicCover, frozenset[str] | None], tuple[int, int]]
 """The oldest and the newest date of some headers, by topic and by `DeliveryRecords.firms_of`."""
 
 
 class _Lack(NamedTuple):
-    topic: TopicScope
+    topic: TopicCover
     lane: NamespaceId
     timestamp: int
     listed_at: float
@@ -54,7 +54,7 @@ class LackingPayloads:
         store: RelayStore,
         wanted: WantedBlobs,
         counts: Callable[[NamespaceId, bytes], bool],
-        named: Callable[[NamespaceId], TopicScope],
+        named: Callable[[NamespaceId], TopicCover],
         clock: Callable[[], float],
     ) -> None:
         self._store, self._wanted, self._counts, self._clock = store, wanted, counts, clock

@@ -31,7 +31,7 @@ from luxrelay._relay.resolved.values import (
     MarkSource,
     ResolvedTable,
     Sharing,
-    TopicScope,
+    TopicCover,
     parsed,
 )
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -59,7 +59,7 @@ class ResolvedTime:
         names: The relay's.
         own: This relay's id.
         carried: Returns the topics and patterns that the relay carries.
-        headers_only: TopicScope whose payloads it does not keep.
+        headers_only: TopicCover whose payloads it does not keep.
         is_open: Whether it gets messages from relays beyond its cluster and its consortium.
         clock_ms: The clock by which it accepts messages.
         rolled_back: Whether the last run was of a release that records no deletions.
@@ -73,7 +73,7 @@ class ResolvedTime:
         names: TopicDirectory,
         *,
         own: bytes,
-        carried: Callable[[], Iterable[TopicScope]],
+        carried: Callable[[], Iterable[TopicCover]],
         headers_only: Collection[NamespaceId],
         is_open: Callable[[], bool],
         clock_ms: Callable[[], int],
@@ -178,7 +178,7 @@ class ResolvedTime:
             x in self._shares_of and covers(self.shares, self._shares_of[x]) for x in cluster
         )
 
-    def may_tell(self, member: str, topics: TopicScope) -> bool:
+    def may_tell(self, member: str, topics: TopicCover) -> bool:
         """Return whether a pattern's loss is for a member; a wider one is of private topics."""
         history = self.book.table.shared.get(MarkSource(member, is_member=True), ())
         shared = [*self.shares, *(pattern for each in history for pattern in each.ours)]
@@ -199,11 +199,11 @@ class ResolvedTime:
 
     # The relay's own readers.
 
-    def topic(self, topic: NamespaceId) -> TopicScope:
+    def topic(self, topic: NamespaceId) -> TopicCover:
         """Return a topic with its name."""
-        return TopicScope(topic, self._names.get(topic))
+        return TopicCover(topic, self._names.get(topic))
 
-    def crosses(self, member: str, topics: TopicScope) -> bool:
+    def crosses(self, member: str, topics: TopicCover) -> bool:
         """Return whether this firm exchanges any of some topics with a member now."""
         return crosses(Sharing(self.shares, self._membership.closed_to(member)), topics)
 
@@ -217,7 +217,7 @@ class ResolvedTime:
         firms = (self._membership.firm_of(x) for x in self._through_at if not self.is_through(x))
         return any(self.crosses(firm, self.topic(topic)) for firm in firms if firm)
 
-    def losses(self, topics: TopicScope) -> list[tuple[MarkSource, LostSpan]]:
+    def losses(self, topics: TopicCover) -> list[tuple[MarkSource, LostSpan]]:
         """Return the recorded losses that concern some topics."""
         return [
             (source, span)
@@ -248,7 +248,7 @@ class ResolvedTime:
         if until_ms and until_ms <= since_ms:
             raise BusArgumentError("the period must end after its start", where="until")
         self._require_members(table, members or ())
-        asked = {self.topic(x) if isinstance(x, bytes) else TopicScope.matching(x) for x in wanted}
+        asked = {self.topic(x) if isinstance(x, bytes) else TopicCover.matching(x) for x in wanted}
         ttls_ms = {each: self._retention.ttls_ms(each) for each in asked}
         partial = map(self.topic, self.headers_only)
         if self.is_open:

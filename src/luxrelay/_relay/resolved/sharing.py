@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.resolved.values import LossReason, LostSpan, Sharing, TopicScope, parsed
+from luxrelay._relay.resolved.values import LossReason, LostSpan, Sharing, TopicCover, parsed
 from luxrelay.bus._patterns import TopicPattern
 
 
@@ -39,12 +39,12 @@ def _parts(sharing: Sharing, name: str, pattern: str) -> tuple[TopicPattern, ...
     )
 
 
-def crosses(sharing: Sharing, topics: TopicScope) -> bool:
+def crosses(sharing: Sharing, topics: TopicCover) -> bool:
     """Return whether any of some topics crosses."""
     return bool(_parts(sharing, topics.name, topics.pattern))
 
 
-def crossed(history: Sequence[Sharing], topics: TopicScope, since_ms: int, until_ms: int) -> bool:
+def crossed(history: Sequence[Sharing], topics: TopicCover, since_ms: int, until_ms: int) -> bool:
     """Return whether any of some topics has crossed at some time of a period."""
     starts = (0, *(each.until_ms for each in history))
     return any(
@@ -53,7 +53,7 @@ def crossed(history: Sequence[Sharing], topics: TopicScope, since_ms: int, until
     )
 
 
-def changes(history: Sequence[Sharing], topics: TopicScope) -> Iterator[LostSpan]:
+def changes(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:
     """Yield what was owed when topics stopped crossing, and the time before they began to."""
     for before, after in pairwise(history):
         if _has_more(before, after, topics) and before.row_ms < before.until_ms:
@@ -65,7 +65,7 @@ def changes(history: Sequence[Sharing], topics: TopicScope) -> Iterator[LostSpan
             yield LostSpan(topics, LossReason.JOINED, start_ms, before.until_ms)
 
 
-def _has_more(one: Sharing, other: Sharing, topics: TopicScope) -> bool:
+def _has_more(one: Sharing, other: Sharing, topics: TopicCover) -> bool:
     """Return whether one of some topics may cross under ``one`` and not under ``other``."""
     if topics.id:
         return crosses(one, topics) and not crosses(other, topics)

@@ -30,7 +30,7 @@ class MarkSource(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class TopicScope:
+class TopicCover:
     """One topic, or without an ``id`` the topics of a pattern."""
 
     id: NamespaceId = NamespaceId(b"")  # noqa: RUF009  bytes are immutable
@@ -39,12 +39,12 @@ class TopicScope:
     pattern: str = ""
 
     @classmethod
-    def named(cls, name: str) -> TopicScope:
+    def named(cls, name: str) -> TopicCover:
         """Return the topic of a name."""
         return cls(topic_namespace(name), name)
 
     @classmethod
-    def matching(cls, pattern: TopicPattern) -> TopicScope:
+    def matching(cls, pattern: TopicPattern) -> TopicCover:
         """Return the topics of a pattern, which is one topic if it has no wildcard."""
         is_name = all(isinstance(each, str) for each in pattern.parts)
         return cls.named(pattern.text) if is_name else cls(pattern=pattern.text)
@@ -53,7 +53,7 @@ class TopicScope:
         """Return whether a topic may be one of them; one without a name may match any pattern."""
         return topic == self.id if self.id else not name or parsed(self.pattern).matches(name)
 
-    def overlaps(self, other: TopicScope) -> bool:
+    def overlaps(self, other: TopicCover) -> bool:
         """Return whether they may have a topic in common."""
         if other.id:
             return self.includes(other.id, other.name)
@@ -62,7 +62,7 @@ class TopicScope:
         return parsed(self.pattern).overlaps(parsed(other.pattern))
 
 
-ANY: Final = TopicScope(pattern="**")
+ANY: Final = TopicCover(pattern="**")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class SourceRow:
     """A source's messages that are dated before this have been stored, or lie in a loss."""
 
     time_ms: int
-    held: Mapping[TopicScope, int] = field(default_factory=dict)
+    held: Mapping[TopicCover, int] = field(default_factory=dict)
     """Single topics with an earlier time."""
     unknown: bool = False
     """The time cannot advance, because a relay on the way sends no marks."""
@@ -80,13 +80,13 @@ class SourceRow:
         """The time that holds for all topics."""
         return min(self.held.values(), default=self.time_ms)
 
-    def at(self, topics: TopicScope) -> int:
+    def at(self, topics: TopicCover) -> int:
         """Return the time of some topics."""
         if topics.id:
             return self.held.get(topics, self.time_ms)
         return min((ms for x, ms in self.held.items() if x.overlaps(topics)), default=self.time_ms)
 
-    def holding(self, holds: Iterable[tuple[TopicScope, int]]) -> SourceRow:
+    def holding(self, holds: Iterable[tuple[TopicCover, int]]) -> SourceRow:
         """Return it with these topics at these times at most; a pattern holds back all topics."""
         time_ms, held = self.time_ms, dict(self.held)
         for topics, ms in holds:
@@ -127,7 +127,7 @@ class LossReason(StrEnum):
 class LostSpan(NamedTuple):
     """A period of some topics in which messages may be missing."""
 
-    topics: TopicScope
+    topics: TopicCover
     reason: LossReason
     since_ms: int
     until_ms: int
@@ -196,7 +196,7 @@ class ResolvedTable:
     """With the relay's own."""
     cursors: Mapping[str, MarkCursor]
     losses: Mapping[MarkSource, tuple[LostSpan, ...]]
-    carried: Mapping[TopicScope, int]
+    carried: Mapping[TopicCover, int]
     """Since when the relay has carried each topic and pattern; 0 for all the time."""
     shared: Mapping[MarkSource, tuple[Sharing, ...]]
     """For each member, the oldest first; it outlasts a removal while the member has losses."""

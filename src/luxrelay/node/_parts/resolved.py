@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, TopicScope
+from luxrelay._relay.resolved.values import ANY, TopicCover
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.gossip import NodeRole
@@ -29,12 +29,12 @@ def resolved_of(
 ) -> ResolvedTime:
     """Return it as the store has saved it."""
 
-    def carried() -> Iterator[TopicScope]:
+    def carried() -> Iterator[TopicCover]:
         if hosted.everything and config.peering.role != NodeRole.VALIDATOR:
             yield ANY
             return
-        yield from map(TopicScope.matching, hosted.patterns)
-        yield from (TopicScope(each.namespace_id, each.content_topic) for each in hosted.entries())
+        yield from map(TopicCover.matching, hosted.patterns)
+        yield from (TopicCover(each.namespace_id, each.content_topic) for each in hosted.entries())
 
     def is_open() -> bool:
         # A sync peer without a link may be anybody, and states no time.

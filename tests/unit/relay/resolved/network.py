@@ -12,10 +12,10 @@ from typing import NamedTuple
 from luxrelay._relay.resolved.book import ResolvedBook
 from luxrelay._relay.resolved.marking import MarkReader, mark_for
 from luxrelay._relay.resolved.owed import OwedMessages
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicScope
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicCover
 from luxrelay.store._routes import AcceptedBy
 
-ORDERS, QUOTES, PRIVATE = TOPICS = [*map(TopicScope.named, ("/f/orders", "/f/quotes", "/own"))]
+ORDERS, QUOTES, PRIVATE = TOPICS = [*map(TopicCover.named, ("/f/orders", "/f/quotes", "/own"))]
 BY_ID = {each.id: each for each in TOPICS}
 LIAR = "liar"
 

@@ -22,13 +22,13 @@ from luxrelay._relay.resolved.values import (
     MarkCursor,
     MarkSource,
     SourceRow,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay.store._routes import AcceptedBy
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
 OWN, PEER, NORTH = MarkSource("own"), MarkSource("peer"), MarkSource("north", is_member=True)
-ORDERS, FREIGHT = TopicScope.named("/freight/orders"), TopicScope(pattern="/freight/**")
+ORDERS, FREIGHT = TopicCover.named("/freight/orders"), TopicCover(pattern="/freight/**")
 
 
 def started(*sources, own=OWN, saved=None, at_ms=NOW):
@@ -86,7 +86,7 @@ def test_a_new_member_reopens_no_period_and_vouches_for_none():
 
 
 def test_a_topic_is_known_from_when_it_is_carried():
-    book, later = started(), TopicScope.named("/later")
+    book, later = started(), TopicCover.named("/later")
     assert state(book, NOW, topics=later) == "unknown"
     book.carry([FREIGHT, later], NOW + MINUTE)
     for topics in later, ANY:
@@ -124,7 +124,7 @@ def test_the_table_of_a_long_life_is_bounded_and_forgets_no_loss_in_silence():
 
 @pytest.mark.parametrize(("topics", "apart_ms"), [(1, 10_000), (1000, 1), (3, 10**7)])
 def test_merged_losses_cover_each_loss(topics, apart_ms):
-    times = [(TopicScope.named(f"/t/{x % topics}"), x * apart_ms) for x in range(2 * SPANS_MAX)]
+    times = [(TopicCover.named(f"/t/{x % topics}"), x * apart_ms) for x in range(2 * SPANS_MAX)]
     spans = merged(LostSpan(topic, LossReason.DELETED, ms, ms + 1) for topic, ms in times)
     assert len(spans) <= SPANS_MAX
     for topic, ms in times:
@@ -132,7 +132,7 @@ def test_merged_losses_cover_each_loss(topics, apart_ms):
 
 
 def test_too_many_held_topics_hold_the_whole_row():
-    holds = [(TopicScope.named(f"/t/{each}"), each) for each in range(2 * HELD_MAX)]
+    holds = [(TopicCover.named(f"/t/{each}"), each) for each in range(2 * HELD_MAX)]
     assert SourceRow(NOW).holding(holds[:HELD_MAX]).at(ORDERS) == NOW
     row = SourceRow(NOW).holding(holds)
     assert len(row.held) == HELD_MAX
@@ -262,7 +262,7 @@ def test_a_period_is_judged_by_what_was_shared_then(topics, how):
     share(2, 1, whole=True), share(4, 3, whole=False), share(7, 6, whole=True)
     share(10, 9, whole=True)
     assert states(topics) == ["complete", "lost", "unknown", "complete"]
-    assert states(TopicScope(pattern="/freight/other/*")) == ["complete"] * 4
+    assert states(TopicCover(pattern="/freight/other/*")) == ["complete"] * 4
     for turn in range(2 * SHARINGS_MAX):
         share(10, 9, whole=turn % 2)
     assert (len(book.table.shared[NORTH]), states(topics)[1]) == (SHARINGS_MAX, "unknown")

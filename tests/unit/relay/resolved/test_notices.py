@@ -15,13 +15,13 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     MarkSource,
     SourceRow,
-    TopicScope,
+    TopicCover,
 )
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.store import RelayStoreConfig
 
-ORDERS, PRIVATE = map(TopicScope.named, ("/freight/orders", "/payroll/salaries"))
+ORDERS, PRIVATE = map(TopicCover.named, ("/freight/orders", "/payroll/salaries"))
 SHIPPER = MarkSource("shipper", is_member=True)
 
 
@@ -35,7 +35,7 @@ class Relay:
             losses=lambda _: [],
             clock_ms=lambda: self.now_ms,
             topic={each.id: each for each in (ORDERS, PRIVATE)}.get,
-            crosses=lambda _, topics: topics.overlaps(TopicScope(pattern="/freight/**")),
+            crosses=lambda _, topics: topics.overlaps(TopicCover(pattern="/freight/**")),
         )
         self.notices = LossNotices(resolved, self.config)
         store = SimpleNamespace(

@@ -9,7 +9,7 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.membership import Firm, PeerMembership
 from luxrelay._relay.resolved.payloads import LackingPayloads
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, Mark, MarkCursor, SourceRow, TopicScope
+from luxrelay._relay.resolved.values import ANY, Mark, MarkCursor, SourceRow, TopicCover
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import TopicPattern
@@ -104,7 +104,7 @@ def test_only_a_relay_with_the_wider_share_speaks_for_another(shipper, shares, s
 
 
 def test_a_member_learns_only_of_the_patterns_that_it_shares(shipper):
-    patterns = [TopicScope(pattern=x) for x in ("/freight/a/*", "/freight/north/**", "/**")]
+    patterns = [TopicCover(pattern=x) for x in ("/freight/a/*", "/freight/north/**", "/**")]
     assert [shipper.resolved.may_tell("south", each) for each in patterns] == [True, False, False]
 
 
@@ -118,7 +118,7 @@ def test_a_missing_payload_counts_against_the_firms_of_its_lane_and_is_given_up(
     (payloads := LackingPayloads(store, wanted, lambda *_: True, named, lambda: clock[0])).search(
         0, NOW
     )
-    period = {(TopicScope.named(ORDERS), firms and frozenset(firms)): (NOW, NOW)}
+    period = {(TopicCover.named(ORDERS), firms and frozenset(firms)): (NOW, NOW)}
     for is_linked, expected in (False, (period, {})), (True, ({}, period)):
         clock[0] += 100
         assert payloads.survey(shipper.now_ms, is_linked=is_linked) == expected
