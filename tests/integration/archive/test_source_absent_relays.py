@@ -7,7 +7,18 @@ import pytest
 from planned_stream import PlannedStream, batch, rows
 
 from luxrelay.archive import stream_status
+from luxrelay.archive.rows.decode import checker
+from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source import _outage, _stream_reader
+from luxrelay.archive.source._survey import survey_of
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.tables._account import late_starts, open_gaps
+from luxrelay.archive.tables._entries import enter_batches
+from luxrelay.archive.tables._staging import StagingTask, notes_in, stage_of
+from luxrelay.archive.tables.commits import Run, Txn
+from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.folder import writing
+from luxrelay.archive.upkeep.refetching import offered
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 
 from .test_source_beside_liar import (  # noqa: F401  world is a fixture
@@ -173,6 +184,63 @@ def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
 
     world.lie()
     assert (stream.run(), stream.status.missing) == (said(A, 1, 2), 0)
+
+
+def ingest_batch(folder, options, start=None):
+    """Enter one batch of ``ingest`` into the account, and return its end."""
+    reader, txn = PlannedStream(options | {"deliver": "tasks"}).reader(), Txn("stream", 0)
+    reader.prepareForTriggerAvailableNow()
+    start = start or reader.initialOffset()
+    end = reader.latestOffset(start, reader.getDefaultReadLimit())
+    fields = {"tasks": True, "barred": (), "now_ms": 7, "merged": False}
+    task = StagingTask(folder=folder, txn=txn, check=checker(ArchiveRules()), **fields)
+    list(task(each for part in reader.partitions(start, end) for each in reader.read(part)))
+    enter_batches(Run(None, folder, "ingest", 7), [notes_in(stage_of(folder, txn))])
+    return end
+
+
+@pytest.mark.parametrize("case", ["first run", "one row", "added topics", "latest"])
+def test_ingest_asks_for_the_older_messages_of_a_relay_that_was_away(world, tmp_path, case):
+    world.publish("/fleet/c", 1)
+    for topic in (A, B):
+        world.publish(topic, 1, 2, at=[world.behind])
+        world.publish(topic, 3)
+    world.lie("unavailable")
+    more = {"one row": {"maxRowsPerTrigger": 1}, "latest": {"startingOffsets": "latest"}}
+    given, start = world.options(topics=f"{A},{B}", rows="raw", **more.get(case, {})), None
+    with writing(tmp_path / "archive") as folder:
+        prepare_tables(folder)
+        if case == "added topics":
+            start = ingest_batch(folder, given | {"topics": "/fleet/c"})
+        ingest_batch(folder, given, start)
+
+    world.lie()
+    options = SourceOptions.parse(given)
+    offers = offered(options, survey_of(options), folder, late_starts(folder))
+    assert [x[1:] for x in offers[world.liar.address]] == ([] if case == "latest" else [(1, 2)] * 2)
+    assert open_gaps(folder) == late_starts(folder, certain=True) == []
+
+
+@pytest.mark.parametrize("selection", SELECTIONS, ids=str)
+@pytest.mark.parametrize("has_moved", [True, False])
+def test_a_topic_that_has_moved_needs_its_new_relay(world, selection, has_moved):
+    stream = world.begun(outageTimeoutMs=0, **selection)
+    world.wait(30 * 86_400_000)
+    stream.run()
+    world.publish(A, 3, at=[world.behind])
+    world.wait(60_000)  # the stream has dropped the lane, and waits for its start
+    assert stream.run() == said(A, 3)
+    if not has_moved:  # the other relay was only slow
+        world.publish(A, 3, at=[world.honest])
+        stream.run()
+        world.wait(30 * 86_400_000)
+    world.lie("unavailable")
+
+    if has_moved:
+        with pytest.raises(SyncUnreachableError, match="no relay that can be read serves"):
+            available_now(stream)
+    else:
+        assert available_now(stream) == []
 
 
 def test_an_interrupted_first_batch_waits_for_the_relay_with_its_start(world, clock):

@@ -349,7 +349,11 @@ ACCOUNT: Final = Table(
         Column("last", ColumnKind.LONG, "highest planned; first - 1 for none", required=True),
         Column("dropped_first", ColumnKind.LONG, "relays dropped displaced messages from here on"),
         Column("dropped_last", ColumnKind.LONG, "and up to here; both are null when none were"),
-        Column("began_late", ColumnKind.FLAG, "true when no relay has ever had a lower sequence"),
+        Column(
+            "began_late",
+            ColumnKind.FLAG,
+            "true when no relay has ever had a lower sequence; false when one was away at first",
+        ),
         Column("last_at", ColumnKind.LONG, "no message that was planned is dated later, ms"),
         Column(
             "restarts",

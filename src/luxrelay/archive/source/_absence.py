@@ -1,7 +1,8 @@
 """Decides whether a read can do without the relays that are away. Pure.
 
 It can while some relay that answers serves each topic that the read names or has read. Relays do
-not say which topics they get, so a relay serves a topic if it lists one of its lanes.
+not say which topics they get, so a relay serves a topic if it lists one of its lanes,
+unless the topic has moved: its messages there have expired, and another relay has newer ones.
 
 Relays also stop listing a quiet topic. A stream therefore keeps in its offsets which relays have
 had each named topic or pattern. Of the other topics, which may be thousands, it keeps only those
@@ -14,6 +15,8 @@ from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import SKEW_MS
 from luxrelay.archive.source._asking import Faults
 from luxrelay.archive.source._status import Servers
 from luxrelay.archive.source._survey import Survey
@@ -42,34 +45,65 @@ class Coverage:
         self._options, self._survey, self._denied = options, survey, denied
         self._listing: dict[str, set[str]] = {}
         self._stored: set[str] = set()
+        self._seen_ms: dict[tuple[str, str], int] = {}  # the maximum while a relay has messages
         for relay, heads in survey.stated.items():
             for head in filter(head_seq, heads):
                 topic = (head.namespace_id if options.namespaces else head.parent_id).hex()
                 self._listing.setdefault(topic, set()).add(relay)
+                seen_ms = MAX_I64 if head.earliest_seq else head.newest_ms
+                self._seen_ms[topic, relay] = max(seen_ms, self._seen_ms.get((topic, relay), 0))
                 if head.earliest_seq and (options.scope or head.parent_id != head.namespace_id):
                     self._stored.add(topic)
+        self._newest_ms: dict[str, int] = {}  # of verified heads, which no relay can make up
+        for head in (head for heads in survey.heads.values() for head in heads):
+            topic = (head.namespace_id if options.namespaces else head.parent_id).hex()
+            self._newest_ms[topic] = max(head.newest_ms, self._newest_ms.get(topic, 0))
         self._patterns = {topic_namespace(x.text).hex(): x for x in options.patterns}
         names = {x: survey.topics.get(bytes.fromhex(x)) for x in self._listing}
         for key, pattern in self._patterns.items():
             matched = [x for x, name in names.items() if name and pattern.matches(name)]
             self._listing[key] = {relay for topic in matched for relay in self._listing[topic]}
+            self._newest_ms[key] = max((self._newest_ms.get(x, 0) for x in matched), default=0)
+            for relay in self._listing[key]:
+                self._seen_ms[key, relay] = max(self._seen_ms.get((x, relay), 0) for x in matched)
         self._named = {parent.hex() for parent in options.parents} | self._patterns.keys()
 
-    def servers(self, saved: Servers) -> Servers:
-        """Return what a stream keeps after this survey."""
+    def servers(self, saved: Servers, horizons_ms: Mapping[str, int]) -> Servers:
+        """Return what a stream keeps after this survey.
+
+        Args:
+            saved: What it has kept so far.
+            horizons_ms: Each relay still lists the lanes that are newer than this.
+
+        """
         found, options = {}, self._options
         selected = options.scope or self._named | self._stored | saved.keys()
         for topic in selected if len(options.relays) > 1 else ():
             before, absent = saved.get(topic, frozenset()), self._absent(topic)
-            listing = self._listing.get(topic, set())
+            former = self._former(topic, before, horizons_ms)
+            listing = self._listing.get(topic, set()) - former
             if topic in self._named:
-                known = before.intersection(options.relays) | listing
+                known = before.intersection(options.relays) - former | listing
                 found[topic] = known or (before & _ANY if self._survey.down else _ANY)
             elif (before or topic in self._stored) and listing != self._survey.stated.keys():
                 found[topic] = before & absent | listing
             elif absent and before:
                 found[topic] = before | listing
         return {topic: relays for topic, relays in found.items() if relays}
+
+    def _former(
+        self, topic: str, before: AbstractSet[str], horizons_ms: Mapping[str, int]
+    ) -> set[str]:
+        """Return the relays that store nothing of a topic, and have not had its newest message."""
+        absent = self._absent(topic)
+        # While the relays that had it are away, only a stored message brings another one back.
+        is_away = before and before <= absent
+        newest_ms = MAX_I64 if is_away else self._newest_ms.get(topic, 0) - SKEW_MS
+        return {
+            relay
+            for relay in self._survey.stated.keys() - absent
+            if 0 < self._seen_ms.get((topic, relay), horizons_ms.get(relay, 0)) < newest_ms
+        }
 
     def unserved(self, servers: Servers, faults: Faults) -> SyncUnreachableError | None:
         """Return the error for the topics that only absent relays may have, if there are any."""
@@ -78,7 +112,8 @@ class Coverage:
             absent, known = self._absent(topic), servers.get(topic, frozenset())
             # A token that denies a topic which its relay never had is no fault.
             is_lacking = known <= absent if known else bool(self._survey.down)
-            if not self._listing.get(topic) and (is_lacking or len(absent) == self._survey.listed):
+            is_listed = any(x in known or not known for x in self._listing.get(topic, ()))
+            if not is_listed and (is_lacking or len(absent) == self._survey.listed):
                 lacking[self._text(topic)] = known & absent or absent
         if not lacking:
             return None

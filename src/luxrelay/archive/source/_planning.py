@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from luxrelay.archive.source._bounds import first_offsets
@@ -49,6 +49,17 @@ def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, in
         return []
     oldest = {x: y for x, y in begin.items() if x in survey.reach and y < survey.reach[x].earliest}
     return spans_between({}, oldest)
+
+
+def unseen_added(
+    options: SourceOptions, survey: Survey, spans: Iterable[Span], newness: Mapping[str, Newness]
+) -> list[Span]:
+    """Return the same for the lanes that a batch of ``ingest`` adds, which go into its account."""
+    if not survey.down or options.deliver != "tasks":
+        return []
+    new = {span.namespace.hex() for span in spans if span.first == 1} & survey.reach.keys()
+    added = (name for name in new if newness.get(name) is Newness.ADDED)
+    return spans_between({}, {name: survey.reach[name].earliest - 1 for name in added})
 
 
 def newness_at_first(

@@ -92,6 +92,7 @@ def corrected_first(
         if survey.down:
             raise not_served(what, survey.down, faults)
         what += " were deleted from the relays before they were read"
+        what += ", or the starting options have changed"
         raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
     logging.getLogger("luxrelay.archive").warning("source luxrelay: no relay has %s", what)
     return replace(end, lost=end.lost + count)

@@ -42,7 +42,8 @@ class Reporter:
                 is_same = start.patterns == options.pattern_texts
                 self._servers = start.status.servers if is_kept or is_same else {}
             coverage = Coverage(options, survey, surveyor.denied)
-            self._covered, self._servers = survey, coverage.servers(self._servers)
+            horizons_ms = {relay: each.horizon_ms for relay, each in surveyor.horizons.items()}
+            self._covered, self._servers = survey, coverage.servers(self._servers, horizons_ms)
             self._unserved = coverage.unserved(self._servers, surveyor.causes(survey.down))
         return self._unserved
 
@@ -64,6 +65,7 @@ class Reporter:
         due = (
             has_batch
             or (status.away, status.refused) != (before.away, before.refused)
+            or any(status.servers.get(x) != relays for x, relays in before.servers.items())
             or (status.behind != before.behind and now - self._reported_at >= _LAG_EVERY_S)
         )
         if due:

@@ -50,6 +50,7 @@ from luxrelay.archive.source._losses import held_back
 from luxrelay.archive.source._outage import Outage, ResultT
 from luxrelay.archive.source._owners import OwnerPolicies
 from luxrelay.archive.source._partitions import (
+    RelayPartition,
     partitions_of,
     read_partition,
     windows_of,
@@ -59,6 +60,7 @@ from luxrelay.archive.source._partitions import (
 from luxrelay.archive.source._planning import (
     first_position,
     newness_at_first,
+    unseen_added,
     unseen_starts,
     warning_of_doubts,
 )
@@ -501,7 +503,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         before, after = self._position(start), self._position(end)
         if self._first is not None and after.status.planned and after is not self._proposed[1]:
             return self._outlast(lambda: self._first_tasks_again(after))
-        if not _has_rows(before, after):
+        if not (_has_rows(before, after) or self._unseen_at_first(before)):
             return []
         return self._outlast(lambda: self._tasks(before, after))
 
@@ -564,10 +566,12 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         ]
         tasks_of = partial(partitions_of, exact=exact, windows=windows, copies=copies)
         tasks = tasks_of(options, survey, spans, newness)
-        if tasks and options.deliver == "tasks":
+        unseen = self._unseen_at_first(start) + unseen_added(options, survey, spans, newness)
+        if (tasks or unseen) and options.deliver == "tasks":
+            tasks = tasks or [RelayPartition(())]
             lanes = (span.namespace.hex() for span in spans)
             dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)
-            tasks[0].planned = tasks[0].planned._replace(dates=tuple(dates))
+            tasks[0].planned = tasks[0].planned._replace(dates=tuple(dates), unseen=tuple(unseen))
         tasks += tasks_of(options, survey, late, None)
         if options.deliver == "rows":
             copied = [Span(name, seq, seq) for name, seq in copies]
@@ -587,6 +591,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
         self._policies(start, end, survey)  # an earlier run may have planned it
         return with_policies(with_offers(tasks, survey, offers, apart), self._owners)
+
+    def _unseen_at_first(self, start: Position) -> list[Span]:
+        """Return what the first batch of ``ingest`` begins above, if a relay was away."""
+        reads_all = (self._options.deliver, self._options.starting) == ("tasks", "earliest")
+        return spans_between({}, start.lasts) if self._first and reads_all else []
 
     def _offers(self, start: Position, end: Position, survey: Survey) -> list[Offer]:
         """Return the contested messages that a batch delivers."""

@@ -49,6 +49,8 @@ class Planned(NamedTuple):
     """Sequences in them that had expired."""
     dates: tuple[tuple[bytes, int, int], ...] = ()
     """The date of each namespace in the offsets before and after the batch; 0 for none."""
+    unseen: tuple[Span, ...] = ()
+    """What lies below the start of new namespaces, and may be at a relay that is away."""
 
 
 class ReadTask(Protocol):

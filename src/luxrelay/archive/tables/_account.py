@@ -216,15 +216,35 @@ def note_dropped(run: Run, spans: Sequence[Span]) -> None:
     _update(run, {x: {"dropped_first": first, "dropped_last": last} for x, first, last in wider})
 
 
-def late_starts(folder: ArchiveFolder, names: Collection[bytes] | None = None) -> list[Span]:
-    """Return the first sequences of lanes that no relay has ever had; they are not owed."""
-    condition = pc.field("began_late")
+def late_starts(
+    folder: ArchiveFolder, names: Collection[bytes] | None = None, *, certain: bool = False
+) -> list[Span]:
+    """Return the first sequences of lanes that are not owed, but are read if a relay has them.
+
+    With ``certain``, only those that no relay has ever had.
+    """
+    condition = pc.field("began_late") if certain else pc.field("began_late").is_valid()
     if names is not None:
         condition &= is_in(ACCOUNT, "namespace_id", names)
     spans = [
         Span(x["namespace_id"], 1, x["first"] - 1) for x in all_rows(folder, ACCOUNT, condition)
     ]
     return above(spans, retired(folder, {span.namespace for span in spans}))
+
+
+def note_unseen_starts(run: Run, lasts: Mapping[bytes, int]) -> None:
+    """Record that lanes began above these sequences while a relay, which may have them, was away.
+
+    They are no gaps, because usually they had expired there too before the archive began.
+    """
+    if not lasts:
+        return
+    changes: dict[bytes, Row] = {
+        name: {"first": last + 1, "last": last, "began_late": False} for name, last in lasts.items()
+    }
+    for row in rows_of(run.folder, ACCOUNT, lasts.keys()):
+        changes[row["namespace_id"]] = {"began_late": bool(row["began_late"])}
+    _update(run, changes)
 
 
 def note_late_starts(run: Run, gaps: Sequence[GapRow], survey: Survey) -> bool:

@@ -12,7 +12,12 @@ from dataclasses import dataclass, field
 from luxrelay.archive.rows.gaps import hulls
 from luxrelay.archive.rows.schema import ACCOUNT
 from luxrelay.archive.source.offsets import Span, beside
-from luxrelay.archive.tables._account import fillable_gaps, note_restarts, settle_account
+from luxrelay.archive.tables._account import (
+    fillable_gaps,
+    note_restarts,
+    note_unseen_starts,
+    settle_account,
+)
 from luxrelay.archive.tables._staging import Note, joined_times
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import rows_of
@@ -105,6 +110,8 @@ def enter_batches(run: Run, notes: Sequence[Sequence[Note]]) -> None:
         entry.rejected += _outside(batch.rejected, over)
         entry.whole += _outside(batch.whole, over)
     entry.commit(run)
+    unseen = (each for some in notes for note in some for each in note.unseen.items())
+    note_unseen_starts(run, {bytes.fromhex(name): last for name, last in unseen})
 
 
 def _restarts(

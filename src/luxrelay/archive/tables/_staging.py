@@ -80,6 +80,8 @@ class Note:
     passed: list[Span] = field(default_factory=list)
     dates: dict[str, tuple[int, int]] = field(default_factory=dict)
     """See `Planned.dates`; by namespace in hex."""
+    unseen: dict[str, int] = field(default_factory=dict)
+    """The last sequence of each of `Planned.unseen`; by namespace in hex."""
     times: dict[str, tuple[int, int, int]] = field(default_factory=dict)
     """For each namespace's valid messages: the lowest sequence, its timestamp, the newest one."""
     warnings: list[str] = field(default_factory=list)
@@ -88,8 +90,9 @@ class Note:
     def write(self, place: Location, task: str) -> None:
         """Write it whole, or not at all."""
         value = asdict(self)
-        if not self.warnings:  # so that 0.4.0 can read the note after a rollback
-            del value["warnings"]
+        for key in ("warnings", "unseen"):
+            if not value[key]:  # so that an earlier release can read the note after a rollback
+                del value[key]
         value |= {key: [(x.hex(), first, last) for x, first, last in value[key]] for key in _SPANS}
         with reaching(place, "written to"):
             write_whole(place / f"{task}.json", json.dumps(value))
@@ -208,6 +211,7 @@ class _Stage:
     def plan(self, planned: Planned) -> None:
         self._note.planned += planned.spans
         self._note.lost += planned.lost
+        self._note.unseen |= {span.namespace.hex(): span.last for span in planned.unseen}
         self._note.dates |= {name.hex(): (before, after) for name, before, after in planned.dates}
 
     def take(self, checked: pa.RecordBatch) -> pa.RecordBatch:

@@ -39,6 +39,7 @@ from luxrelay.archive.source.offsets import (
     head_seq,
     joined,
     lost_spans,
+    overlap,
 )
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables._account import (
@@ -273,6 +274,7 @@ def audit(
     unseen = beside(late_starts(folder), found.extents.values())
     late = lost_spans(unseen, survey.reach)
     missing = joined([*found.missing, *beside(unseen, late), *_contested(folder, options, heads)])
+    late = overlap(late, late_starts(folder, certain=True))
     recorded = open_gaps(folder)
     gaps = [*_named(_located(_listed(folder, missing), survey.heads), recorded, survey)]
     gaps += [
