@@ -348,7 +348,7 @@ def test_an_id_of_another_relay_repeats_and_does_not_skip(fleet_with):
     fleet.publish(*DEVICES[:9])
     *_, last = (each for each in streamed(fleet) if each["type"] == "message")
     fleet.publish(*DEVICES[:9])
-    foreign = re.sub("~m[0-9a-f]+", "~m" + "0" * 32, last["id"])
+    foreign = re.sub("~m[0-9a-f]{32}", "~m" + "0" * 32, last["id"])
     later = slots(streamed(fleet, f"&resume={foreign}"))
     assert ([x for x, seq in later if seq == 2], len(later)) == (DEVICES[:9], 16)
 
