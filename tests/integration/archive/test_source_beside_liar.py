@@ -105,7 +105,7 @@ def test_a_lie_neither_loses_nor_repeats_nor_fails(world, lie, liar_first, caplo
 
     world.publish(A, 3, 4, 5)
     world.publish(B, 3, at=[world.honest])
-    assert sorted(stream.run(ReadMaxRows(6))) == sorted(said(A, 3, 4, 5) + said(B, 3))
+    assert sorted(stream.run(ReadMaxRows(3))) == sorted(said(A, 3, 4, 5) + said(B, 3))
     assert batch(stream.options) == sorted(said(A, 1, 2, 3, 4, 5) + said(B, 1, 2, 3))
 
     world.lie()
