@@ -60,7 +60,8 @@ class BatchEnd:
     """The limit in bytes, which needs one in sequences beside it."""
     until_ms: int | None = None
     """With a resolved time: only messages that were signed earlier are read."""
-    _late_bytes: int = 0
+    late_bytes: int = 0
+    """Of the owed messages that the batch takes."""
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
 
@@ -149,12 +150,12 @@ class BatchEnd:
         """Return whether an owed message that has come fits into the batch, and count it if so."""
         if self.until_ms is not None and message.signed_ms >= self.until_ms:
             return False
-        size = self._late_bytes + message.size_bytes
-        if self.bytes_max is not None and self._late_bytes and size > self.bytes_max:
+        size = self.late_bytes + message.size_bytes
+        if self.bytes_max is not None and self.late_bytes and size > self.bytes_max:
             self.room = 0
         if self.room == 0:
             return False
-        self.room, self._late_bytes = self.room and self.room - 1, size
+        self.room, self.late_bytes = self.room and self.room - 1, size
         return True
 
     def _measure(self, found: Arrivals, last: int) -> None:
@@ -178,7 +179,7 @@ class BatchEnd:
                     ends[name] = first - 1
         if self.bytes_max is None:
             return ends
-        room, least = self.bytes_max - self._late_bytes, 0 if self._late_bytes else 1
+        room, least = self.bytes_max - self.late_bytes, 0 if self.late_bytes else 1
         cut = cut_to_bytes(self.options, self._measures, room, least)
         return ends | {name: min(last, ends.get(name, last)) for name, last in cut.items()}
 

@@ -384,7 +384,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             _Idle(start, listed, survey) if settled and survey.down == listed.down else None
         )
         self._waiting, took_s = batch.waiting, time.monotonic() - began
-        if retry and took_s > _QUICK_S:
+        # No pause while late messages come: the limits may have left some for the next batch.
+        if retry and took_s > _QUICK_S and not batch.late_bytes:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
         return end, survey
 
