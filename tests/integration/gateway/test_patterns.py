@@ -370,7 +370,8 @@ def test_an_id_does_not_skip_what_is_behind_the_positions_of_a_request(fleet_wit
     )
     first = [x for x in map(json.loads, answer.body.splitlines()) if "id" in x]
     assert slots(first) == [(each, 2) for each in DEVICES[:4]]
-    later = streamed(fleet, f"&resume={first[0]['id'].partition('~m')[0]}")
+    unmarked = re.sub("~m[0-9a-f]{32}.*", "", first[0]["id"])
+    later = streamed(fleet, f"&resume={unmarked}")
     assert set(slots(later)) >= set(slots(first))
 
 
