@@ -7,12 +7,13 @@ from random import Random
 import pytest
 from forked import run_command
 from mixed_traffic import SIZES
-from mock_partner import protocols
 from partner_lies import frame, new_sender, now_ms, send_every_way, signed
 from tests.history.firms import Firms, allowing
 from tests.history.relays import wait_for
 from traces import Traces
 
+from luxrelay._cluster.consortium.branches import SEPARATOR
+from luxrelay._cluster.consortium.versions import BRANCHES, ROSTER
 from luxrelay._cluster.link.wire import Kind
 from luxrelay.bus import topic_namespace
 from luxrelay.keyfile import create_key_file, read_key_file
@@ -37,8 +38,10 @@ def command(firms, relay, *words):
 
 
 def offer_roster(mock, relay, roster):
-    (protocol,) = (each for each in protocols() if "roster" in each)
-    return mock.ask(relay.address, protocol, [roster])
+    """Offer it in both protocols; return None if either is refused."""
+    frames = {ROSTER: roster, BRANCHES: b"{}" + SEPARATOR + roster}
+    answers = [mock.ask(relay.address, protocol, [each]) for protocol, each in frames.items()]
+    return None if None in answers else answers
 
 
 def test_a_new_topic_crosses_with_all_sizes_and_packs_and_partners_sign_for_it(firms):
