@@ -54,6 +54,9 @@ ELSEWHERE = {
     "policy close": ("tests/integration/validity/test_validity.py", '"policy", "close"'),
     "policy show": ("docs/how-to/write-a-policy.md", "luxrelay policy show"),
     "namespace derive": ("tests/integration/validity/test_producers.py", '"namespace", "derive"'),
+    "resolved": ("tests/integration/consortium/test_resolved.py", 'run_command("resolved"'),
+    "logs list": ("tests/integration/client/test_log_spool.py", 'logs("list"'),
+    "logs ship": ("tests/integration/client/test_log_spool.py", 'logs("ship"'),
 }
 """Commands that want Spark, peers, a recording or another program, and where they run."""
 HERE = {
