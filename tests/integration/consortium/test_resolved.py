@@ -60,8 +60,8 @@ def test_every_interface_names_the_holders_and_refuses_a_bad_question(firms):
     assert resolved(shipper, *period, topic="/not/1/carried").resolved_ms is None
     early = resolved(shipper, since - 10**9, until)
     assert (early.state, early.expired, early.known_since_ms <= since) == ("unknown", True, True)
-    with pytest.raises(ClientRefusedError, match="'carier' is not a member"):
-        holders(members=["carier"])
+    with pytest.raises(ClientRefusedError, match="'nobody' is not a member"):
+        holders(members=["nobody"])
     for wrong in (until, since), (since // 1000, until), ("yesterday", until):
         with pytest.raises(ClientArgumentError):
             resolved(shipper, *wrong)
@@ -70,7 +70,7 @@ def test_every_interface_names_the_holders_and_refuses_a_bad_question(firms):
         found = client.resolved([own], [ORDERS], since_ms=since, until_ms=until)
         assert (found.state, len(found.holders), found.expired) == ("open", 2, False)
         with pytest.raises(SyncRemoteError, match="not a member"):
-            client.resolved(members=["carier"])
+            client.resolved(members=["nobody"])
     done = command(shipper, ORDERS, "--since", str(since), "--until", str(until))
     assert (done.returncode, "held by carrier" in done.stdout) == (3, True), done.stderr
     done = command(shipper, ORDERS, "--since", "yesterday", "--json")
