@@ -34,7 +34,7 @@ from luxrelay.node.folder import read_runtime
 
 from .conftest import ROOT, WAIT_S
 
-DATA = ROOT.parent / "shared/data/ubuntu-irc.jsonl.gz"
+DATA = ROOT.parent / "shared" / "data" / "ubuntu-irc.jsonl.gz"
 PYSPARK = ROOT / ".make/pyspark-4.1"
 LINES = int(os.environ.get("LUXRELAY_CHAT_LINES", "1000000"))
 PLAIN = int(os.environ.get("LUXRELAY_PLAIN_LINES", "20000"))
