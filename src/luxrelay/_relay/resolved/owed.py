@@ -11,6 +11,7 @@ deletions: what had arrived since the peer's last answer, and is gone, is a poss
 from __future__ import annotations
 
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple, Protocol
@@ -70,7 +71,7 @@ class _Part:
     """The messages of one `AcceptedBy`."""
 
     def __init__(self) -> None:
-        self.queued: dict[DatedMessage, int] = {}
+        self.queued: OrderedDict[DatedMessage, int] = OrderedDict()
         """Each with the time of its commit."""
         self.waiting: set[DatedMessage] = set()
         """Refused for the moment, or completed by a payload; they may have arrived at any time."""

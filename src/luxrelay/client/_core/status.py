@@ -86,4 +86,4 @@ async def _probe(core: ClientCore[ReadRelay], timeout_s: float) -> str:
 
     with runtime.timeout(timeout_s):
         return await runtime.race([partial(ask, x) for x in (current, *relays.others(current))])
-    return next(iter(faults), f"no relay has answered within {timeout_s:g} s")
+    return faults[0] if faults else f"no relay has answered within {timeout_s:g} s"
