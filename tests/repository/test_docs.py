@@ -53,6 +53,7 @@ def test_links_resolve(page: Path) -> None:
 TYPED = {
     "README.md": "client/test_get_started.py",
     "examples/README.md": "manual/test_docs_commands.py",
+    "docs/explanation/resolved-time.md": "consortium/test_resolved.py",
     "docs/how-to/audit-log.md": "client/test_log_spool.py",
     "docs/how-to/consortium.md": "manual/test_consortium_guide.py",
     "docs/how-to/archive.md": "manual/test_docs_commands.py",
