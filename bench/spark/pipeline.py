@@ -65,7 +65,8 @@ def archive(job: Job, session: ArchiveSession) -> Iterator[Row]:
     run(job.relays, FEW, 1)
     _cold, *warm = (ingest_s(job, session, FEW) for _ in range(job.rounds + 1))
     fixed_s = two_digits(statistics.median(warm))
-    yield {"name": "archive, a run of 100 messages", "value": fixed_s, "unit": "s"}
+    name = "archive, a run of 100 messages"
+    yield {"name": name, "value": fixed_s, "unit": "s", "against": "", "ratio": None}
     for name, step in (("plain", PLAIN), ("packed", LONG)):
         run(job.relays, step, job.scale)
         pair = median_round(
