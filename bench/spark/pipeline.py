@@ -13,7 +13,6 @@ import json
 import os
 import random
 import shutil
-import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -24,7 +23,7 @@ import pyarrow.parquet as pq
 
 from bench.client.packs import Row, Step, compared, run, two_digits
 from bench.spark.spark_reads import APPEND, LONG, PACKED, PLAIN, Job
-from bench.support.rounds import median_round
+from bench.support.rounds import median_rows
 from bench.support.systems import our_servers, parse_options
 from luxrelay import Client
 from luxrelay.archive import ArchiveSession, ingest
@@ -64,16 +63,14 @@ def archive(job: Job, session: ArchiveSession) -> Iterator[Row]:
     """A backlog at three relays, and the fixed cost of a run."""
     run(job.relays, FEW, 1)
     _cold, *warm = (ingest_s(job, session, FEW) for _ in range(job.rounds + 1))
-    fixed_s = two_digits(statistics.median(warm))
-    name = "archive, a run of 100 messages"
-    yield {"name": name, "value": fixed_s, "unit": "s", "against": "", "ratio": None}
+    fixed: Row = {"name": "archive, a run of 100 messages", "unit": "s", "against": ""}
+    yield from (fixed | {"value": two_digits(each), "ratio": None} for each in warm)
     for name, step in (("plain", PLAIN), ("packed", LONG)):
         run(job.relays, step, job.scale)
-        pair = median_round(
-            (job.count(step) / ingest_s(job, session, step), job.count(step) / append_s(job, step))
-            for _ in range(job.rounds)
-        )
-        yield compared(f"archive, {name}", pair, APPEND, aim=0.5)
+        count = job.count(step)
+        for _ in range(job.rounds):
+            pair = count / ingest_s(job, session, step), count / append_s(job, step)
+            yield compared(f"archive, {name}", pair, APPEND, aim=0.5)
 
 
 def sink(job: Job, _session: ArchiveSession) -> Iterator[Row]:
@@ -82,8 +79,8 @@ def sink(job: Job, _session: ArchiveSession) -> Iterator[Row]:
     (job.folder / "sink.token").write_text(job.relays.token)
     sink_rates(job, FEW)  # starts Spark's Python workers
     for name, step in (("plain", PLAIN), ("packed", PACKED)):
-        pair = median_round(sink_rates(job, step) for _ in range(job.rounds))
-        yield compared(f"sink, {name}", pair, "one Python client")
+        for _ in range(job.rounds):
+            yield compared(f"sink, {name}", sink_rates(job, step), "one Python client")
 
 
 def sink_rates(job: Job, step: Step) -> tuple[float, float]:
@@ -122,7 +119,7 @@ def main() -> None:
         with our_servers(folder := Path(home, "cluster"), replicated=True) as relays:
             job = Job(folder, relays, options.scale, options.rounds, session.spark)
             for name in options.shapes:
-                for each in SHAPES[name](job, session):
+                for each in median_rows([SHAPES[name](job, session)]):
                     print(json.dumps({"part": "pipeline", **each}), flush=True)
 
 
