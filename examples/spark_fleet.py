@@ -3,7 +3,7 @@
 from pyspark.sql import SparkSession
 
 spark = SparkSession.builder.getOrCreate()
-fleet = {"relays": "127.0.0.1:9641", "topicPattern": "/fleet/**", "rows": "messages"}
+fleet = {"relays": "127.0.0.1:9641", "subscribePattern": "/fleet/**"}
 messages = spark.readStream.format("luxrelay").options(**fleet).load()
 query = (
     messages.selectExpr("topic", "timestamp", "CAST(payload AS STRING) AS text")

@@ -6,11 +6,11 @@ from pyspark.sql.functions import struct, to_json, window
 spark = SparkSession.builder.config("spark.sql.shuffle.partitions", 2).getOrCreate()
 messages = (
     spark.readStream.format("luxrelay")
-    .options(relays="127.0.0.1:9641", topics="/chat/1/room", rows="messages")
+    .options(relays="127.0.0.1:9641", subscribe="/chat/1/room", waitForResolved=True)
     .load()
 )
 counts = (
-    messages.withWatermark("timestamp", "30 seconds")
+    messages.withWatermark("timestamp", "1 second")
     .groupBy(window("timestamp", "10 seconds"))
     .count()
     .select(to_json(struct("window.start", "count")).alias("payload"))

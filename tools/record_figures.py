@@ -41,9 +41,7 @@ PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
 UNRECORDED: Final = ", beside the release"
 """Ends the names of rows that compare with an earlier release; the pages describe only this one."""
-RATIO_ONLY: Final = re.compile(
-    r", with speedups$|^packed, three relays listed$|^ingest.*, two tasks$"
-)
+RATIO_ONLY: Final = re.compile(r", with speedups$|^packed, three relays listed$")
 """Rows that repeat another row's measure in rounds of their own, for the sake of a ratio."""
 
 # The assumptions of the plan; the performance page states them.
