@@ -1,7 +1,6 @@
 """The examples and README programs of each release run unchanged.
 
-programs/RELEASE.tar.gz is ``git archive --format=tar.gz RELEASE README.md examples``, so that a
-shallow clone can run them. A file that several releases share is run once.
+A file that several releases share is run once.
 """
 
 import base64
@@ -11,7 +10,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import time
 import tomllib
 import urllib.request
@@ -22,6 +20,7 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from released_programs import RELEASES
 
 from luxrelay.bus import SigningKey, prove_key, topic_namespace
 from luxrelay.client import Client, LaneSigner, Publisher, connect
@@ -33,22 +32,12 @@ pytestmark = pytest.mark.slow
 TOPIC = "/chat/1/room"
 DEADLINE_S = 600
 LUXRELAY = (sys.executable, "-m", "luxrelay")
-
-
-def files_of(path):
-    """Return the files of an archive by name."""
-    with tarfile.open(path) as archive:
-        return {each.name: archive.extractfile(each).read() for each in archive if each.isfile()}
-
-
-RELEASES = {
-    path.name.partition(".")[0]: files_of(path)
-    for path in sorted(Path(__file__).with_name("programs").glob("*.tar.gz"))
-}
-UNCHANGED = ("fleet.py", "spark_fleet.py", "spark_window_counts.py")
+UNCHANGED = ("fleet.py",)
+SPARK_JOBS = ("spark_fleet.py", "spark_window_counts.py")
+"""Their own tests run each released version too."""
 SERVERS = ("backend.py", "login_chat.py", "web_chat.py")
 CLIENTS = ("publisher.py", "service.py", "ship_log.py", "worker.py")
-RUN_APART = {"file_provider.py", *CLIENTS, *SERVERS, *UNCHANGED}
+RUN_APART = {"file_provider.py", *CLIENTS, *SERVERS, *SPARK_JOBS, *UNCHANGED}
 """Modules, servers and jobs, which need more than a relay."""
 EXAMPLES = {
     (name, content): release

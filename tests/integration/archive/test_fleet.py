@@ -11,6 +11,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 from clusters import Cluster
+from released_programs import versions_of
 
 from luxrelay import Client
 from luxrelay.archive import ArchiveReader, audit, erase, ingest
@@ -20,7 +21,6 @@ from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
-EXAMPLE = Path(__file__).resolve().parents[3] / "examples/spark_fleet.py"
 TOPICS = int(os.environ.get("LUXRELAY_FLEET_TOPICS", "60"))
 WAIT_S = 240 + TOPICS // 20
 
@@ -52,8 +52,9 @@ def fleet(spark, tmp_path, capsys):  # noqa: ARG001  Spark forks, so it starts b
         yield Fleet(cluster, said)
 
 
-def test_the_example_misses_nothing(fleet, tmp_path, eventually):
-    text = EXAMPLE.read_text().removesuffix("query.awaitTermination()\n")
+@pytest.mark.parametrize("text", versions_of("examples/spark_fleet.py"))
+def test_the_example_misses_nothing(text, fleet, tmp_path, eventually):
+    text = text.removesuffix("query.awaitTermination()\n")
     text = text.replace("127.0.0.1:9641", ",".join(fleet.relays))
     for name in ('"fleet",', '"fleet-checkpoint"'):
         text = text.replace(name, f'"{tmp_path}/{name[1:]}')

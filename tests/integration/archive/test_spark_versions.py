@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from released_programs import versions_of
 from sink_relay import SinkRelay
 
 from luxrelay import Client
@@ -132,9 +133,11 @@ def test_failed_batches_and_a_killed_driver_lose_nothing(version, new_node, tmp_
     assert relay.payloads("/out") == sorted(text.encode() for text in sent + sent[4:6])
 
 
-def test_the_example_loses_no_window_when_it_is_killed(new_node, tmp_path, monkeypatch, eventually):
+@pytest.mark.parametrize("text", versions_of("examples/spark_window_counts.py"))
+def test_the_example_loses_no_window_when_it_is_killed(
+    text, new_node, tmp_path, monkeypatch, eventually
+):
     relay, counted = SinkRelay(new_node("relay")), Counter()
-    text = (ROOT / "examples/spark_window_counts.py").read_text()
     (tmp_path / "counts.py").write_text(text.replace("127.0.0.1:9641", relay.sync))
     create_key_file(tmp_path / "counts.pem", SigningKey.generate())
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
