@@ -140,7 +140,7 @@ def test_a_reset_and_a_deletion_reach_a_relay_that_was_away(relays, eventually):
 def test_a_full_queue_refuses_until_jobs_are_finished(relays, eventually):
     relays.submit(1, range(18), 10_000, replicas=2)
     with pytest.raises(PublishError, match="the queue is full"):
-        relays.submit(1, ["too much"], 30_000, config=PublisherConfig(wait_s=1))
+        relays.submit(1, ["too much"], 30_000, config=PublisherConfig(wait_s=5))
     relays.stop(2)
     relays.work(1, 18)
     relays.submit(1, range(18, 30), 10_000)

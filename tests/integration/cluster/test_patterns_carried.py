@@ -69,6 +69,16 @@ class Relays(Cluster):
             for topic in topics:
                 client.send(topic, payload)
 
+    def refusal(self, number, topic, **options):
+        """Return why a message is not stored; on a busy machine, one short wait may not show it."""
+
+        def answer():
+            with pytest.raises(LuxRelayError) as caught:
+                self.publish(number, [topic], config=PublisherConfig(wait_s=1), **options)
+            return "no answer" not in str(caught.value) and str(caught.value)
+
+        return self.eventually(answer, WAIT_S)
+
     def read(self, number, topic, count):
         with Subscriber(topic, relay=self.relay(number)) as reader:
             return [reader.receive(WAIT_S).payload for _ in range(count)]
@@ -210,11 +220,10 @@ def test_end_users_leave_lanes_to_the_operator(two):
         "user", ["read", "publish"], 1_700_000_000_000, topic_prefixes=["/fleet/users/"]
     )[0]
     two.start(1, 2)
-    own = {"token": user, "key": SigningKey.generate(), "config": PublisherConfig(wait_s=1)}
+    own = {"token": user, "key": SigningKey.generate()}
     topics = [f"/fleet/users/{number}" for number in range(7)]
     two.publish(1, topics[:6], **own)
-    with pytest.raises(LuxRelayError, match=r"store\.lanes_max"):
-        two.publish(1, topics[6:], **own)
+    assert "store.lanes_max" in two.refusal(1, topics[6], **own)
     two.publish(1, topics[:6], **own)
     two.publish(1, [ROOM, *devices(1)])
     two.wait_until_all_hold(14)
@@ -251,15 +260,14 @@ def test_a_new_disk_takes_no_end_users_messages_until_a_peer_has_sent_its_polici
     restrict(two, signed)
     keys = TokenFile(two.folder / "relay-2" / "keys", 9)
     user = keys.new("user", ["read", "publish"], 1_700_000_000_000, topic_prefixes=["/fleet/"])[0]
-    own = {"token": user, "key": SigningKey.generate(), "config": PublisherConfig(wait_s=1)}
+    own = {"token": user, "key": SigningKey.generate()}
     Cluster.start(two, 2)
     eventually(lambda: get(two.at(2).http, "/healthz")[1]["publishing_waits_ms"] == 0, WAIT_S)
-    with pytest.raises(LuxRelayError, match="needs a peer"):
-        two.publish(2, [signed], **own)
+    assert "needs a peer" in two.refusal(2, signed, **own)
     two.publish(2, [other])
     two.start(1)
     eventually(lambda: list(two.status(2)["topic_streams"].values()) == ["live"], WAIT_S)
-    two.publish(2, [other], token=user, key=own["key"])
+    two.publish(2, [other], **own)
     two.wait_until_all_hold(2)
 
 

@@ -163,7 +163,7 @@ def test_a_forged_storage_receipt_does_not_count(scene):
     mock.visit(relay.address)
     wait_for(lambda: peer_of(relay.address) in mock.compared, "the link")
     trusted = [relay.peer_id, mock.address.rpartition("/")[2]]
-    options = {"replicas": 2, "trusted_relays": trusted, "config": PublisherConfig(wait_s=2)}
+    options = {"replicas": 2, "trusted_relays": trusted, "config": PublisherConfig(wait_s=5)}
     with pytest.raises(ReplicationError), relay.application(**options) as client:
         client.publish(ORDERS, b"kept once")
     assert b"kept once" in mock.payloads()

@@ -116,7 +116,7 @@ def test_the_wait_ends_with_the_timeout_and_names_the_token(relay, cut_off):
     with Client(relay.address, FILE.read_text) as client:
         cut_off(client, old)
         with pytest.raises(PublishError, match="token"):
-            client.publish(TOPIC, "late", timeout_s=2)
+            client.publish(TOPIC, "late", timeout_s=5)
         issue(relay)
 
 

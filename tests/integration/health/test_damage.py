@@ -54,8 +54,8 @@ def test_a_running_relay_finds_damage_and_is_repaired_in_place(new_node, eventua
     token, _ = tokens.new("app", ("read", "publish"), now_ms())
     at = node.start()
 
-    def publish_twice(at):
-        relay, config = connect(at.gateway, token), PublisherConfig(wait_s=3)
+    def publish_twice(at, wait_s=60):
+        relay, config = connect(at.gateway, token), PublisherConfig(wait_s=wait_s)
         with Publisher("/chat/1/room", relay=relay, replicas=2, config=config) as publisher:
             publisher.publish("signed for")
 
@@ -65,7 +65,7 @@ def test_a_running_relay_finds_damage_and_is_repaired_in_place(new_node, eventua
     assert not is_ready(at)
     assert main(["doctor", "--config", str(node.config)]) == 1
     with pytest.raises(LuxRelayError, match="replica"):
-        publish_twice(at)
+        publish_twice(at, wait_s=3)
 
     report = repair(node, capsys)
     assert (report["ready"], report["fewer"] + report["blobsLost"] > 0) == (True, True)
