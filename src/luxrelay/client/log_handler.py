@@ -63,7 +63,7 @@ class LogHandler(logging.Handler):
         token: Bearer token, a function that returns one, or a mapping from each relay's address to
             its own. Django's error pages hide this option, but not ``relays``.
         level: The lowest level that it publishes.
-        key: The sender's key or its file, for all processes of one user and machine. None generates
+        key: The sender's key or its file, for all processes of one machine. None generates
             one, which is kept in the spool.
         queue_bytes_max: A process's queue is full when so many bytes are not stored yet.
         block_s: Seconds for which log calls wait at a full queue while nothing is stored. After

@@ -1,6 +1,7 @@
 """The spool of `LogHandler`: processes that die, disks that fail, and `luxrelay logs`."""
 
 import json
+import logging
 import os
 import signal
 import socket
@@ -104,9 +105,9 @@ def test_workers_that_are_killed_at_random_lose_nothing(run, relay, topic, tmp_p
     assert_one_sequence(relay, topic)
 
 
-def test_handlers_with_one_key_and_different_addresses_sign_no_sequence_twice(
-    audit, relay, topic, tmp_path, monkeypatch
-):
+@pytest.fixture
+def sent(monkeypatch):
+    """The headers that have been submitted, by sequence."""
     sent, submit = defaultdict(set), Submitter.submit
 
     def noting(self, relay, batch, **options):
@@ -115,14 +116,38 @@ def test_handlers_with_one_key_and_different_addresses_sign_no_sequence_twice(
         return submit(self, relay, batch, **options)
 
     monkeypatch.setattr(Submitter, "submit", noting)
+    return sent
+
+
+def log_and_flush(logger, count):
+    with ThreadPoolExecutor() as threads:
+        for text in numbers(count):
+            logger.info(text)
+            list(threads.map(lambda each: each.flush(), logger.handlers))
+
+
+def test_handlers_with_one_key_and_different_addresses_sign_no_sequence_twice(
+    audit, relay, topic, tmp_path, sent
+):
     for host in ("127.0.0.1", "localhost"):
         url = relay.url.replace("127.0.0.1", host)
         logger, _ = audit(topic, url, relay.token, key=tmp_path / "key.pem", host=host)
-    with ThreadPoolExecutor() as threads:
-        for text in numbers(10):
-            logger.info(text)
-            list(threads.map(lambda each: each.flush(), logger.handlers))
+    log_and_flush(logger, 10)
     assert list(map(len, sent.values())) == [1] * 20
+    assert_one_sequence(relay, topic)
+
+
+@pytest.mark.parametrize("homes", [("web", "jobs"), ("key.pem/unusable",) * 2])
+def test_handlers_that_share_only_the_key_file_sign_no_sequence_twice(
+    audit, relay, topic, tmp_path, monkeypatch, *, sent, homes
+):
+    for home in homes:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / home))
+        logger, handler = audit(topic, relay, key=tmp_path / "key.pem")
+        handler.handle(logging.makeLogRecord({"msg": "opens the spool"}))
+        handler.flush()
+    log_and_flush(logger, 10)
+    assert list(map(len, sent.values())) == [1] * 22
     assert_one_sequence(relay, topic)
 
 

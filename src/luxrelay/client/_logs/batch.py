@@ -11,19 +11,16 @@ from __future__ import annotations
 import json
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from hashlib import sha3_256
 from pathlib import Path
 from typing import Any, Final
 
-import anyio
-
 from luxrelay._os.files import DISK, move_whole, read_bounded
-from luxrelay._os.system import FileLock
 from luxrelay._parsing.text import parse_json
 from luxrelay.bus._pack import Row, rows_of
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.saved import decode_state, encode_state
 from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._logs.lane_lock import LaneLock
 from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.records import as_repeated
 from luxrelay.client._logs.reports import report
@@ -34,7 +31,7 @@ from luxrelay.client._logs.segment import (
     append,
     encode_frame,
 )
-from luxrelay.client._logs.spool import LogSpool, Positions, try_lock, write_private
+from luxrelay.client._logs.spool import LogSpool, Positions, write_private
 from luxrelay.client._state.lane_mark import LaneMark
 from luxrelay.client._state.outbox import PublisherOutbox
 from luxrelay.client._state.recorder import Recorder
@@ -42,7 +39,6 @@ from luxrelay.client._state.state_file import STATE_BYTES_MAX
 
 _FILE: Final = "batch.json"
 _DRAFT: Final = "batch.new"
-_LOCK_POLL_S: Final = 0.01
 _MEMORY_SLOT: Final = 9999
 """Above those of the writers; only the holder of the turn adds segments to it."""
 
@@ -125,11 +121,12 @@ class SpoolBatch:
 class BatchRecorder(Recorder):
     """Has a lane write ahead to a `SpoolBatch`, in place of a state file or an outbox."""
 
-    def __init__(self, backlog: PublishBacklog, *, durably: bool) -> None:
+    def __init__(self, backlog: PublishBacklog, *, durably: bool, key_file: str) -> None:
         super().__init__(backlog)
         self._durably, self._is_open, self.has_files = durably, False, True
         self.batch: SpoolBatch | None = None
-        self._lane_lock: FileLock | None = None
+        self._key_file = key_file
+        self._lane_lock: LaneLock | None = None
 
     def open(self, network: NetworkIdentity) -> None:
         """Continue the sequence of a restored batch, unless it was signed for something else."""
@@ -159,18 +156,29 @@ class BatchRecorder(Recorder):
         return LaneMark(lane, str(network), home if home.is_absolute() else None)
 
     async def admit(self) -> None:
-        """Wait until no other spool has a batch in this lane; the caller's wait has the deadline.
+        """Wait until no other spool has a batch in this lane.
 
         Handlers that list different relays of one network have a spool each, but one sequence.
         """
-        if self.batch is not None and self._mark is not None and self._lane_lock is None:
-            lane = self._backlog.signer.namespace_id + str(self._network).encode(errors="replace")
-            # Few lanes share one of 4,096 files, and no file has to be deleted.
-            path = self.batch.folder.with_name(f"lane-{sha3_256(lane).hexdigest()[:3]}.lock")
-            with suppress(OSError):
-                while (lock := try_lock(path)) is None:  # noqa: ASYNC110  another process has it
-                    await anyio.sleep(_LOCK_POLL_S)
-                self._lane_lock = lock
+        if self.batch is not None:
+            if self._lane_lock is None:
+                network = str(self._network).encode(errors="replace")
+                lane = self._backlog.signer.namespace_id + network
+                self._lane_lock = LaneLock(lane, self.batch.folder.parent, self._key_file)
+            await self._lane_lock.acquire()
+
+    def remembered(self) -> int:
+        """Return the last sequence, which may be that of a spool in another state folder."""
+        # For this state folder the mark decides, which is reset when a lane begins again.
+        lock, has_mark = self._lane_lock, self._mark is not None
+        return max(super().remembered(), lock.last_seq(with_own=not has_mark) if lock else 0)
+
+    def settled(self, spent_seq: int) -> None:
+        """Note the sequence for other spools too."""
+        if spent_seq and self._lane_lock is not None:
+            spent_seq = max(spent_seq, self.remembered())  # a restored batch may be older
+            self._lane_lock.note(spent_seq)
+        super().settled(spent_seq)
 
     def end_batch(self) -> None:
         """Let other spools sign in the lane."""

@@ -1,0 +1,80 @@
+"""`LaneLock`: lets spools that share a key sign in one lane, a batch at a time.
+
+Spools of different users or state folders have only the key file in common. So the lock is beside
+that file if possible, and it carries the last sequence from one state folder to another.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from hashlib import sha3_256
+from pathlib import Path
+from typing import Final
+
+import anyio
+
+from luxrelay._os.files import read_bounded
+from luxrelay._os.system import HAS_FLOCK, FileLock
+from luxrelay.client._logs.spool import try_lock, write_private
+
+_POLL_S: Final = 0.01
+_BYTES_MAX: Final = 256
+
+
+class LaneLock:
+    """Does nothing where no file can be locked.
+
+    Args:
+        lane: Identifies the lane and its network.
+        spools: The folder of this user's spools.
+        key_file: Empty if the key has no file of the user's choice.
+    """
+
+    def __init__(self, lane: bytes, spools: Path, key_file: str) -> None:
+        self._lane = sha3_256(lane).hexdigest()
+        self._spools, self._key_file = spools, key_file
+        self._writer = sha3_256(os.fsencode(spools)).hexdigest()
+        self._held: tuple[FileLock, Path] | None = None
+
+    def _paths(self) -> list[Path]:
+        # Few lanes share one of 4,096 files, and no file has to be deleted.
+        name, paths = f"lane-{self._lane[:3]}.lock", []
+        if self._key_file and HAS_FLOCK:
+            key = Path(os.path.realpath(self._key_file))
+            shared = key.with_name(f".{key.name}.{name}")
+            with suppress(OSError):
+                # A file that root's job created would lock out the application.
+                if os.geteuid() or not key.stat().st_uid or shared.exists():
+                    paths.append(shared)
+        return [*paths, self._spools / name]
+
+    async def acquire(self) -> None:
+        """Wait until no other spool has a batch in the lane; the caller's wait has the deadline."""
+        for path in self._paths() if self._held is None else ():
+            with suppress(OSError):
+                while (lock := try_lock(path)) is None:  # noqa: ASYNC110  another process has it
+                    await anyio.sleep(_POLL_S)
+                self._held = lock, path
+                return
+
+    def last_seq(self, *, with_own: bool) -> int:
+        """Return what was last noted in another state folder, or ``with_own`` in any; else 0."""
+        if self._held is not None and HAS_FLOCK:
+            with suppress(OSError, ValueError):
+                lane, writer, seq = read_bounded(self._held[1], _BYTES_MAX).decode().split()
+                if lane == self._lane and (with_own or writer != self._writer):
+                    return int(seq)
+        return 0
+
+    def note(self, seq: int) -> None:
+        """Record a sequence that is used up."""
+        if self._held is not None and HAS_FLOCK:  # any other lock needs an empty file
+            with suppress(OSError):
+                write_private(self._held[1], f"{self._lane} {self._writer} {seq}".encode())
+
+    def release(self) -> None:
+        """Let other spools sign in the lane."""
+        held, self._held = self._held, None
+        if held is not None:
+            held[0].release()
