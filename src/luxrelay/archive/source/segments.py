@@ -1,8 +1,8 @@
 """The source ``luxrelay-segments``: segment files as a stream and as a batch for Spark.
 
 Reading files costs a relay nothing, so this is the way for rates that pulling should not carry. A
-stream's offset is the name of the last file read. A file that is gone when it is to be read is
-data loss, as with relays; one that cannot be read is an error that names it.
+stream's offset is the name of the last file read, and their number. A file that is gone when it is
+to be read is data loss, as with relays; one that cannot be read is an error that names it.
 
 Source: LP-6440; decisions J8, P42.
 """
@@ -51,6 +51,7 @@ FILES_PER_BATCH: Final = 16
 """Files of one micro-batch unless ``maxFilesPerTrigger`` says otherwise."""
 FILES_MAX: Final = 100_000
 """Files in one folder."""
+_OPTIONS: Final = "path", "maxFilesPerTrigger", "deliver", "sidecar", "failOnDataLoss"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +66,8 @@ class SegmentOptions:
     """``deliver``: ``rows``, or ``tasks`` as in `options.SourceOptions`."""
     sidecar: bool = True
     """``sidecar``: rows have the column ``sidecar``; without it they have the first nine."""
+    fail_on_data_loss: bool = True
+    """``failOnDataLoss``: refuse to repeat a micro-batch of which a file is gone."""
 
     @property
     def columns(self) -> Table:
@@ -81,13 +84,13 @@ class SegmentOptions:
 
         """
         given = {key.lower(): value for key, value in options.items()}
-        unknown = sorted(set(given) - {"path", "maxfilespertrigger", "deliver", "sidecar"})
+        unknown = sorted(set(given) - {name.lower() for name in _OPTIONS})
         number = given.get("maxfilespertrigger", str(FILES_PER_BATCH))
         if unknown or "path" not in given:
             raise ArchiveArgumentError(
                 f"unknown option {unknown[0]!r}" if unknown else "option path is missing",
                 where="source luxrelay-segments",
-                hint="known: path, maxFilesPerTrigger, deliver, sidecar",
+                hint=f"known: {', '.join(_OPTIONS)}",
             )
         if not re.fullmatch(r"[0-9]{1,5}", number) or not 1 <= int(number) <= 10_000:
             raise ArchiveArgumentError(
@@ -102,18 +105,12 @@ class SegmentOptions:
                 where="source luxrelay-segments",
                 hint="give rows or tasks",
             )
-        sidecar = given.get("sidecar", str(not behaves_as("482efbd"))).lower()
-        if sidecar not in {"true", "false"}:
-            raise ArchiveArgumentError(
-                f"sidecar={sidecar!r:.40} cannot be used",
-                where="source luxrelay-segments",
-                hint="give true or false",
-            )
         return cls(
             path=require_local(given["path"]),
             files_max=int(number),
             deliver="tasks" if delivered == "tasks" else "rows",
-            sidecar=sidecar == "true",
+            sidecar=_flag(given, "sidecar", default=not behaves_as("482efbd")),
+            fail_on_data_loss=_flag(given, "failOnDataLoss", default=True),
         )
 
     def names(self) -> list[str]:
@@ -130,6 +127,15 @@ class SegmentOptions:
         if len(names) > FILES_MAX:
             raise unreadable(self.path, f"it contains more than {FILES_MAX} files")
         return names
+
+
+def _flag(given: Mapping[str, str], name: str, *, default: bool) -> bool:
+    if (value := given.get(name.lower(), str(default)).lower()) not in {"true", "false"}:
+        what = f"{name}={value!r:.40} cannot be used"
+        raise ArchiveArgumentError(
+            what, where="source luxrelay-segments", hint="give true or false"
+        )
+    return value == "true"
 
 
 @dataclass
@@ -186,7 +192,7 @@ class SegmentReader(DataSourceReader):
 
 
 class SegmentStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
-    """Reads files in the order of their names; an offset is ``{"segment": name}``."""
+    """Reads files in the order of their names; an offset is ``{"segment": name, "files": n}``."""
 
     def __init__(self, options: SegmentOptions) -> None:
         self._options = options
@@ -205,7 +211,8 @@ class SegmentStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         new = self._new(start, self._end)
         if isinstance(limit, ReadMaxFiles):
             new = new[: limit.max_files]
-        return {"segment": new[-1]} if new else start
+        files = int(start.get("files", 0)) + len(new)
+        return {"segment": new[-1], "files": str(files)} if new else start
 
     def reportLatestOffset(self) -> None:  # noqa: N802  # PySpark's name
         """Report nothing; before PySpark 4.2 the base class lacks this method."""
@@ -217,7 +224,14 @@ class SegmentStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def partitions(self, start: dict[str, str], end: dict[str, str]) -> list[InputPartition]:
         """Return a task for each file of a micro-batch."""
-        return [SegmentPartition(name) for name in self._new(start, end["segment"])]
+        names = self._new(start, end["segment"])
+        gone = int(end.get("files", 0)) - int(start.get("files", 0)) - len(names)
+        if gone > 0 and self._options.fail_on_data_loss:
+            what = f"{gone} file(s) up to {end['segment']} were removed before they were read"
+            hint = "put them back, or go on with --allow-loss or failOnDataLoss=false"
+            where = str(self._options.path)
+            raise carry(ArchiveError(what, where=where, hint=hint, code="archive.data_loss"))
+        return [SegmentPartition(name) for name in names]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the rows of one file."""

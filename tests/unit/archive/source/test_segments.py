@@ -58,7 +58,7 @@ def test_a_run_ends_at_the_files_of_its_start(folder: Path) -> None:
 
     end = reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
 
-    assert end == {"segment": "1-000004.arrow"}
+    assert end == {"segment": "1-000004.arrow", "files": "5"}
 
 
 def test_a_replayed_batch_without_its_file_is_loss(folder: Path) -> None:
@@ -69,6 +69,20 @@ def test_a_replayed_batch_without_its_file_is_loss(folder: Path) -> None:
 
     with pytest.raises(ArchiveError, match="removed before it was read"):
         _seqs(reader, parts)
+
+
+def test_every_restart_fails_for_a_planned_file_until_its_loss_is_accepted(folder: Path) -> None:
+    strict = SegmentStreamReader(SegmentOptions(path=folder))
+    start = {"segment": "1-000000.arrow"}  # as 0.5.0 wrote it
+    end = strict.latestOffset(start, ReadAllAvailable())
+    (folder / "1-000000.arrow").unlink()
+    assert len(strict.partitions(start, end)) == 4
+    (folder / "1-000002.arrow").unlink()
+
+    with pytest.raises(ArchiveError, match=r"1 file.* removed before"):
+        strict.partitions(start, end)
+    options = SegmentOptions.parse({"path": str(folder), "failOnDataLoss": "false"})
+    assert _seqs(strict, SegmentStreamReader(options).partitions(start, end)) == [1, 3, 4]
 
 
 def test_readers_pickle_and_the_batch_reader_reads_all(folder: Path) -> None:
