@@ -6,6 +6,8 @@ import os
 import re
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -22,7 +24,7 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._ports: dict[str, int] = defaultdict(held_port)
-        self._running: dict[int, ForkedCommand] = {}
+        self._running: dict[int, ForkedCommand | subprocess.Popen] = {}
         for path in folder.glob("*/relay.toml"):
             path.write_text(self.moved(path.read_text()))
 
@@ -30,12 +32,20 @@ class Cluster:
         """Return a text with this test's ports in place of the usual ones."""
         return re.sub(r"(?<=[:/])96\d\d\b", lambda found: str(self._ports[found[0]]), text)
 
-    def start(self, *numbers: int) -> None:
-        """Start relays together, and wait until each listens."""
+    def start(self, *numbers: int, variables: dict[str, str] | None = None) -> None:
+        """Start relays together, and wait until each listens; with variables, as from a shell."""
         homes = {number: self.folder / f"relay-{number}" for number in numbers}
         for number, home in homes.items():
             arguments = ["node", "run", "--config", str(home / "relay.toml")]
-            self._running[number] = ForkedCommand(arguments, home / "log", dict(os.environ))
+            if variables is None:
+                self._running[number] = ForkedCommand(arguments, home / "log", dict(os.environ))
+                continue
+            with (home / "log").open("ab") as log:
+                command, given = (
+                    [sys.executable, "-m", "luxrelay", *arguments],
+                    os.environ | variables,
+                )
+                self._running[number] = subprocess.Popen(command, env=given, stdout=log, stderr=log)
         deadline = time.monotonic() + 180
         for number, home in homes.items():
             while read_runtime(home / "data") is None:

@@ -17,6 +17,7 @@ from luxrelay.archive._resume import resume
 from luxrelay.archive.query.names import note_topics
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import PASSED
+from luxrelay.archive.source._absence import Coverage, saved_servers
 from luxrelay.archive.source._forgetting import expected
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._standings import relay_standings
@@ -38,6 +39,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.root import Location, require_local
 from luxrelay.archive.upkeep._closing import DayCloser
 from luxrelay.archive.upkeep.refetching import Retried, retry
+from luxrelay.bus import topic_namespace
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 
 BYTES_PER_BATCH: Final = 1024**3
@@ -224,18 +226,20 @@ class RelayInput:
         return [*self._surveyor.faults]
 
     def unserved(self) -> tuple[bytes, ...]:
-        """Return the namespaces that were being read, and that only absent relays can have now."""
-        if not self._surveyor.faults:
+        """Return the topics that were being read, and that only unreadable relays have now."""
+        surveyor, position = self._surveyor, self._recorded[0]
+        if not (surveyor.faults or surveyor.denied):
             return ()
-        position, listed, horizon_ms = self._recorded[0], set[str](), 0
-        with suppress(SyncUnreachableError):
-            if not (survey := self._surveyor.survey()).down:
-                return ()
-            listed = set(survey.as_stated().reach)
-            horizon_ms = horizon.horizon_ms if (horizon := self._surveyor.horizon) else 0
-        # The relays that answer may have forgotten a lane that is older than their horizon.
-        unlisted = sorted(position.lasts.keys() - position.left - listed)
-        return tuple(bytes.fromhex(x) for x in unlisted if position.dates.get(x, 1) > horizon_ms)
+        saved = saved_servers(self._checked, position)
+        try:
+            coverage = Coverage(self._checked, surveyor.survey(), surveyor.denied, position.dates)
+        except SyncUnreachableError:  # all have gone since the batches, which fails the next run
+            return ()
+        servers = coverage.servers(saved, surveyor.horizons)
+        # A pattern is no namespace, and a named topic that no relay has had may just be quiet.
+        others = {topic_namespace(text).hex() for text in self._checked.pattern_texts}
+        others |= self._checked.scope - servers.keys()
+        return tuple(map(bytes.fromhex, sorted(coverage.lacking(servers).keys() - others)))
 
     def missed(self) -> tuple[int, int] | None:
         """Return the time in which the last run found that messages may have been missed."""
@@ -251,6 +255,7 @@ class SegmentInput:
     format: ClassVar[str] = "luxrelay-segments"
 
     path: Path
+    fail_on_data_loss: bool = True
 
     def __post_init__(self) -> None:
         require_local(self.path)
@@ -272,7 +277,8 @@ class SegmentInput:
                 run.folder.segments_checkpoint,
                 damage,
             )
-        return {"path": str(self.path.resolve()), "deliver": "tasks"}
+        is_strict = str(self.fail_on_data_loss)
+        return {"path": str(self.path.resolve()), "deliver": "tasks", "failOnDataLoss": is_strict}
 
     def writer(self, folder: ArchiveFolder, rules: ArchiveRules) -> BatchWriter:
         """Return the writer of batches for the archive as it is now."""

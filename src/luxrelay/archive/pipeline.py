@@ -92,7 +92,7 @@ class IngestReport:
     """Set by the run that finds it: from when to when, in Unix milliseconds, relays got messages of
     lanes that they no longer list. The archive may lack some, and knows no gap for them."""
     unserved: tuple[bytes, ...] = ()
-    """Namespaces that earlier batches have read, and that no relay but those in `unread` has. Their
+    """The ids of topics that earlier batches have read, and that only unreadable relays have. Their
     new messages are not being archived."""
 
     @property
@@ -218,6 +218,7 @@ def ingest_segments(
     derived: bool = True,
     stop: threading.Event | None = None,
     statements: Statements | None = None,
+    fail_on_data_loss: bool = True,
 ) -> IngestReport:
     """Read segment files that the archive has not read; arguments and errors of `ingest`.
 
@@ -233,12 +234,13 @@ def ingest_segments(
         derived: As in `ingest`.
         stop: As in `ingest`.
         statements: As in `ingest`.
+        fail_on_data_loss: Stop if a file that an interrupted run had planned to read is gone.
 
     Raises:
         ArchiveError: as in `ingest`, and ``archive.segment`` for a file that cannot be read.
 
     """
-    source = SegmentInput(segments)
+    source = SegmentInput(segments, fail_on_data_loss)
     return _once(
         session, source, out, progress, rules, derived=derived, stop=stop, statements=statements
     )

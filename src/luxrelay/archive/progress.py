@@ -41,6 +41,7 @@ _HELP: Final = {
     "refetched_total": ("counter", "Messages that came too late for their batch and were fetched."),
     "open_gaps": ("gauge", "Open gaps in the archive."),
     "missing_sequences": ("gauge", "Sequences in open gaps."),
+    "unserved_namespaces": ("gauge", "Topics that only unreadable relays have."),
     "last_batch_timestamp_seconds": ("gauge", "When the last micro-batch was written."),
 }
 """Every metric once: kind and help."""
@@ -90,6 +91,7 @@ class ArchiveProgress:
             self._values["runs_total"] += 1
             self._values["refetched_total"] += report.refetched
             self._values["messages_total"] += report.refetched
+            self._values["unserved_namespaces"] = len(report.unserved)
             self._rejected.update(report.rejected_by_code)
             self._add("unread_total", report.unread)
             self._add("relay_rows_total", report.rows_by_relay)

@@ -99,7 +99,7 @@ def register_ingest(actions: SubParsers) -> None:
     ingest.add_argument(
         "--allow-loss",
         action="store_true",
-        help="continue past messages that the relays have already deleted",
+        help="accept messages that are already deleted, and topics that no readable relay has",
     )
     ingest.add_argument(
         "--rows-per-batch",
@@ -241,8 +241,8 @@ def _ingest_with(
         if report.unserved:
             print(
                 f"luxrelay: {len(report.unserved):,} namespace(s), such as"
-                f" {report.unserved[0].hex()}, are not being archived: no relay has them but"
-                f" {', '.join(report.unread)}, which cannot be read",
+                f" {report.unserved[0].hex()}, are not being archived: their relays are away, or"
+                " refuse the token",
                 file=sys.stderr,
             )
         if report.missed:
@@ -276,14 +276,14 @@ def _ingest_with(
     ended(done)
     progress.close()
     show(arguments, _ingest_json(done))
-    return 0
+    return 1 if done.unserved and not arguments.allow_loss else 0
 
 
 def _input_of(arguments: argparse.Namespace, network: str | None = None) -> Input:
     from luxrelay.archive._inputs import RelayInput, SegmentInput  # noqa: PLC0415  with the extra only
 
     if arguments.segments is not None:
-        return SegmentInput(arguments.segments)
+        return SegmentInput(arguments.segments, fail_on_data_loss=not arguments.allow_loss)
     return RelayInput(
         relays=arguments.relay or sync_addresses(None),
         namespaces=arguments.namespaces,

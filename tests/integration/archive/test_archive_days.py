@@ -1,20 +1,31 @@
-"""Ingest saves what a relay says of each day, and the audit's command reports it."""
+"""The commands say whether the archive is whole: the audit for each day, ingest for each topic."""
 
 import json
+import signal
+import threading
 import time
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from unittest.mock import Mock
 
 import bare_relay
 import pytest
+import tomlkit
+from clusters import Cluster
+from tests.history.shared_clock import Clock
 
+from luxrelay import connect
 from luxrelay._model.resolution import PossibleLoss, Resolution
 from luxrelay.archive import ingest
+from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.upkeep._closing import saved_days
+from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner
+from luxrelay.node.folder import read_runtime
 from luxrelay.store import RelayStoreConfig
 from luxrelay.sync import RelaySyncServer
 
@@ -58,3 +69,99 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
 
     (row,) = read_table(spark.spark, open_folder(out), DAYS).where("state = 'lost'").collect()
     assert [PossibleLoss(*each) for each in row.losses] == [loss]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    folder = tmp_path / "cluster"
+    assert not main(["cluster", "init", "--relays=2", f"--topic={TOPIC}", f"--out={folder}"])
+    for path in folder.glob("*/relay.toml"):
+        config = tomlkit.parse(path.read_text())
+        config["gateway"]["grpc_listen"] = "127.0.0.1:0"
+        config["store"]["ttl_ms"] = 7 * MS_PER_DAY
+        path.write_text(tomlkit.dumps(config))
+    with closing(Cluster(folder)) as made:
+        yield made
+
+
+def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
+    spark, cluster, monkeypatch, capsys, eventually
+):
+    tmp_path = cluster.folder.parent
+    out, token, clock = (
+        tmp_path / "archive",
+        cluster.folder / "app.token",
+        Clock(tmp_path / "clock"),
+    )
+    yesterday = day_of(time.time_ns() // 10**6 - MS_PER_DAY)
+    for module in ("audit", "ingest"):
+        monkeypatch.setattr(
+            f"luxrelay.cli.archive_{module}.open_session", lambda _: nullcontext(spark)
+        )
+
+    def at(number):
+        return read_runtime(cluster.folder / f"relay-{number}/data")
+
+    def order_at(*numbers, days_ago):
+        """Run some relays with their clocks set back, and publish at each."""
+        clock.advance(-days_ago * MS_PER_DAY - clock.shift_ms)
+        cluster.start(*numbers, variables=clock.variables)
+        for number in numbers:
+            signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPIC))
+            with connect(at(number).gateway, token.read_text().strip()).client() as client:
+                order = signer.sign(b"order", time.time_ns() // 10**6 + clock.shift_ms)
+                assert client.publish([order])[0].stored
+        for number in numbers:
+            cluster.stop(number)
+
+    def archive(*words):
+        relay = f"--relay={at(1).grpc}", f"--token-file={token}"
+        assert main(["archive", *words, f"--out={out}", "--json", *relay]) == 0
+
+    def audited():
+        capsys.readouterr()
+        archive("audit")
+        said = json.loads(capsys.readouterr().out)
+        return said["messages"], [day["state"] for day in said["days"][:3]]
+
+    def stop_when_closed():
+        try:
+            eventually(lambda: saved_days(open_folder(out))[yesterday]["closed_at"], 150, every_s=1)
+        finally:
+            if callable(stop := signal.getsignal(signal.SIGTERM)):  # the service may have failed
+                stop(signal.SIGTERM, None)
+
+    order_at(1, 2, days_ago=2)
+    order_at(2, days_ago=1)
+    cluster.start(1)
+    archive("ingest")
+    assert audited()[1] == ["unknown", "open", "open"], saved_days(open_folder(out))
+
+    cluster.start(2)
+    threading.Thread(target=stop_when_closed, daemon=True).start()
+    archive("ingest", "--every=1", "--derive-every=5")
+    assert audited() == (3, ["unknown", "complete", "open"]), saved_days(open_folder(out))
+
+
+def test_ingest_fails_after_its_work_while_the_only_relay_of_a_topic_is_away(
+    spark, tmp_path, monkeypatch, capsys
+):
+    def run(*words):
+        relays = (f"--relay={x.address}" for x in (own, partner))
+        code = main(
+            ["archive", "ingest", f"--out={tmp_path / 'archive'}", "--json", *relays, *words]
+        )
+        said = json.loads(capsys.readouterr().out)
+        return code, said["messages"], said["unservedNamespaces"]
+
+    monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
+    with (
+        bare_relay.bare_relay(tmp_path / "own", FOR_DAYS) as own,
+        bare_relay.bare_relay(tmp_path / "partner", FOR_DAYS) as partner,
+    ):
+        partner.publish([TOPIC], 1)
+        assert run() == (0, 1, 0)
+        own.publish(["/firm/1/wages"], 1)
+        partner.stop()
+        assert run() == (1, 1, 1)
+        assert run("--allow-loss") == (0, 0, 1)

@@ -1,6 +1,8 @@
 """A relay that is away, and messages that are gone, never look like "no data"; needs no JVM."""
 
 import json
+import os
+from argparse import ArgumentParser
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +11,7 @@ from planned_stream import PlannedStream, batch, rows
 from luxrelay.archive import stream_status
 from luxrelay.archive.rows.decode import checker
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source import _outage, _stream_reader
+from luxrelay.archive.source import _corrections, _outage, _stream_reader
 from luxrelay.archive.source._survey import survey_of
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables._account import late_starts, open_gaps
@@ -19,6 +21,8 @@ from luxrelay.archive.tables.commits import Run, Txn
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.upkeep.refetching import offered
+from luxrelay.bus import topic_namespace
+from luxrelay.cli.archive_ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 
 from .test_source_beside_liar import (  # noqa: F401  world is a fixture
@@ -153,6 +157,71 @@ def test_a_repeated_batch_commits_nothing_that_only_a_later_one_could_correct(wo
     assert rows(reader, reader.partitions(stream.offset, end)) == said("/fleet/c", 1, 2)
 
 
+def replay_and_end(stream, end):
+    """Commit an interrupted batch in a run that has no further one."""
+    reader = stream.reader()
+    found = rows(reader, reader.partitions(stream.offset or reader.initialOffset(), end))
+    stream.offset = end
+    return found
+
+
+@pytest.fixture
+def corrections(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    return tmp_path / "luxrelay/spark"
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_what_a_replay_goes_without_comes_in_a_later_run(world, corrections, is_first):
+    stream = PlannedStream(world.options(**LENIENT))
+    if not is_first:
+        stream.run()
+    world.publish(A, 2, 4)
+    world.publish(A, 1, 3, 5, at=[world.behind])
+    world.publish(B, 1, at=[world.behind])
+    end = stream.plan()
+    world.lie("unavailable")
+    assert replay_and_end(PlannedStream(stream.options, stream.offset), end) == said(A, 2, 4)
+    world.lie()  # a sink may have kept that attempt, and ignores the next
+    assert replay_and_end(stream, end) == said(A, 2, 4)
+
+    assert stream.run() == sorted(said(A, 1, 3, 5) + said(B, 1))
+    assert (stream.status.missing, stream.status.lost, [*corrections.iterdir()]) == (0, 0, [])
+
+
+def test_runs_of_one_batch_each_go_on_after_a_replay(world, monkeypatch):
+    def one_batch():
+        (reader := stream.reader()).partitions(start := stream.offset, start)
+        stream.offset = reader.latestOffset()
+        return rows(reader, reader.partitions(start, stream.offset))
+
+    stream = with_partner(world, **LENIENT)
+    end = stream.plan()
+    world.lie("unavailable")
+    assert replay_and_end(stream, end) == said(A, 2)
+    monkeypatch.setattr("pyspark.__version__", "4.1.0")
+    world.lie()
+    world.publish(A, 3)
+
+    assert (one_batch(), stream.status.missing) == (said(A, 3), 1)
+    assert (one_batch(), stream.status.missing) == (said(B, 2), 0)
+
+
+@pytest.mark.parametrize("folder", ["unusable", "crowded"])
+def test_the_state_folder_stops_no_replay(world, corrections, monkeypatch, caplog, folder):
+    monkeypatch.setattr(_corrections, "FILES_MAX", 1)
+    file = corrections / "abandoned" if folder == "crowded" else corrections
+    file.parent.mkdir(parents=True)
+    file.touch()
+    os.utime(file, (0, 0))
+    stream = with_partner(world, **LENIENT)
+    end = stream.plan()
+    world.lie("unavailable")
+
+    assert (stream.replay(end), stream.status.missing) == (said(A, 2), 1)
+    assert file.exists() == ("XDG_STATE_HOME" in caplog.text) == (folder == "unusable")
+
+
 def test_a_stream_still_waits_for_a_first_message_when_a_relay_dies(world):
     stream = PlannedStream(world.options(topics=A, failOnUnknown="false", outageTimeoutMs=0))
     stream.run()
@@ -243,6 +312,45 @@ def test_a_topic_that_has_moved_needs_its_new_relay(world, selection, has_moved)
         assert available_now(stream) == []
 
 
+@pytest.mark.parametrize("selection", SELECTIONS, ids=str)
+def test_a_relay_with_only_the_older_messages_of_a_sender_is_no_substitute(world, selection):
+    stream = world.begun(outageTimeoutMs=0, **selection)
+    world.wait(TTL_MS // 2)
+    world.publish(A, 3, at=[world.behind])
+    assert stream.run() == said(A, 3)
+    world.lie("unavailable")
+
+    with pytest.raises(SyncUnreachableError, match="serves the topic '/fleet/a'"):
+        available_now(stream)
+    world.publish(A, 3, at=[world.honest])
+    assert available_now(stream) == []
+
+
+@pytest.mark.parametrize("pattern", [None, "/fleet/*"])
+def test_ingest_names_a_topic_for_as_long_as_its_only_relay_is_away(world, pattern):
+    world.publish(A, 1)
+    world.publish(B, 1, at=[world.behind])
+    register_ingest((parser := ArgumentParser()).add_subparsers())
+    words = [f"--relay={x.address}" for x in (world.honest, world.liar)]
+    source = _input_of(
+        parser.parse_args(["ingest", *words, *["--pattern", pattern] * bool(pattern)])
+    )
+    stream = PlannedStream(source._options())
+    stream.offset = stream.plan()
+
+    def unserved():
+        stream.offset = stream.plan()
+        source._recorded = stream.position, 1
+        source.require_reachable()
+        return source.unserved()
+
+    assert unserved() == ()
+    world.lie("unavailable")
+    assert unserved() == (topic_namespace(B),)
+    world.wait(30 * 86_400_000)
+    assert unserved() == (topic_namespace(B),)
+
+
 def test_an_interrupted_first_batch_waits_for_the_relay_with_its_start(world, clock):
     world.publish(A, 1, 2, at=[world.behind])
     world.publish(A, 3)
@@ -271,7 +379,8 @@ def test_what_expires_from_an_interrupted_batch_fails_or_is_counted_once(world, 
     with pytest.raises(ArchiveError, match="were deleted from the relays"):
         stream.replay(end)
     accepting = PlannedStream(stream.options | LENIENT, stream.offset)
-    assert accepting.replay(end) == said(A, 5)
+    assert replay_and_end(PlannedStream(accepting.options, stream.offset), end) == said(A, 5)
+    assert replay_and_end(accepting, end) == said(A, 5)
     stream.offset = accepting.offset
     assert (stream.run(), stream.status.lost) == ([], 4 - len(read))
 

@@ -84,7 +84,7 @@ def test_the_offset_and_the_names_follow_the_lanes_that_are_alive(relay, options
     for wave in range(12):
         relay.publish([f"/fleet/{wave}-{number}" for number in range(20)], 1)
         assert len(stream.run(reader=reader)) == 20
-        sizes.append((len(stream.position.lasts), len(reader._surveyor.survey().topics)))
+        sizes.append((len(stream.position.lasts), len(reader._view.surveyor.survey().topics)))
         relay.wait(EXPIRED)
 
     assert [lanes for lanes, _ in sizes] == [20, *[40] * 11]

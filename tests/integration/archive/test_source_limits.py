@@ -7,7 +7,7 @@ import pytest
 from bare_relay import SIGNED_MS, bare_relay
 from planned_stream import PlannedStream, rows
 
-from luxrelay.archive.source import _batch_size, _stream_reader
+from luxrelay.archive.source import _batch_size, _stream_ends
 
 pytestmark = pytest.mark.slow
 TOPICS = ["/logs/a", "/logs/b", "/logs/c"]
@@ -56,7 +56,7 @@ def test_batches_keep_to_the_bytes_and_to_the_order_in_time(relays, heads, page,
 
 
 def test_messages_that_come_late_count_too(relays, monkeypatch):
-    monkeypatch.setattr(_stream_reader, "_QUICK_S", 0)  # as on a slow machine
+    monkeypatch.setattr(_stream_ends, "_QUICK_S", 0)  # as on a slow machine
     stream = stream_of(relays, maxBytesPerTrigger="25000", holePatienceMs="1")
     for seq in (1, 7):
         publish(relays, TOPICS[0], seq, 20)

@@ -324,3 +324,43 @@ def test_a_read_that_starts_with_a_revoked_token_waits_for_the_next(relay, monke
     options = {"relays": partner.grpc, "tokenFile": str(file), "outageTimeoutMs": "1000"}
 
     assert read(stream=stream, **options) == expected
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_pattern_does_not_hide_that_new_tokens_lack_a_topic(relay, count):
+    def renew(stand, *topics):
+        Path(files[stand.grpc]).write_text(stand.token("read", topics=topics))
+
+    stands = [relay() for _ in range(count)]
+    for topic in (SHARED, PRIVATE):
+        store(stands, topic, [[1]])
+    files = {each.grpc: token_file(each) for each in stands}
+    options = {"relays": ",".join(files), "tokenFile": json.dumps(files)}
+    stream = PlannedStream(options | {"subscribePattern": "/*/1/*"})
+    reader = stream.reader()
+    for stand in reversed(stands):
+        stream.run(reader=reader)
+        assert not stream.status.refused
+        renew(stand, SHARED)
+        stream.run(reader=reader)  # a cursor of the former token gives a partial list
+
+    assert (stream.run(reader=reader), stream.status.refused) == ([], {stands[0].grpc})
+    stream.options["outageTimeoutMs"] = "0"
+    with pytest.raises(LuxRelayError, match=f"no longer allows the topic '{PRIVATE}'"):
+        stream.run()
+    assert not PlannedStream(
+        stream.options | {"subscribePattern": "/freight/**"}, stream.offset
+    ).run()
+    renew(stands[0], SHARED, PRIVATE)
+    assert (stream.run(reader=reader), stream.status.refused) == ([], set())
+
+
+def test_a_topic_that_the_token_allows_and_the_relay_has_forgotten_is_dropped(relay):
+    stand = relay()
+    options = {"relays": stand.grpc, "tokenFile": token_file(stand, topic_prefixes=["/freight/"])}
+    stream = PlannedStream(options | {"subscribePattern": "/freight/**", "outageTimeoutMs": "0"})
+    stream.run()
+    stream.offset[f"token:{stand.grpc} /freight/1/old: one"] = 0
+    store([stand], SHARED, [[1]])
+
+    assert (len(stream.run()), stream.position.status.token_topics) == (1, {SHARED: stand.grpc})

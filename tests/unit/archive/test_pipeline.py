@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser
 from collections import Counter
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
@@ -12,9 +11,7 @@ import pytest
 from luxrelay.archive import pipeline
 from luxrelay.archive.pipeline import IngestReport, ingest, run_when_started
 from luxrelay.archive.session import ArchiveSession, SessionConfig
-from luxrelay.archive.source._position import Position
 from luxrelay.archive.tables.batches import BatchReport
-from luxrelay.cli.archive_ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 
@@ -90,18 +87,3 @@ def test_a_server_that_starts_python_slowly_is_asked_again(
             run_when_started(run, lambda: begun)
 
     assert count == runs
-
-
-def test_a_lane_that_only_an_absent_relay_has_is_named(forge, memory_relays):
-    """An absent replica of what another relay serves is harmless."""
-    shared, own = b"s" * 20, b"o" * 20
-    memory_relays.put("a:1", forge(shared, 1))
-    memory_relays.put("b:1", forge(shared, 1), forge(own, 1))
-    register_ingest((parser := ArgumentParser()).add_subparsers())
-    source = _input_of(parser.parse_args(["ingest", "--relay", "a:1", "--relay", "b:1"]))
-    source._recorded = Position({shared.hex(): 1, own.hex(): 1}), 1
-
-    for absent, unserved in (("a:1", ()), ("b:1", (own,))):
-        memory_relays.down = {absent}
-        source.require_reachable()
-        assert (source.unread(), source.unserved()) == ([absent], unserved)

@@ -57,7 +57,7 @@ def test_counters_as_prometheus_understands_them() -> None:
         ("relay_rows_total", "b:1"): 20, ("relay_rejected_total", "b:1"): 6,
         ("relay_lag_sequences", "b:1"): 3, ("relay_behind_sequences", "b:1"): 4,
         ("relay_unknown_namespaces", "b:1"): 5,
-        ("lost_sequences_total",): 6, ("refetched_total",): 1,
+        ("lost_sequences_total",): 6, ("refetched_total",): 1, ("unserved_namespaces",): 0,
         ("last_batch_timestamp_seconds",): 1_700_000_001,
     }  # fmt: skip
 

@@ -2,7 +2,8 @@
 
 It can while some relay that answers serves each topic that the read names or has read. Relays do
 not say which topics they get, so a relay serves a topic if it lists one of its lanes,
-unless the topic has moved: its messages there have expired, and another relay has newer ones.
+unless the topic has moved: its messages there have expired and another relay has newer ones, or the
+stream has read one of those lanes well beyond all that the relay has of the topic.
 
 Relays also stop listing a quiet topic. A stream therefore keeps in its offsets which relays have
 had each named topic or pattern. Of the other topics, which may be thousands, it keeps only those
@@ -13,17 +14,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
+from types import MappingProxyType
 from typing import Final
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import SKEW_MS
 from luxrelay.archive.source._asking import Faults
+from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._status import Servers
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import head_seq
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 
 _ANY: Final = frozenset({"*"})
 """No relay had the topic when all of them answered, so any of them may get it."""
@@ -36,11 +40,16 @@ class Coverage:
         options: What the read names.
         survey: The heads of the relays that answer.
         denied: The named topics that each relay's token does not allow.
+        dates: Of the lanes that a stream has read.
 
     """
 
     def __init__(
-        self, options: SourceOptions, survey: Survey, denied: Mapping[str, AbstractSet[bytes]]
+        self,
+        options: SourceOptions,
+        survey: Survey,
+        denied: Mapping[str, AbstractSet[bytes]],
+        dates: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
         self._options, self._survey, self._denied = options, survey, denied
         self._listing: dict[str, set[str]] = {}
@@ -55,9 +64,12 @@ class Coverage:
                 if head.earliest_seq and (options.scope or head.parent_id != head.namespace_id):
                     self._stored.add(topic)
         self._newest_ms: dict[str, int] = {}  # of verified heads, which no relay can make up
+        read_ms: dict[str, int] = {}
         for head in (head for heads in survey.heads.values() for head in heads):
             topic = (head.namespace_id if options.namespaces else head.parent_id).hex()
             self._newest_ms[topic] = max(head.newest_ms, self._newest_ms.get(topic, 0))
+            read_ms[topic] = max(dates.get(head.namespace_id.hex(), 0), read_ms.get(topic, 0))
+        self._moved = {x for x, y in read_ms.items() if 0 < self._newest_ms[x] < y - SKEW_MS}
         self._patterns = {topic_namespace(x.text).hex(): x for x in options.patterns}
         names = {x: survey.topics.get(bytes.fromhex(x)) for x in self._listing}
         for key, pattern in self._patterns.items():
@@ -68,15 +80,16 @@ class Coverage:
                 self._seen_ms[key, relay] = max(self._seen_ms.get((x, relay), 0) for x in matched)
         self._named = {parent.hex() for parent in options.parents} | self._patterns.keys()
 
-    def servers(self, saved: Servers, horizons_ms: Mapping[str, int]) -> Servers:
+    def servers(self, saved: Servers, horizons: Mapping[str, HorizonFields]) -> Servers:
         """Return what a stream keeps after this survey.
 
         Args:
             saved: What it has kept so far.
-            horizons_ms: Each relay still lists the lanes that are newer than this.
+            horizons: Each relay still lists the lanes that are newer than its horizon.
 
         """
         found, options = {}, self._options
+        horizons_ms = {relay: each.horizon_ms for relay, each in horizons.items()}
         selected = options.scope or self._named | self._stored | saved.keys()
         for topic in selected if len(options.relays) > 1 else ():
             before, absent = saved.get(topic, frozenset()), self._absent(topic)
@@ -105,17 +118,21 @@ class Coverage:
             if 0 < self._seen_ms.get((topic, relay), horizons_ms.get(relay, 0)) < newest_ms
         }
 
-    def unserved(self, servers: Servers, faults: Faults) -> SyncUnreachableError | None:
-        """Return the error for the topics that only absent relays may have, if there are any."""
-        lacking = {}
+    def lacking(self, servers: Servers) -> dict[str, frozenset[str]]:
+        """Return the topics and patterns that only absent relays may have, each with those."""
+        lacking = {topic: absent for topic in self._moved if (absent := self._absent(topic))}
         for topic in self._named | servers.keys():
             absent, known = self._absent(topic), servers.get(topic, frozenset())
             # A token that denies a topic which its relay never had is no fault.
             is_lacking = known <= absent if known else bool(self._survey.down)
             is_listed = any(x in known or not known for x in self._listing.get(topic, ()))
             if not is_listed and (is_lacking or len(absent) == self._survey.listed):
-                lacking[self._text(topic)] = known & absent or absent
-        if not lacking:
+                lacking[topic] = known & absent or absent
+        return lacking
+
+    def unserved(self, servers: Servers, faults: Faults) -> SyncUnreachableError | None:
+        """Return the error for those, if there are any."""
+        if not (lacking := {self._text(x): y for x, y in self.lacking(servers).items()}):
             return None
         first = min(lacking)
         more = f" and {len(lacking) - 1} more" if len(lacking) > 1 else ""
@@ -129,6 +146,12 @@ class Coverage:
         if topic in self._patterns:
             return f"a topic of {self._patterns[topic].text!r}"
         return f"the topic {self._survey.topics.get(bytes.fromhex(topic), topic)!r}"
+
+
+def saved_servers(options: SourceOptions, position: Position) -> Servers:
+    """Return those of a checkpoint; none after a change of patterns, which they may not match."""
+    is_kept = not options.patterns or position.matching(options.pattern_texts)
+    return position.status.servers if is_kept or position.patterns == options.pattern_texts else {}
 
 
 def not_served(subject: str, relays: Collection[str], faults: Faults) -> SyncUnreachableError:

@@ -224,6 +224,13 @@ class Position:
         behind = spans_between(self.lasts, start.lasts)
         return beside(start.owed, [*self.owed, *behind])
 
+    def has_rows_since(self, start: Position) -> bool:
+        """Return whether such a batch has anything to read."""
+        begin = start.restarted(self.restarts)
+        return bool(
+            self.new_since(begin) or self.late_since(begin) or self.late.keys() - start.late.keys()
+        )
+
     def matching(self, patterns: frozenset[str]) -> AbstractSet[str]:
         """Return the lanes that are known to match one of some patterns."""
         return (

@@ -1,7 +1,7 @@
 """Accounts for planned messages that are gone when their micro-batch runs, as after a restart.
 
 The batch's end is in the checkpoint by then and cannot change. So the stream makes one more, empty
-batch, whose offset has the correction.
+batch, whose offset has the correction; `_corrections` keeps it until then.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from luxrelay.archive.source._absence import not_served
 from luxrelay.archive.source._asking import Faults
+from luxrelay.archive.source._planning import unseen_starts
 from luxrelay.archive.source._position import Newness, Position
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import (
@@ -20,6 +21,7 @@ from luxrelay.archive.source.offsets import (
     expired_spans,
     joined,
     lost_spans,
+    overlap,
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
@@ -94,6 +96,10 @@ def corrected_first(
         what += " were deleted from the relays before they were read"
         what += ", or the starting options have changed"
         raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
+    if survey.down and options.heads == "contiguous" and not options.fail_on_data_loss:
+        # The batch's own plan finds what is missing above its new start.
+        below = overlap(unseen_starts(options, survey, start.lasts), spans_between({}, end.lasts))
+        return replace(end, owed=tuple(joined([*end.owed, *below])))
     logging.getLogger("luxrelay.archive").warning("source luxrelay: no relay has %s", what)
     return replace(end, lost=end.lost + count)
 

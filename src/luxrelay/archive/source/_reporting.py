@@ -7,11 +7,12 @@ from dataclasses import replace
 from typing import Final
 
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._absence import Coverage
+from luxrelay.archive.source._absence import Coverage, saved_servers
 from luxrelay.archive.source._asking import is_refusal
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._status import Servers, Status
 from luxrelay.archive.source._survey import Survey, Surveyor
+from luxrelay.archive.source._token_topics import token_topics
 from luxrelay.archive.source.offsets import Reach, end_offsets
 from luxrelay.errors import SyncUnreachableError
 
@@ -26,6 +27,8 @@ class Reporter:
         self._surveyor = surveyor
         self._covered: Survey | None = None
         self._servers: Servers | None = None
+        self._token_topics: Mapping[str, str] | None = None
+        self._denying: Mapping[str, str] = {}
         self._unserved: SyncUnreachableError | None = None
         self._reported_at: float | None = None
 
@@ -34,29 +37,48 @@ class Reporter:
 
     def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
         """Learn who serves which topic, and return the error for those that nobody does."""
-        surveyor, options = self._surveyor, self._surveyor.options
-        if survey is not self._covered and survey.listed > 1:
-            if self._servers is None:
-                # With other patterns, the name of a saved topic may be unknown and not match.
-                is_kept = not options.patterns or start.matching(options.pattern_texts)
-                is_same = start.patterns == options.pattern_texts
-                self._servers = start.status.servers if is_kept or is_same else {}
-            coverage = Coverage(options, survey, surveyor.denied)
-            horizons_ms = {relay: each.horizon_ms for relay, each in surveyor.horizons.items()}
-            self._covered, self._servers = survey, coverage.servers(self._servers, horizons_ms)
-            self._unserved = coverage.unserved(self._servers, surveyor.causes(survey.down))
+        if survey is not self._covered:
+            absent, denied = self._absent(start, survey), self._denied(start, survey)
+            self._covered, self._unserved = survey, absent or denied
         return self._unserved
+
+    def _absent(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        if survey.listed == 1:
+            return None
+        surveyor = self._surveyor
+        saved = saved_servers(surveyor.options, start) if self._servers is None else self._servers
+        coverage = Coverage(surveyor.options, survey, surveyor.denied, start.dates)
+        self._servers = coverage.servers(saved, surveyor.horizons)
+        return coverage.unserved(self._servers, surveyor.causes(survey.down))
+
+    def _denied(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        options, saved = self._surveyor.options, self._token_topics
+        if options.deliver == "tasks":  # an erasure could not take a name out of the checkpoint
+            return None
+        if saved is None:
+            saved = start.status.token_topics if start.patterns == options.pattern_texts else {}
+        self._token_topics, self._denying = token_topics(options, saved, survey)
+        if not self._denying:
+            return None
+        return SyncUnreachableError(
+            f"the token no longer allows the topic {min(self._denying.values())!r}",
+            where=", ".join(self._denying),
+            hint="renew the token, or narrow subscribePattern; or failOnDataLoss=false",
+        )
 
     def status(self, before: Status, down: Collection[str], now_ms: int) -> Status:
         """Return the next status, with the relays that are away now."""
         servers = before.servers if self._servers is None else self._servers
         refused = {x for x, fault in self._surveyor.causes(down).items() if is_refusal(fault)}
+        refused.update(self._denying)
         # A partner's token need not allow the reader's own topics, which that relay never served.
         for relay, topics in self._surveyor.denied.items():
             if any(relay in servers.get(topic.hex(), {relay}) for topic in topics):
                 refused.add(relay)
         away = {relay: before.away.get(relay, now_ms) for relay in {*down, *refused}}
-        return replace(before, away=away, refused=frozenset(refused), servers=servers, planned=0)
+        topics = before.token_topics if self._token_topics is None else self._token_topics
+        status = replace(before, servers=servers, token_topics=topics, planned=0)
+        return replace(status, away=away, refused=frozenset(refused))
 
     def is_due(self, before: Status, status: Status, now: float, *, has_batch: bool) -> bool:
         """Return whether to write a status: Spark saves and shows an offset only with a batch."""

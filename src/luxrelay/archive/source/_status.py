@@ -7,6 +7,7 @@ A source written in Python cannot report metrics, but Spark shows its offsets in
     behind                    messages that relays have above the offset
     resolved                  with ``waitForResolved``: the time before which rows are delivered
     served:<topic>:<relay>    0; the relay has had the topic (`_absence`)
+    token:<relay> <name>      0; the relay has listed the topic to a token (`_token_topics`)
     planned                   in a query's first offset: the messages of its batch (`_replay`)
 """
 
@@ -30,6 +31,8 @@ class Status:
     resolved_ms: int = 0
     servers: Servers = field(default_factory=dict)
     planned: int = 0
+    token_topics: Mapping[str, str] = field(default_factory=dict)
+    """A relay for each name."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Status:
@@ -45,7 +48,9 @@ class Status:
             if kind == "refused":
                 refused.add(rest)
         behind, resolved_ms, planned = (offset.get(x, 0) for x in ("behind", "resolved", "planned"))
-        return cls(away, frozenset(refused), behind, resolved_ms, servers, planned)
+        pairs = (x.removeprefix("token:").split(" ", 1) for x in offset if x.startswith("token:"))
+        topics = {name: relay for relay, name in pairs}
+        return cls(away, frozenset(refused), behind, resolved_ms, servers, planned, topics)
 
     def entries(self) -> dict[str, int]:
         """Return its part of an offset."""
@@ -53,4 +58,5 @@ class Status:
         keys = {key: number for key, number in numbers.items() if number}
         for relay, since_ms in self.away.items():
             keys[f"{'refused' if relay in self.refused else 'away'}:{relay}"] = since_ms
+        keys |= {f"token:{relay} {name}": 0 for name, relay in self.token_topics.items()}
         return keys | {f"served:{x}:{y}": 0 for x, relays in self.servers.items() for y in relays}

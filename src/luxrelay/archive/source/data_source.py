@@ -38,13 +38,8 @@ from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
     has_pyspark,
 )
-from luxrelay.archive.source._stream_reader import (
-    REST_MAX_S,
-    REST_TIMES,
-    SLOW_S,
-    WATCH_S,
-    RelayStreamReader,
-)
+from luxrelay.archive.source._stream_reader import RelayStreamReader
+from luxrelay.archive.source._stream_view import REST_MAX_S, REST_TIMES, SLOW_S, WATCH_S
 from luxrelay.archive.source.options import SourceOptions, table_options
 from luxrelay.archive.source.task_source import TASKS_DDL
 

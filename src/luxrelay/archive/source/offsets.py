@@ -46,7 +46,7 @@ _OF_POSITION: Final = re.compile(
     r"lost|horizon|complete|missed:[0-9]{1,20}|(at|gone|scope|left):[0-9a-f]{40}|pattern:(?s:.+)"
     r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
     r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}|policy:[0-9a-f]{40}:[0-9a-f]{40}"
-    r"|behind|resolved|planned|(away|refused|served:[0-9a-f]{40}):\S+"
+    r"|behind|resolved|planned|(away|refused|served:[0-9a-f]{40}):\S+|token:\S+ (?s:.+)"
 )
 """The other keys of a stream's offset (`_position`), which users copy into options."""
 
