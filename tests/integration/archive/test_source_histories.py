@@ -5,8 +5,11 @@
 
 import json
 import os
+from contextlib import ExitStack
+from copy import deepcopy
 from random import Random
 
+import grpc
 import pytest
 from lying_sync_port import LIES, LyingSyncPort
 from planned_stream import rows
@@ -49,10 +52,34 @@ class Driver:
         raise AssertionError(f"the batches have no end: {self.logged}")
 
 
+def remember_answers(port, relay):
+    """Spare a relay the questions that it has answered; each change moves its clock."""
+    ask, answers = port.ask, {}
+
+    def ask_once(name, request):
+        if (key := (relay.now_ms, name, request.SerializeToString())) not in answers:
+            answers[key] = ask(name, request)
+        return deepcopy(answers[key])
+
+    port.ask = ask_once
+
+
 @pytest.fixture
-def port(world):  # noqa: F811
+def port(world, monkeypatch):  # noqa: F811
     """A port of the honest relay, which may be dead or refuse the token."""
-    with LyingSyncPort(world.honest.address) as made:
+    with LyingSyncPort(world.honest.address) as made, ExitStack() as stack:
+        remember_answers(made, world.honest)
+        remember_answers(world.liar, world.behind)
+        # The source connects for each question, over a hundred times in a history.
+        connect, channels = grpc.insecure_channel, {}
+
+        def shared(address, *more, **named):
+            if address not in channels:
+                channels[address] = stack.enter_context(connect(address, *more, **named))
+                channels[address].close = lambda: None
+            return channels[address]
+
+        monkeypatch.setattr(grpc, "insecure_channel", shared)
         yield made
 
 

@@ -76,8 +76,8 @@ class Reporter:
             if any(relay in servers.get(topic.hex(), {relay}) for topic in topics):
                 refused.add(relay)
         away = {relay: before.away.get(relay, now_ms) for relay in {*down, *refused}}
-        topics = before.token_topics if self._token_topics is None else self._token_topics
-        status = replace(before, servers=servers, token_topics=topics, planned=0)
+        names = before.token_topics if self._token_topics is None else self._token_topics
+        status = replace(before, servers=servers, token_topics=names, planned=0)
         return replace(status, away=away, refused=frozenset(refused))
 
     def is_due(self, before: Status, status: Status, now: float, *, has_batch: bool) -> bool:
