@@ -69,6 +69,8 @@ class MemberReport:
     """Failed for good, so they are dead letters without a further attempt."""
     errors: Mapping[ContentId, str] = field(default_factory=dict)
     """Why messages in ``nak`` or ``reject`` have failed."""
+    gaps: int | None = None
+    """How many gaps it has got on this connection; None from a member that does not count them."""
 
 
 def member_name(process: str, unique: str) -> str:

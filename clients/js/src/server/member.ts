@@ -111,6 +111,8 @@ export class Member implements AsyncIterable<Job> {
   #stream: SocketStream | undefined;
   /** The relay takes progress, rejections and errors. */
   #knowsJobs = false;
+  /** How many have come on this stream; undefined if its relay would refuse the count. */
+  #gaps: number | undefined;
   #ackWaitMs = 0;
   /** How many jobs the relay may let it have: fewer than the limit after some had to be given back. */
   #window: number;
@@ -306,7 +308,14 @@ export class Member implements AsyncIterable<Job> {
           continue;
         }
         const event = parseFrame(http.url, frame);
-        if (event?.type === "gap") this.#onEvent({ ...event, topic: this.topic });
+        if (event?.type === "gap") {
+          try {
+            this.#onEvent({ ...event, topic: this.topic });
+          } finally {
+            // Or a callback that throws at a gap would end every later worker too.
+            if (this.#gaps !== undefined) this.#send({ gaps: ++this.#gaps });
+          }
+        }
         if (event?.type === "missed") this.#onEvent(event);
         const value = object(JSON.parse(frame));
         parsing(http.url, () => {
@@ -333,6 +342,7 @@ export class Member implements AsyncIterable<Job> {
 
   #joined(stream: SocketStream, joined: JsonObject): void {
     this.#ackWaitMs = integer(joined["ackWaitMs"]);
+    this.#gaps = joined["countsGaps"] ? 0 : undefined;
     for (const [name, value] of Object.entries(object(joined["previous"] ?? {}))) {
       const change = `from ${JSON.stringify(value)} to ${JSON.stringify(this.#request[name])}`;
       if (GROUP_OPTIONS.some((each) => each === name)) {
@@ -469,7 +479,7 @@ export class Member implements AsyncIterable<Job> {
   }
 
   #send(report: JsonObject): void {
-    this.#stream?.send({ type: "report", ...report });
+    this.#stream?.send({ type: "report", gaps: this.#gaps, ...report });
   }
 
   /** Sends a report on each connection until it is saved; returns the number that `saved` will confirm. */

@@ -101,6 +101,7 @@ class ReportMessage(SocketMessage, MemberReport):
     progress: Sequence[ContentId] = json_field(_REPORTED, ())
     reject: Sequence[ContentId] = json_field(_REPORTED, ())
     errors: Mapping[ContentId, str] = json_field(_ERRORS, {})
+    gaps: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     id: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     sync: bool = json_field(BOOLEAN.or_null(False), False)
 
@@ -157,6 +158,7 @@ class WebSocketMemberSink:
             "ackWaitMs": settings.ack_wait_ms,
             "maxAttempts": settings.max_attempts,
             "deadLetters": settings.dead_letters or None,
+            "countsGaps": True,
         }
         changed = ((name, x) for name, x in self.previous.items() if x != getattr(settings, name))
         if previous := {_SETTINGS[name]: each for name, each in changed}:

@@ -90,8 +90,8 @@ class Dispatcher:
         self.dead: dict[GroupJob, None] = {}
         """To be published as dead letters."""
         self.blocked: dict[GroupJob, Blocked] = {}
-        self._untold: list[Gap] = []
-        """Gaps that were found while there was no member."""
+        self._untold: OrderedDict[Gap, None] = OrderedDict()
+        """The latest gaps that no member has confirmed."""
         self._restart_until: float | None = None
         self._claims: dict[ContentId, MemberRecord] = {}
         self._failed_unread = OrderedDict[ContentId, tuple[float | None, str]]()
@@ -210,17 +210,22 @@ class Dispatcher:
     # Notices.
 
     def tell(self, gaps: list[Gap]) -> None:
-        """Report gaps to every member, or else to the next one."""
-        if not self.members:
-            self._untold += gaps[: GAPS_MAX - len(self._untold)]
+        """Report gaps to every member, and to those that join until one has confirmed them."""
+        self._untold |= dict.fromkeys(gaps)
+        while len(self._untold) > GAPS_MAX:
+            self._untold.popitem(last=False)
         for member in self.members if gaps else ():
             member.output.gaps += gaps[: GAPS_MAX - len(member.output.gaps)]
             self.woken.add(member)
 
+    def confirm(self, gaps: Iterable[Gap]) -> None:
+        """Note that a member has got these gaps."""
+        for gap in gaps:
+            self._untold.pop(gap, None)
+
     def unsent_losses(self) -> int:
-        """Return how many of the latest losses no member has been sent."""
-        gaps = min((each.output.gaps for each in self.members), key=len, default=self._untold)
-        return sum(each.expired for each in gaps)
+        """Return how many of the latest losses no member has confirmed."""
+        return sum(each.expired for each in self._untold)
 
     def tell_missed(self, events: list[Missed]) -> None:
         """Report the losses of partners to every member."""
@@ -266,8 +271,9 @@ class Dispatcher:
                 self._take(known, now)
                 self._hold(member, known, now)
         self._resume_timers(member, away_s, now)
-        untold, self._untold = self._untold, []
-        self.tell(untold)
+        if self._untold:
+            member.output.gaps += self._untold
+            self.woken.add(member)
         self._tell_blocked(member, list(self.blocked.values()))
 
     def has(self, name: str) -> bool:
@@ -368,8 +374,6 @@ class Dispatcher:
     def _disconnect(self, member: MemberRecord, now: float) -> None:
         self.unclaim(member, member.claims)
         del self.members[member]
-        if all(each.name == member.name != "" for each in self.members):  # none, or its successor
-            self._untold = member.output.gaps
         member.left_at, member.window, member.output = now, 0, Output()
 
     def _forget_if_idle(self, member: MemberRecord) -> None:

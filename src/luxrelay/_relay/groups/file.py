@@ -80,7 +80,7 @@ class SavedGroup:
     reported: Sequence[LostJobs] = ()
     """The losses that are remembered for a peer that was away; in a line, only the new ones."""
     unsent_losses: int = 0
-    """How many of the latest losses no member has been sent."""
+    """How many of the latest losses no member has confirmed."""
 
 
 class GroupFile:

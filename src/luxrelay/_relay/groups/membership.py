@@ -14,9 +14,10 @@ import trio
 
 from luxrelay._model.groups import JoinRequest, MemberReport
 from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.groups.dispatch import Output
+from luxrelay._relay.groups.dispatch import GAPS_MAX, Output
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.groups.values import GroupRecord
+from luxrelay.bus.answers import Gap
 from luxrelay.errors import GatewayError
 from luxrelay.net.scopes import ReadyReport
 
@@ -71,6 +72,10 @@ class Membership:
         self._member = runner.join(request, lambda: self._wake.set())  # noqa: PLW0108  the event is replaced
         self._unconfirmed: deque[tuple[int, int]] = deque(maxlen=_UNCONFIRMED_MAX)
         """The number of a save, and the id of the last report that it covers."""
+        self._gaps: deque[Gap] = deque(maxlen=GAPS_MAX)
+        """Sent, perhaps into a connection that is already dead."""
+        self._gaps_sent = 0
+        self._gaps_read: int | None = 0
         self.renew(caller)
 
     def renew(self, caller: Caller) -> None:
@@ -82,12 +87,20 @@ class Membership:
     ) -> None:
         """Apply a report; one with an id is confirmed once it is durable, ``urgent`` at once."""
         self._runner.report(self._member, report)
+        self._gaps_read = report.gaps
+        self._confirm_gaps()
         if report_id is not None:
             save = self._runner.saver.request(urgent=urgent)
             if self._unconfirmed and self._unconfirmed[-1][0] == save:
                 self._unconfirmed.pop()
             self._unconfirmed.append((save, report_id))
             self._member.awaits_save = True
+
+    def _confirm_gaps(self) -> None:
+        """Of a member that does not count, all that were sent have to pass for read."""
+        unread = 0 if self._gaps_read is None else max(0, self._gaps_sent - self._gaps_read)
+        if len(self._gaps) > unread:
+            self._runner.confirm([self._gaps.popleft() for _ in range(len(self._gaps) - unread)])
 
     async def serve(self, sink: MemberSink, joined: ReadyReport[Member]) -> None:
         """Send the member's output until cancelled."""
@@ -107,9 +120,10 @@ class Membership:
                 output = self._member.drain()
                 if output.is_full or len(output.deliveries) > len(self._member.jobs):
                     runner.step()  # they had limited its room
+                self._gaps += output.gaps
+                self._gaps_sent += len(output.gaps)
                 await sink.send(output, saved_id)
-                if output.gaps:  # or a restart would report them again
-                    runner.saver.request()
+                self._confirm_gaps()
                 if self._member.failure:
                     raise cannot_read(self._member.failure)
         finally:

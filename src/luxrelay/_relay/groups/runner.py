@@ -279,6 +279,11 @@ class GroupRunner:
         self._state.report(member, report, trio.current_time())
         self.step()
 
+    def confirm(self, gaps: Sequence[Gap]) -> None:
+        """Note that a member has got these gaps, so that no restart reports them again."""
+        self._state.dispatcher.confirm(gaps)
+        self.saver.request()
+
     def step(self) -> None:
         """Deliver what can be delivered, and wake the tasks that have something to do."""
         state, now = self._state, trio.current_time()

@@ -28,6 +28,8 @@ class Joined(GroupEvent):
     dead_letters: str
     previous: Mapping[str, object] = field(default_factory=dict)
     """The settings that this join has changed, by their names in the frame, as they were."""
+    counts_gaps: bool = False
+    """The relay takes `MemberReport.gaps`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,8 @@ def report_frame(report: MemberReport, report_id: int | None, *, sync: bool) -> 
         "errors": {each.hex(): text for each, text in report.errors.items()},
     }
     given = {name: value for name, value in members.items() if value}
+    if report.gaps is not None:
+        given["gaps"] = report.gaps
     return {"type": "report", "window": report.window, **given}
 
 
@@ -120,7 +124,8 @@ class GroupDecoder(EventDecoder):
                 self.unanswered = 0
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
-                return Joined(*numbers, int(value["maxAttempts"]), letters, previous)
+                counts_gaps = bool(value.get("countsGaps"))
+                return Joined(*numbers, int(value["maxAttempts"]), letters, previous, counts_gaps)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":

@@ -178,6 +178,8 @@ def encode(frame: MemberFrame) -> bytes:
     fields = _CONVERTERS[name].write(frame)
     if isinstance(frame, OutputFrame) and not frame.output.missed:
         del fields["output"]["missed"]  # a relay before 0.6.0 would reset the stream
+    if isinstance(frame, ReportFrame) and frame.report.gaps is None:
+        del fields["report"]["gaps"]
     return json.dumps([name, fields], separators=(",", ":")).encode()
 
 

@@ -387,6 +387,7 @@ class GroupMember(Activity):
     async def _serve(self, link: JoinedStream) -> JoinedStream | None:
         """Use a link until it is lost, or until there is a better one, which is returned."""
         self._link, self.ack_wait_s = link, link.joined.ack_wait_s
+        self._reports.gaps = 0 if link.joined.counts_gaps else None
         self._changes.notify()
         jobs = [partial(job, link) for job in (self._read, self._write, self._fetch)]
         try:
@@ -406,11 +407,21 @@ class GroupMember(Activity):
         while True:
             arrived_at = self._runtime.now()
             for event in events:
-                if not (self._core.owners and await self._refuses(event, arrived_at)):
+                if isinstance(event, Gap):
+                    await self._report_gap(link, event)
+                elif not (self._core.owners and await self._refuses(event, arrived_at)):
                     self._apply(event)
             self._changes.notify()
             self._due.notify()  # for what has come during a pause
             events = await link.stream.receive()
+
+    async def _report_gap(self, link: JoinedStream, gap: Gap) -> None:
+        try:
+            self._on_event(replace(gap, topic=self._topics.name_of(None)))
+        finally:  # or a callback that raises at a gap would end every later worker too
+            if self._reports.gaps is not None:
+                self._reports.gaps += 1
+                await link.stream.send({"type": "report", "gaps": self._reports.gaps})
 
     async def _refuses(self, job: StreamEvent, arrived_at: float) -> bool:
         """Make a job a dead letter if the topic's owner does not admit its sender."""
@@ -445,8 +456,6 @@ class GroupMember(Activity):
             self._on_event(event.blocked)
         elif isinstance(event, Missed):
             self._on_event(event)
-        elif isinstance(event, Gap):
-            self._on_event(replace(event, topic=self._topics.name_of(None)))
 
     def _revoke(self, ids: frozenset[ContentId] | None) -> None:
         queued = list(drain(self._queue))

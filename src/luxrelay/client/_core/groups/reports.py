@@ -44,6 +44,8 @@ class Reports:
         """The same from the application's threads."""
         self.window = 0
         """The window that was last reported to the relay."""
+        self.gaps: int | None = None
+        """How many have come on this stream; None if its relay would refuse the count."""
         self._sent_acks: deque[tuple[int, ContentId]] = deque(maxlen=REPORTED_MAX)
         """Unconfirmed, with the ids of their reports."""
         self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WINDOW_MAX)
@@ -99,7 +101,7 @@ class Reports:
             self._sent_rejections.extend((self._last_id, each) for each in rejections)
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
         self.releases |= dict.fromkeys(drain(self.returned), 0)
-        report = MemberReport(ack=acks, release=self.releases, window=window)
+        report = MemberReport(ack=acks, release=self.releases, window=window, gaps=self.gaps)
         if knows_jobs:
             report = replace(
                 report,
