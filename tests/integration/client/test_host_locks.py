@@ -115,6 +115,24 @@ def test_a_call_ends_although_a_callback_waits_for_its_lock(relay, topic, monkey
     assert stored(relay, topic) == ["free"]
 
 
+def test_receive_times_out_behind_a_callback_and_loses_nothing(relay, topic, monkeypatch):
+    called, free = threading.Event(), threading.Event()
+
+    def on_event(_):
+        called.set()
+        assert free.wait(PATIENCE_S)
+
+    with Client(relay) as client, client.subscribe(topic, on_event=on_event) as subscriber:
+        with monkeypatch.context() as patch:
+            patch.setattr(form, "_BLOCKED_MIN_S", 0.5)
+            while not called.is_set():
+                assert subscriber.receive(timeout_s=0.1) is None
+        with Client(relay) as other:
+            other.publish(topic, "kept")
+        free.set()
+        assert subscriber.receive(timeout_s=PATIENCE_S).text == "kept"
+
+
 def test_an_answer_that_comes_with_a_busy_hubs_timer_wakes_the_caller(run):
     """A greenlet keeps the processor until the caller's timer is due and its answer is there."""
     program = """

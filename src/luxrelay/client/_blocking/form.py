@@ -176,8 +176,14 @@ class BlockingForm(Generic[Inner]):
             self._receiver = threading.current_thread()
             message = take_here(receiving) if self._open else None
             if message is None and self._open:
-                with suppress(LoopEndedError):
-                    message = self._thread.call(lambda: take(timeout_s, receiving))
+                blocked_s = math.inf if timeout_s is None else _BLOCKED_MIN_S
+                try:
+                    call = partial(take, timeout_s, receiving)
+                    message = self._thread.call(call, blocked_s, timeout_s or 0.0)
+                except LoopEndedError:
+                    pass
+                except LoopBlockedError:
+                    receiving.raised = True  # what the loop still takes for this call is put back
             return otherwise() if message is None else message
         except BaseException:
             receiving.raised = True

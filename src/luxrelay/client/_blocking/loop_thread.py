@@ -172,22 +172,27 @@ class LoopThread:
         return _BY_THREAD.get(_this_thread()) is self
 
     def call(
-        self, function: Callable[[], Awaitable[Result]], blocked_s: float = math.inf
+        self,
+        function: Callable[[], Awaitable[Result]],
+        blocked_s: float = math.inf,
+        least_s: float = 0.0,
     ) -> Result:
         """Return what a coroutine function returns; an interrupt of the caller cancels it.
 
         Raises:
             LoopEndedError: the loop was stopped first.
-            LoopBlockedError: it has run nothing for ``blocked_s``; the call is cancelled.
+            LoopBlockedError: it has run nothing for ``blocked_s``, and the call has taken
+                ``least_s``; it is cancelled.
 
         """
-        call, turns, polls = _Call(function), -1, 0
+        call, turns, polls, waited_s = _Call(function), -1, 0, 0.0
         try:
             self.start(call.run)
             while not self._ended and not call.ended.wait(POLL_S):
                 # Counted in polls: a process that was suspended has no blocked loop.
                 turns, polls = self._turns, polls + 1 if turns == self._turns else 0
-                if polls * POLL_S >= blocked_s:
+                waited_s += POLL_S
+                if polls * POLL_S >= blocked_s and waited_s >= least_s:
                     raise LoopBlockedError  # noqa: TRY301
                 if not polls and blocked_s < math.inf:
                     self.soon(self._count_turn)
