@@ -191,6 +191,11 @@ class AddressBook:
         if (known := self._remembered.get(peer)) and known.absent_since is None:
             known.absent_since = now
 
+    @property
+    def remembered(self) -> Collection[PeerId]:
+        """The remembered peers, connected or not."""
+        return self._remembered.keys()
+
     def was_dialled(self, peer: PeerId) -> bool:
         """Return whether a peer is remembered as one that this relay has dialled."""
         return peer in self._remembered and self._remembered[peer].dialled

@@ -785,7 +785,10 @@ class GossipDriver:
         self._log.met(link)
         if dialled := self._host.dialled(peer):  # any other peer once its address has answered
             self._connector.met(peer)
-        self._state.met.notify(peer, dialled or self.book.was_dialled(peer))
+        # A network's first relay dials a remembered peer too, unless that peer is back sooner.
+        is_first = not (self._kept or self._config.bootstrap)
+        is_known = peer in self.book.remembered if is_first else self.book.was_dialled(peer)
+        self._state.met.notify(peer, dialled or is_known)
         self._router.peer_is_direct(peer, now, direct=peer in self._state.direct)
         if self.unmetered(peer):
             self._router.peer_is_unmetered(peer)

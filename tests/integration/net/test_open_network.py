@@ -112,6 +112,19 @@ def test_a_newcomer_that_nobody_serves_is_ready_in_time_and_says_so(new_node, ev
     assert trouble_of_history(at) == "unfilled"
 
 
+def test_the_first_relay_marks_its_history_while_its_peers_are_away(new_node, eventually):
+    first = relay(new_node, "first")
+    first.sections["gossip"]["silence_max_ms"] = 2000
+    other = (node := relay(new_node, "other", at := first.start())).start()
+    eventually(lambda: (first.folder / "data" / "peers.json").exists() and remembers(first, other))
+
+    node.kill()
+
+    eventually(lambda: health(at) == (200, ["cut-off"]) and trouble_of_history(at) == "cut-off")
+    node.start()
+    eventually(lambda: health(at) == (200, []) and trouble_of_history(at) is None)
+
+
 def test_what_a_returning_relay_brings_reaches_those_it_is_not_connected_to(new_node, eventually):
     hub = relay(new_node, "hub").start()
     far, node = spoke(new_node, "far", hub).start(), relay(new_node, "returning")

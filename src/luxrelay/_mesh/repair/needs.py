@@ -8,11 +8,11 @@ begins beside one that has brought nothing for `STALL_S`. Peers that this relay 
 are *chosen*; any other is a stranger. Strangers never delay a chosen peer, and together they get a
 fifth of a thread.
 
-*Marks*: a topic's history is incomplete while a chosen peer has a need for it that is certain: one
-that this relay has seen arise, that a comparison has left unfinished, or for whose topic any
-comparison has brought messages. A peer could keep a need open for ever, so each network of peers
-has `MARK_S` to spend. Time in which messages arrive counts a tenth, and a tenth of the time without
-a need is earned back.
+*Marks*: a topic's history is incomplete while a chosen peer has a need for it. A peer could keep a
+need open for ever, so each network of peers has `MARK_S` to spend. Time in which messages arrive
+counts a tenth, and a tenth of the time without a need is earned back. Most notices bring nothing,
+so half of that time is kept for needs that are *certain*: this relay has seen them arise, a
+comparison has left them unfinished, or any comparison has brought messages of their topic.
 
 *Bounds*: one entry for each connected peer, with `TOPICS_MAX` topics; `NETWORKS_MAX` budgets.
 """
@@ -74,9 +74,9 @@ class _Peer:
     stored_at: float = -math.inf
     failures: int = 0
 
-    def marked(self) -> list[Topic]:
+    def marked(self, spent_s: float) -> list[Topic]:
         needs = (*self.waiting.items(), *self.running.items()) if self.chosen else ()
-        return [topic for topic, certain in needs if certain]
+        return [topic for topic, certain in needs if certain or spent_s < MARK_S / 2]
 
     def want(self, topic: Topic, *, certain: bool) -> None:
         topic = topic if len(self.waiting) < TOPICS_MAX else None
@@ -187,12 +187,15 @@ class RepairNeeds:
         """Return the topics whose history is incomplete."""
         self._charge(now)
         peers = (x for x in self._peers.values() if self._spent_s.get(x.network, 0) < MARK_S)
-        return {topic for each in peers for topic in each.marked()}
+        return {topic for each in peers for topic in self._marked_by(each)}
+
+    def _marked_by(self, peer: _Peer) -> list[Topic]:
+        return peer.marked(self._spent_s.get(peer.network, 0))
 
     def _charge(self, now: float) -> None:
         passed_s, self._charged_at = max(0.0, now - self._charged_at), now
         rates = dict.fromkeys(self._spent_s, -_TENTH)
-        marking = [each for each in self._peers.values() if each.marked()]
+        marking = [each for each in self._peers.values() if self._marked_by(each)]
         rates |= {each.network: 1.0 for each in marking}
         rates |= {each.network: _TENTH for each in marking if now - each.stored_at < _ARRIVING_S}
         spent = {x: self._spent_s.get(x, 0.0) + rate * passed_s for x, rate in rates.items()}

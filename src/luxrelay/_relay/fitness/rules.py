@@ -122,7 +122,7 @@ RULES: Final = {
     ),
     NOT_SERVING: Rule("it is starting or stopping", quiet_s=0.0, routine=True),
     # Its peers may be dead, and then it is all that the clients have.
-    CUT_OFF: Rule("it hears none of its peers", _FOR_CLIENTS),
+    CUT_OFF: Rule("it hears none of its peers", _FOR_CLIENTS, also_warning=True),
     "catch-up": Rule("no peer has served it yet", lagging=Effect.REPORTED, quiet_s=0.0),
     # Under load, refusing would pile every reader onto the relay that has kept up so far.
     "behind-peers": Rule("it is behind its peers", lagging=Effect.REPORTED),

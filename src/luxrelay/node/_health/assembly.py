@@ -20,6 +20,7 @@ from luxrelay.node._health.damage import damage_problems
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.network import NetworkHealth, NetworkSources
 from luxrelay.node._health.problems import Health
+from luxrelay.node._lifecycle.repair import names_peers
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.store.durability.folder import DATABASE, MARKER
@@ -65,6 +66,13 @@ def network_health_of(
     base: BaseParts, counts: VerdictCounts, driver: GossipDriver
 ) -> NetworkHealth:
     """Return the checks of the relay's clock and of its peers."""
+
+    def alone_s() -> float:
+        # Catch-up and the resolved time report absent sync peers and partners.
+        if names_peers(base.config) or base.config.consortium.roster or not driver.book.remembered:
+            return 0.0
+        return (base.host.steady_ms() - base.host.heard_ms) / 1000
+
     return NetworkHealth(
         NetworkSources(
             clock=base.clock.view,
@@ -74,6 +82,7 @@ def network_health_of(
             verdicts=counts.snapshot,
             reason=counts.reason,
             objection=driver.objection,
+            alone_s=alone_s,
         ),
         clock_warn_ms=base.config.peering.clock_warn_ms,
         silence_max_s=base.host.config.silence_max_s,

@@ -7,7 +7,8 @@ the cumulative counts of verdicts, which it samples every few seconds at no cost
 jump that no peer confirms. `net/peer_clocks.py` decides whether the clock is wrong.
 
 *Silence.* The node is not ready when no peer has sent a byte for `silence_max_s`, unless it has no
-peers and none is configured: a relay may run alone.
+peers and none is configured: a relay may run alone. If it remembers peers, it is then cut off but
+stays ready, because any relay can become its peer and leave.
 
 *Refusals.* It is reported when more than half of what peers sent in a minute was refused for one
 reason. The node stays ready, or an attacker could take it out of service by sending invalid
@@ -193,6 +194,8 @@ class NetworkSources:
     """The last reason given for an origin and a code."""
     objection: Callable[[], str] = str
     """Why the last peer of another network was refused."""
+    alone_s: Callable[[], float] = float
+    """As ``quiet_s``, at a relay that names no peer and remembers some; otherwise 0."""
 
 
 class NetworkHealth:
@@ -288,6 +291,10 @@ class NetworkHealth:
         if self._silent():
             remedy = "start the peers, or check the network between the relays"
             yield Problem("cut-off", self._silence_words(), remedy)
+        elif 0 < self._silence_max_s < (alone_s := self._sources.alone_s()):
+            text = f"none of this relay's former peers has been heard for {alone_s:,.0f} s"
+            remedy = "check the network; if it is to run alone, set gossip.silence_max_ms = 0"
+            yield Problem("cut-off", text, remedy, failing=False)
 
     def view(self) -> dict[str, Any]:
         """Return the details for an operator."""

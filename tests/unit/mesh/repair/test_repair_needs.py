@@ -53,25 +53,40 @@ def test_a_need_that_arises_during_a_comparison_gets_another():
     assert needs.begin(2.0).topics == {ROOM}
 
 
-def test_a_claim_marks_only_once_it_has_brought_messages():
+def test_a_claim_marks_until_it_is_checked():
     needs = level(A)
-    needs.add([A], None, 0.0, certain=False)
+    needs.add([A], ROOM, 0.0, certain=False)
+    assert needs.marked(0.0) == {ROOM}
     needs.begin(1.0)
-    assert not needs.marked(1.0)
-    needs.stored(A, ROOM, 1.5)
-    assert needs.marked(1.5) == {ROOM}
+    assert needs.marked(1.0) == {ROOM}
+    needs.ended(A, [], 0.0, 1.5)
+    assert not needs.marked(1.5)
+
+
+def test_endless_claims_leave_time_for_one_that_brings_messages():
+    needs, marked_s = level(A), 0
+    for now in range(1_000):
+        needs.ended(A, [], 0.0, now)
+        needs.add([A], ROOM, now, certain=False)
+        marked_s += bool(needs.marked(now))
+        needs.begin(now + 0.5)
+    assert marked_s <= MARK_S / 2 + 100
+
+    needs.stored(A, ROOM, 1_000)
+    assert all(needs.marked(now) == {ROOM} for now in range(1_000, 1_025))
 
 
 @pytest.mark.parametrize("claimed", [None, ROOM])
 def test_a_mark_lasts_until_all_claims_are_checked_once_one_was_true(claimed):
     needs = level(A, B)
     needs.add(None, claimed, 0.0, certain=False)
-    needs.stored(first := needs.begin(1.0).peer, ROOM, 1.5)
-    needs.ended(first, [], 0.0, 2.0)
-    assert needs.marked(2.0) == {ROOM}
+    assert not needs.marked(40.0)  # mere claims have used up their time
+    needs.stored(first := needs.begin(41.0).peer, ROOM, 41.5)
+    needs.ended(first, [], 0.0, 42.0)
+    assert needs.marked(42.0) == {ROOM}
 
-    needs.ended(needs.begin(2.0).peer, [], 0.0, 2.5)
-    assert not needs.marked(2.5)
+    needs.ended(needs.begin(42.0).peer, [], 0.0, 42.5)
+    assert not needs.marked(42.5)
 
 
 def test_a_claim_that_could_not_be_checked_marks():
