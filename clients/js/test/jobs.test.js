@@ -180,6 +180,18 @@ test("a blocked message is an event", async (t) => {
   assert.deepEqual(events, [{ ...blocked, lane: "ab".repeat(20) }]);
 });
 
+test("a gap is confirmed, and the count begins again with each connection", async (t) => {
+  const network = new Network();
+  const gap = JSON.stringify({ type: "gap", namespaceId: "ab".repeat(20), first: 1, last: 2, reason: "expired" });
+  network.onFrame = (frame) => (`${frame}`.includes('"joined"') ? [frame, gap] : [frame]);
+  const { reconnect } = await joined(t, 0, {}, network);
+  const counts = () => [...new Set(network.sockets.at(-1).sent.flatMap(({ gaps }) => gaps ?? []))].join();
+
+  await eventually(() => counts() === "0,1");
+  await reconnect(() => undefined);
+  await eventually(() => counts() === "0,1");
+});
+
 test("at an older relay a held job is not repeated, and a rejection is a failed attempt", async (t) => {
   const network = new Network();
   const problem = { status: 400, code: "gateway.request", where: "join.holding", detail: "an unknown member" };

@@ -210,6 +210,32 @@ def test_a_loss_waits_for_a_worker_over_restarts_and_is_reported_once(works):
         assert [(x.first, x.last, x.reason) for x in relay.gaps] == [(1, 2, "expired")]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_gap_is_repeated_until_a_worker_confirms_it(works, eventually, restarts):
+    relay = works("alone")
+    relay.send(sender(), b"lost", b"lost")
+    dying = relay.socket()
+    dying.send(type="report", gaps=0, id=1, sync=True)
+    dying.until("saved")
+    relay.pass_time(TTL_MS + 1000)
+    dying.until("gap")
+    dying.send(type="report", gaps=0, id=2, sync=True)  # as if it had crossed the gap
+    dying.until("saved")
+    dying.close()
+    if restarts:
+        restart(relay)
+
+    def fail(event):
+        raise LookupError(event.first, event.last)
+
+    with pytest.raises(LookupError, match="1, 2"):
+        relay.subscriber(group="billing", on_event=fail).receive(60)
+
+    eventually(lambda: not relay.group.members)
+    relay.send(sender(), b"next")
+    assert (relay.work(1), relay.gaps) == ([b"next"], [])
+
+
 def test_a_loss_is_found_behind_a_later_lane_that_came_through_a_third_relay(works):
     away, peer = works("away"), works("peer")
     absence = cut_off(away)
