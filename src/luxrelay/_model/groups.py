@@ -70,7 +70,7 @@ class MemberReport:
     errors: Mapping[ContentId, str] = field(default_factory=dict)
     """Why messages in ``nak`` or ``reject`` have failed."""
     gaps: int | None = None
-    """How many gaps it has got on this connection; None from a member that does not count them."""
+    """How many `Gap` and `Missed` it has got on this connection; None if it does not count."""
 
 
 def member_name(process: str, unique: str) -> str:

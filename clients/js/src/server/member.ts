@@ -308,15 +308,14 @@ export class Member implements AsyncIterable<Job> {
           continue;
         }
         const event = parseFrame(http.url, frame);
-        if (event?.type === "gap") {
+        if (event?.type === "gap" || event?.type === "missed") {
           try {
-            this.#onEvent({ ...event, topic: this.topic });
+            this.#onEvent(event.type === "gap" ? { ...event, topic: this.topic } : event);
           } finally {
             // Or a callback that throws at a gap would end every later worker too.
             if (this.#gaps !== undefined) this.#send({ gaps: ++this.#gaps });
           }
         }
-        if (event?.type === "missed") this.#onEvent(event);
         const value = object(JSON.parse(frame));
         parsing(http.url, () => {
           if (value["type"] === "joined") this.#joined(stream, value);

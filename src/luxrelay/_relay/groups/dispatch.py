@@ -90,7 +90,7 @@ class Dispatcher:
         self.dead: dict[GroupJob, None] = {}
         """To be published as dead letters."""
         self.blocked: dict[GroupJob, Blocked] = {}
-        self._untold: OrderedDict[Gap, None] = OrderedDict()
+        self._untold: OrderedDict[Gap | Missed, None] = OrderedDict()
         """The latest gaps that no member has confirmed."""
         self._restart_until: float | None = None
         self._claims: dict[ContentId, MemberRecord] = {}
@@ -211,24 +211,32 @@ class Dispatcher:
 
     def tell(self, gaps: list[Gap]) -> None:
         """Report gaps to every member, and to those that join until one has confirmed them."""
-        self._untold |= dict.fromkeys(gaps)
-        while len(self._untold) > GAPS_MAX:
-            self._untold.popitem(last=False)
+        self._keep_untold(gaps)
         for member in self.members if gaps else ():
             member.output.gaps += gaps[: GAPS_MAX - len(member.output.gaps)]
             self.woken.add(member)
 
-    def confirm(self, gaps: Iterable[Gap]) -> None:
+    def _keep_untold(self, gaps: Iterable[Gap | Missed]) -> None:
+        self._untold |= dict.fromkeys(gaps)
+        while len(self._untold) > GAPS_MAX:
+            self._untold.popitem(last=False)
+
+    def confirm(self, gaps: Iterable[Gap | Missed]) -> None:
         """Note that a member has got these gaps."""
         for gap in gaps:
             self._untold.pop(gap, None)
 
     def unsent_losses(self) -> int:
         """Return how many of the latest losses no member has confirmed."""
-        return sum(each.expired for each in self._untold)
+        return sum(isinstance(each, Gap) and each.expired for each in self._untold)
+
+    def untold_missed(self) -> list[Missed]:
+        """Return the losses of partners that no member has confirmed."""
+        return [each for each in self._untold if isinstance(each, Missed)]
 
     def tell_missed(self, events: list[Missed]) -> None:
-        """Report the losses of partners to every member."""
+        """Report the losses of partners like gaps; without members, another relay has."""
+        self._keep_untold(events if self.members else ())
         for member in self.members:
             member.output.missed += events[: GAPS_MAX - len(member.output.missed)]
             self.woken.add(member)
@@ -272,7 +280,8 @@ class Dispatcher:
                 self._hold(member, known, now)
         self._resume_timers(member, away_s, now)
         if self._untold:
-            member.output.gaps += self._untold
+            member.output.gaps += (each for each in self._untold if isinstance(each, Gap))
+            member.output.missed += self.untold_missed()
             self.woken.add(member)
         self._tell_blocked(member, list(self.blocked.values()))
 

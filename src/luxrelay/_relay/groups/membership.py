@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 import trio
 
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import JoinRequest, MemberReport
 from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.groups.dispatch import GAPS_MAX, Output
@@ -72,7 +73,7 @@ class Membership:
         self._member = runner.join(request, lambda: self._wake.set())  # noqa: PLW0108  the event is replaced
         self._unconfirmed: deque[tuple[int, int]] = deque(maxlen=_UNCONFIRMED_MAX)
         """The number of a save, and the id of the last report that it covers."""
-        self._gaps: deque[Gap] = deque(maxlen=GAPS_MAX)
+        self._gaps: deque[Gap | Missed] = deque(maxlen=2 * GAPS_MAX)
         """Sent, perhaps into a connection that is already dead."""
         self._gaps_sent = 0
         self._gaps_read: int | None = 0
@@ -120,8 +121,8 @@ class Membership:
                 output = self._member.drain()
                 if output.is_full or len(output.deliveries) > len(self._member.jobs):
                     runner.step()  # they had limited its room
-                self._gaps += output.gaps
-                self._gaps_sent += len(output.gaps)
+                self._gaps += [*output.gaps, *output.missed]
+                self._gaps_sent += len(output.gaps) + len(output.missed)
                 await sink.send(output, saved_id)
                 self._confirm_gaps()
                 if self._member.failure:

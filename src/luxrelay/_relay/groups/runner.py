@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 import trio
 
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import JoinRequest, MemberReport, knows_envelopes
 from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
@@ -168,6 +169,7 @@ class GroupRunner:
         self.attended_ms = saved.attended_ms or parts.clock_ms()
         """When it last had a member at any relay."""
         self._attended_saved_ms, self._losses_told = saved.attended_ms, saved.losses_told
+        self._losses_confirmed = saved.losses_told
         self._old_member_changes = saved.old_member_changes
         self._work_due = trio.Event()
         self._timer = trio.CancelScope()
@@ -279,7 +281,7 @@ class GroupRunner:
         self._state.report(member, report, trio.current_time())
         self.step()
 
-    def confirm(self, gaps: Sequence[Gap]) -> None:
+    def confirm(self, gaps: Sequence[Gap | Missed]) -> None:
         """Note that a member has got these gaps, so that no restart reports them again."""
         self._state.dispatcher.confirm(gaps)
         self.saver.request()
@@ -647,6 +649,8 @@ class GroupRunner:
         self._saved.update(changed)
         if whole:
             self._dropped = 0
+        if not state.dispatcher.untold_missed():  # or a restart has to report them again
+            self._losses_confirmed = self._losses_told
         self._saving = SavedGroup(
             record=self.record,
             store_id=self._store_id,
@@ -654,7 +658,7 @@ class GroupRunner:
             counts=replace(state.counts),
             lanes=self._saved.copy() if whole else changed,
             forgotten=lanes.forgotten,
-            losses_told=self._losses_told,
+            losses_told=self._losses_confirmed,
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],

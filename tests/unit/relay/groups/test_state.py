@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import MemberReport
 from luxrelay._relay.groups import dispatch, file, open_jobs, progress, records, state
 from luxrelay._relay.groups.dispatch import MemberRecord
@@ -599,6 +600,15 @@ def test_expired_messages_are_counted_once_without_a_member() -> None:
         world.group.expire([world.head(A, 50)])
     assert (world.group.counts.expired, world.group.finished(A)) == (50, [])
     assert world.join(1).drain().gaps == [Gap(A, 1, 50, "expired")]
+
+
+def test_a_partners_loss_is_repeated_until_a_member_confirms_it() -> None:
+    world, events = World(), [Missed(5, "shipper")]
+    dying = world.join(1)
+    world.group.dispatcher.tell_missed(events)
+    assert dying.drain().missed == world.join(1).drain().missed == events
+    world.group.dispatcher.confirm(events)
+    assert not world.join(1).drain().missed
 
 
 # Progress of peers.

@@ -407,7 +407,7 @@ class GroupMember(Activity):
         while True:
             arrived_at = self._runtime.now()
             for event in events:
-                if isinstance(event, Gap):
+                if isinstance(event, Gap | Missed):
                     await self._report_gap(link, event)
                 elif not (self._core.owners and await self._refuses(event, arrived_at)):
                     self._apply(event)
@@ -415,9 +415,11 @@ class GroupMember(Activity):
             self._due.notify()  # for what has come during a pause
             events = await link.stream.receive()
 
-    async def _report_gap(self, link: JoinedStream, gap: Gap) -> None:
+    async def _report_gap(self, link: JoinedStream, gap: Gap | Missed) -> None:
+        if isinstance(gap, Gap):
+            gap = replace(gap, topic=self._topics.name_of(None))
         try:
-            self._on_event(replace(gap, topic=self._topics.name_of(None)))
+            self._on_event(gap)
         finally:  # or a callback that raises at a gap would end every later worker too
             if self._reports.gaps is not None:
                 self._reports.gaps += 1
@@ -454,8 +456,6 @@ class GroupMember(Activity):
             self._revoke(event.ids)
         elif isinstance(event, GroupStalled):
             self._on_event(event.blocked)
-        elif isinstance(event, Missed):
-            self._on_event(event)
 
     def _revoke(self, ids: frozenset[ContentId] | None) -> None:
         queued = list(drain(self._queue))
