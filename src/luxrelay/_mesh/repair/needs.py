@@ -74,10 +74,6 @@ class _Peer:
     stored_at: float = -math.inf
     failures: int = 0
 
-    def marked(self, spent_s: float) -> list[Topic]:
-        needs = (*self.waiting.items(), *self.running.items()) if self.chosen else ()
-        return [topic for topic, certain in needs if certain or spent_s < MARK_S / 2]
-
     def want(self, topic: Topic, *, certain: bool) -> None:
         topic = topic if len(self.waiting) < TOPICS_MAX else None
         self.waiting[topic] = certain or self.waiting.get(topic, False)
@@ -190,7 +186,12 @@ class RepairNeeds:
         return {topic for each in peers for topic in self._marked_by(each)}
 
     def _marked_by(self, peer: _Peer) -> list[Topic]:
-        return peer.marked(self._spent_s.get(peer.network, 0))
+        if not peer.chosen:
+            return []
+        if self._spent_s.get(peer.network, 0) < MARK_S / 2:
+            return [*peer.waiting, *peer.running]
+        needs = *peer.waiting.items(), *peer.running.items()
+        return [topic for topic, certain in needs if certain]
 
     def _charge(self, now: float) -> None:
         passed_s, self._charged_at = max(0.0, now - self._charged_at), now

@@ -168,11 +168,10 @@ class GroupRunner:
         """Since when it has a due job and no member anywhere."""
         self.attended_ms = saved.attended_ms or parts.clock_ms()
         """When it last had a member at any relay."""
-        self._attended_saved_ms, self._losses_told = saved.attended_ms, saved.losses_told
-        self._losses_confirmed = saved.losses_told
+        self._attended_saved_ms = saved.attended_ms
+        self._losses_told = self._losses_confirmed = saved.losses_told
         self._old_member_changes = saved.old_member_changes
-        self._work_due = trio.Event()
-        self._timer = trio.CancelScope()
+        self._work_due, self._timer = trio.Event(), trio.CancelScope()
         self._expiry_at = now + EXPIRY_CHECK_S
         self.failure = "", -math.inf
         """The code of the store's last error, and until when members are refused for it."""
