@@ -154,7 +154,7 @@ class History:
                 await trio.sleep_until(at)
                 self._tasks.start_soon(action)
             await trio.sleep_until(self.end_s)
-            lanes = [each.namespace_id for each in self.signers]
+            lanes = {each.namespace_id for each in self.published}
             self._last_heads = {(x, y): x.true_head(y) for x in self.honest for y in lanes}
             self._tasks.cancel_scope.cancel()
 
