@@ -19,7 +19,8 @@ from luxrelay._relay.subscriptions import horizon
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.client import Live, Message, Missed, Place, RelayClient, Subscribe, subscribe
 
-from .conftest import PARENT, TTL_MS, now_ms
+from .conftest import PARENT, TOPIC, TTL_MS, now_ms
+from .end_users import BrowserSocket
 from .test_group_lanes import copy, sender, works
 
 __all__ = ["works"]
@@ -214,24 +215,25 @@ def test_a_loss_waits_for_a_worker_over_restarts_and_is_reported_once(works):
 def test_a_gap_is_repeated_until_a_worker_confirms_it(works, eventually, restarts):
     relay = works("alone")
     relay.send(sender(), b"lost", b"lost")
-    dying = relay.socket()
-    dying.send(type="report", gaps=0, id=1, sync=True)
-    dying.until("saved")
     relay.pass_time(TTL_MS + 1000)
-    dying.until("gap")
-    dying.send(type="report", gaps=0, id=2, sync=True)  # as if it had crossed the gap
-    dying.until("saved")
-    dying.close()
+    with closing(BrowserSocket(relay.stand.address, relay.token)) as dying:
+        dying.send(type="join", topic=TOPIC, group="billing")
+        assert dying.until("gap")[-1]["type"] == "gap"
+        dying.send(type="report", gaps=0, id=1, sync=True)  # as if it had crossed the gap
+        dying.until("saved")
     if restarts:
         restart(relay)
 
     def fail(event):
         raise LookupError(event.first, event.last)
 
-    with pytest.raises(LookupError, match="1, 2"):
-        relay.subscriber(group="billing", on_event=fail).receive(60)
+    def a_failing_worker_confirms():
+        with pytest.raises(LookupError, match="1, 2"):
+            relay.subscriber(group="billing", on_event=fail).receive(60)
+        eventually(lambda: not relay.group.members)
+        return not relay.group._state.dispatcher.unsent_losses()
 
-    eventually(lambda: not relay.group.members)
+    eventually(a_failing_worker_confirms)  # its abrupt end may overtake its report
     relay.send(sender(), b"next")
     assert (relay.work(1), relay.gaps) == ([b"next"], [])
 
