@@ -385,6 +385,18 @@ def test_what_expires_from_an_interrupted_batch_fails_or_is_counted_once(world, 
     assert (stream.run(), stream.status.lost) == ([], 4 - len(read))
 
 
+def test_a_hole_stays_owed_when_the_limit_in_bytes_cuts_another_lane(world):
+    stream = world.begun(maxBytesPerTrigger=600)
+    world.publish(A, 4)
+    world.wait(60_000)
+    world.publish(B, 3, 4, 5, 6)
+    stream.run(stream.reader().getDefaultReadLimit())
+    assert stream.status.missing == 1
+
+    world.publish(A, 3)
+    assert stream.run() == said(A, 3)
+
+
 def test_the_lag_falls_with_each_batch_and_rises_while_a_lane_waits(world):
     world.publish(A, *range(1, 6))
     stream = PlannedStream(world.options(maxRowsPerTrigger=2, holePatienceMs=60_000))

@@ -96,7 +96,7 @@ class BatchEnd:
         refuse_loss(self.options, self.survey, deleted)
         lasts, passed = self._advance(begin | {x.namespace.hex(): x.last for x in deleted}, target)
         if ends := self._earlier_ends(begin, target, passed):
-            passed, lasts = beside(passed, spans_between(ends, lasts)), lasts | ends
+            passed, lasts = beside(passed, spans_between(lasts | ends, lasts)), lasts | ends
             lasts = {name: last for name, last in lasts.items() if last or name in begin}
             self.waiting -= ends.keys()  # they have not reached their obstacles
         passed = joined([*passed, *deleted])
