@@ -63,6 +63,8 @@ class StreamState {
   ttlMs = 0;
   /** What was dated up to here had expired then. */
   beganExpiredMs = 0;
+  /** Of its own last progress; the reader's may be the word of another relay. */
+  completeMs = 0;
   /** What the relay has declared that it lacks: by date, by lane, or in lanes that it cannot follow. */
   expiredMs = 0;
   readonly waiting = new Map<string, number>();
@@ -184,6 +186,7 @@ export class Reader {
   }
 
   #progress(progress: Progress): void {
+    this.#stream.completeMs = progress.completeMs || this.#stream.completeMs;
     this.completeMs = progress.completeMs || this.completeMs;
     // No horizon is later than what has expired by the relay's own time to live.
     const horizonMs = Math.max(0, Math.min(progress.horizonMs, this.completeMs - this.#stream.ttlMs));
@@ -517,8 +520,8 @@ export class Reader {
 
   /** Returns whether the relay has sent all that it had stored a period after a head came. */
   #isPassed({ since }: Claim): boolean {
-    const { nowMs, openedAt } = this.#stream;
-    return nowMs > 0 && nowMs + Math.max(0, since + this.settings.periodMs - openedAt) <= this.completeMs;
+    const { nowMs, openedAt, completeMs } = this.#stream;
+    return nowMs > 0 && nowMs + Math.max(0, since + this.settings.periodMs - openedAt) <= completeMs;
   }
 
   /** A stream that brings older messages may be in a backlog, so the lane has to stand for a turn. */
@@ -569,6 +572,8 @@ export class Reader {
       const head = { ...claim.head, latestSeq: proof.header.seq, latestTimestamp: proof.header.timestamp };
       claims?.settle(claim);
       claims?.add(head);
+      const earlier = claims?.lanes.get(head.lane);
+      if (earlier) Object.assign(earlier, { behindSince: claim.behindSince, deferredAt: claim.deferredAt });
     } else claims?.answered(claim, answer && !!proof, TURN_PERIODS * this.settings.periodMs);
     return proof;
   }

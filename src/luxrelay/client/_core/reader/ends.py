@@ -187,9 +187,7 @@ class EndCheck:
         """Return whether the relay has sent all that it had stored a period after a head came."""
         stream = self._search.stream
         due_s = max(0.0, claim.since + self._period_s - stream.opened_at)
-        return (
-            stream.began.now_ms > 0 and stream.began.now_ms + 1000 * due_s <= self.table.complete_ms
-        )
+        return stream.began.now_ms > 0 and stream.began.now_ms + 1000 * due_s <= stream.complete_ms
 
     def _stays_away(self, arrivals: _Arrivals, claim: HeadClaim) -> bool:
         if self.table.now - claim.deferred_at < TURN_PERIODS * self._period_s:
@@ -243,6 +241,8 @@ class EndCheck:
             end = claim.end._replace(seq=proof.header.seq, timestamp=proof.header.timestamp)
             self.claims.drop(witness, claim, self.table.now)
             self.claims.add(witness, [end], self.table.now)
+            if earlier := self.claims.accounts[witness].claims.get(end.lane):
+                earlier.behind_since, earlier.deferred_at = claim.behind_since, claim.deferred_at
             return proof
         shows, turn_s = None if answer is None else bool(proof), TURN_PERIODS * self._period_s
         self.claims.answered(witness, claim, self.table.now, turn_s, shows=shows)

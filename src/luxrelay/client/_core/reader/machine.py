@@ -138,6 +138,7 @@ class Reader:
 
     def _progress(self, progress: Progress) -> None:
         table, began = self.table, self.search.stream.began
+        self.search.stream.complete_ms = progress.complete_ms or self.search.stream.complete_ms
         table.complete_ms = progress.complete_ms or table.complete_ms
         # No horizon is later than what has expired by the relay's own time to live.
         ttl_ms = began.now_ms - began.expired_ms if began.expired_ms else 0
