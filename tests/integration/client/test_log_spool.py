@@ -151,6 +151,16 @@ def test_handlers_that_share_only_the_key_file_sign_no_sequence_twice(
     assert_one_sequence(relay, topic)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_a_job_of_root_leaves_the_lock_to_the_users_of_the_key(audit, relay, topic, tmp_path):
+    logger, _ = audit(topic, relay, key=(key := tmp_path / "key.pem"))
+    os.chown(key, 33, 34)
+    key.chmod(0o440)
+    log_and_flush(logger, 1)
+    (lock,) = (each.stat() for each in tmp_path.glob(".key.pem.*"))
+    assert (lock.st_uid, lock.st_gid, lock.st_mode & 0o777) == (33, 34, 0o660)
+
+
 def test_it_completes_the_batch_that_a_handler_of_0_5_0_left_in_the_outbox(
     run, relay, topic, state
 ):

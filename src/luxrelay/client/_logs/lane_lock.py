@@ -7,6 +7,7 @@ that file if possible, and it carries the last sequence from one state folder to
 from __future__ import annotations
 
 import os
+import stat
 from contextlib import suppress
 from hashlib import sha3_256
 from pathlib import Path
@@ -15,11 +16,25 @@ from typing import Final
 import anyio
 
 from luxrelay._os.files import read_bounded
-from luxrelay._os.system import HAS_FLOCK, FileLock
+from luxrelay._os.system import HAS_FLOCK, FileLock, open_file
 from luxrelay.client._logs.spool import try_lock, write_private
 
 _POLL_S: Final = 0.01
 _BYTES_MAX: Final = 256
+
+
+def _create_for_users_of(key: Path, path: Path) -> None:
+    """Create a file that whoever may read the key can write; raises OSError if it exists."""
+    found = key.stat()
+    handle = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    try:
+        # Workers may have been given root's key before they changed to the user of its folder.
+        owner = -1 if os.geteuid() else found.st_uid or key.parent.stat().st_uid
+        os.fchown(handle, owner, found.st_gid)
+        if found.st_mode & stat.S_IRGRP:
+            os.fchmod(handle, 0o660)
+    finally:
+        os.close(handle)
 
 
 class LaneLock:
@@ -34,7 +49,10 @@ class LaneLock:
     def __init__(self, lane: bytes, spools: Path, key_file: str) -> None:
         self._lane = sha3_256(lane).hexdigest()
         self._spools, self._key_file = spools, key_file
-        self._writer = sha3_256(os.fsencode(spools)).hexdigest()
+        self._writer = "none"
+        with suppress(OSError):  # not by its path, which is the same in each container of an image
+            found = spools.stat()
+            self._writer = f"{found.st_dev}:{found.st_ino}"
         self._held: tuple[FileLock, Path] | None = None
 
     def _paths(self) -> list[Path]:
@@ -44,9 +62,9 @@ class LaneLock:
             key = Path(os.path.realpath(self._key_file))
             shared = key.with_name(f".{key.name}.{name}")
             with suppress(OSError):
-                # A file that root's job created would lock out the application.
-                if os.geteuid() or not key.stat().st_uid or shared.exists():
-                    paths.append(shared)
+                _create_for_users_of(key, shared)
+            if os.path.lexists(shared):
+                paths.append(shared)
         return [*paths, self._spools / name]
 
     async def acquire(self) -> None:
