@@ -21,7 +21,7 @@ from luxrelay.archive.source._absence import Coverage, saved_servers
 from luxrelay.archive.source._forgetting import expected
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._standings import relay_standings
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import RelayStanding
 from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions
 from luxrelay.archive.tables._account import fillable_gaps
@@ -230,11 +230,11 @@ class RelayInput:
         surveyor, position = self._surveyor, self._recorded[0]
         if not (surveyor.faults or surveyor.denied):
             return ()
+        with suppress(SyncUnreachableError):  # if all have gone since, the last answers count
+            surveyor.survey()
         saved = saved_servers(self._checked, position)
-        try:
-            coverage = Coverage(self._checked, surveyor.survey(), surveyor.denied, position.dates)
-        except SyncUnreachableError:  # all have gone since the batches, which fails the next run
-            return ()
+        survey = surveyor.last or Survey({}, self._checked.relays, {}, {})
+        coverage = Coverage(self._checked, survey, surveyor.denied, position.dates)
         servers = coverage.servers(saved, surveyor.horizons)
         # A pattern is no namespace, and a named topic that no relay has had may just be quiet.
         others = {topic_namespace(text).hex() for text in self._checked.pattern_texts}

@@ -349,6 +349,8 @@ def test_ingest_names_a_topic_for_as_long_as_its_only_relay_is_away(world, patte
     assert unserved() == (topic_namespace(B),)
     world.wait(30 * 86_400_000)
     assert unserved() == (topic_namespace(B),)
+    world.honest.stop()
+    assert source.unserved() == (topic_namespace(B),)
 
 
 def test_an_interrupted_first_batch_waits_for_the_relay_with_its_start(world, clock):

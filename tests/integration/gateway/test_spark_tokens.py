@@ -355,12 +355,18 @@ def test_a_pattern_does_not_hide_that_new_tokens_lack_a_topic(relay, count):
     assert (stream.run(reader=reader), stream.status.refused) == ([], set())
 
 
-def test_a_topic_that_the_token_allows_and_the_relay_has_forgotten_is_dropped(relay):
+def test_some_topics_that_the_relay_has_forgotten_are_checked_with_each_token(relay, monkeypatch):
+    monkeypatch.setattr("luxrelay.archive.source._token_topics.QUIET_MAX", 1)
     stand = relay()
     options = {"relays": stand.grpc, "tokenFile": token_file(stand, topic_prefixes=["/freight/"])}
     stream = PlannedStream(options | {"subscribePattern": "/freight/**", "outageTimeoutMs": "0"})
     stream.run()
-    stream.offset[f"token:{stand.grpc} /freight/1/old: one"] = 0
+    stream.offset |= {f"token:{stand.grpc} /freight/1/old: {number}": 0 for number in (1, 2)}
     store([stand], SHARED, [[1]])
+    reader = stream.reader()
+    assert len(stream.run(reader=reader)) == 1
+    assert stream.position.status.token_topics.keys() == {SHARED, "/freight/1/old: 2"}
 
-    assert (len(stream.run()), stream.position.status.token_topics) == (1, {SHARED: stand.grpc})
+    Path(options["tokenFile"]).write_text(stand.token("read", topics=[SHARED]))
+    with pytest.raises(LuxRelayError, match="no longer allows the topic '/freight/1/old: 2'"):
+        stream.run(reader=reader)

@@ -28,6 +28,7 @@ class Reporter:
         self._covered: Survey | None = None
         self._servers: Servers | None = None
         self._token_topics: Mapping[str, str] | None = None
+        self._allowed: dict[str, str] = {}
         self._denying: Mapping[str, str] = {}
         self._unserved: SyncUnreachableError | None = None
         self._reported_at: float | None = None
@@ -57,7 +58,7 @@ class Reporter:
             return None
         if saved is None:
             saved = start.status.token_topics if start.patterns == options.pattern_texts else {}
-        self._token_topics, self._denying = token_topics(options, saved, survey)
+        self._token_topics, self._denying = token_topics(options, saved, survey, self._allowed)
         if not self._denying:
             return None
         return SyncUnreachableError(

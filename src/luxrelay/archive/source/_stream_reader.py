@@ -139,7 +139,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             # Spark asks again; meanwhile the query can be stopped, and other sources go on.
             with carried():
                 self._view.outage.pause(error)
-            self._ends.behind = backlog(self._view.surveyor.reach, start.lasts)
+            last = self._view.surveyor.last
+            self._ends.behind = backlog(last.reach if last else {}, start.lasts)
             return self._with_status(
                 start, start, {*self._view.surveyor.faults, *self._view.resting}
             )

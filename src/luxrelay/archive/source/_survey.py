@@ -180,9 +180,9 @@ class Surveyor:
         return {relay: each.denied for relay, each in self._listings.items() if each.denied}
 
     @property
-    def reach(self) -> Mapping[str, Reach]:
-        """That of the last survey that has succeeded."""
-        return self._last[1].reach if self._last else {}
+    def last(self) -> Survey | None:
+        """The last survey that has succeeded."""
+        return self._last[1] if self._last else None
 
     @property
     def awaits_token(self) -> bool:
