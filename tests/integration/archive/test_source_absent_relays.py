@@ -399,6 +399,28 @@ def test_a_hole_stays_owed_when_the_limit_in_bytes_cuts_another_lane(world):
     assert stream.run() == said(A, 3)
 
 
+@pytest.mark.parametrize("selection", [{"topicPattern": "/fleet/*"}, {}], ids=str)
+def test_a_liar_cannot_take_over_a_lane_while_the_honest_relay_is_away(world, selection):
+    stream = world.begun(**selection)
+    world.publish(A, 3)
+    world.honest.stop()
+    world.lie("no parent")
+    assert stream.run() == []
+
+    world.honest.start()
+    assert stream.run() == said(A, 3)
+
+
+def test_a_topic_that_a_liar_has_made_up_needs_no_relay(world):
+    stream = world.begun(outageTimeoutMs=0)
+    world.lie("other parent")
+    world.publish(A, 3)
+    assert stream.run() == said(A, 3)
+    world.lie("unavailable")
+
+    assert stream.run() == []
+
+
 def test_the_lag_falls_with_each_batch_and_rises_while_a_lane_waits(world):
     world.publish(A, *range(1, 6))
     stream = PlannedStream(world.options(maxRowsPerTrigger=2, holePatienceMs=60_000))

@@ -61,13 +61,13 @@ class Coverage:
                 self._listing.setdefault(topic, set()).add(relay)
                 seen_ms = MAX_I64 if head.earliest_seq else head.newest_ms
                 self._seen_ms[topic, relay] = max(seen_ms, self._seen_ms.get((topic, relay), 0))
-                if head.earliest_seq and (options.scope or head.parent_id != head.namespace_id):
-                    self._stored.add(topic)
         self._newest_ms: dict[str, int] = {}  # of verified heads, which no relay can make up
         read_ms: dict[str, int] = {}
         for head in (head for heads in survey.heads.values() for head in heads):
             topic = (head.namespace_id if options.namespaces else head.parent_id).hex()
             self._newest_ms[topic] = max(head.newest_ms, self._newest_ms.get(topic, 0))
+            if head.earliest_seq and (options.scope or head.parent_id != head.namespace_id):
+                self._stored.add(topic)
             read_ms[topic] = max(dates.get(head.namespace_id.hex(), 0), read_ms.get(topic, 0))
         self._moved = {x for x, y in read_ms.items() if 0 < self._newest_ms[x] < y - SKEW_MS}
         self._patterns = {topic_namespace(x.text).hex(): x for x in options.patterns}

@@ -33,7 +33,7 @@ def warning_of_doubts(survey: Survey, lasts: Mapping[str, int]) -> str:
 
 def first_position(options: SourceOptions, survey: Survey) -> Position:
     """Return where a first read begins."""
-    given = options.starting_position
+    given = replace(options.starting_position, lanes=frozenset())  # a user may have added some
     survey = current(given, survey)
     lasts = first_offsets(options, survey.reach, survey.heads)
     named = lasts.keys() if not isinstance(options.starting, str) else set()

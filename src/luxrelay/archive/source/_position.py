@@ -18,6 +18,8 @@ other keys are there only when needed:
     scope:<namespace>                   0; a topic or namespace that the options named
     pattern:<text>                      0; a pattern of the options
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
+    lanes                               0; all namespaces are known to be lanes, except:
+    plain:<namespace>                   0
     late:<namespace>:<seq>:<content>    expiry of a contested message, read when the key appears
     read:<namespace>:<seq>:<content>    expiry of one that was read with its sequence
     policy:<topic>:<owner>              the highest version of that owner's policy (`_owners`)
@@ -109,6 +111,9 @@ class Position:
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)
     """A new version alone makes no batch."""
     status: Status = field(default_factory=Status, compare=False)
+    lanes: frozenset[str] = field(default=frozenset(), compare=False)
+    """The namespaces that have proven to be lanes. Any key may sign in another namespace, so a
+    relay that denied this could put its own messages in the place of the sender's."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -121,7 +126,7 @@ class Position:
         lasts, dates, restarts, missed = lasts_of(offset), {}, {}, None
         gone: dict[str, int] = {}
         ranges: dict[str, list[Span]] = {"owed": [], "open": []}
-        named: dict[str, set[str]] = {"scope": set(), "pattern": set(), "left": set()}
+        named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain")}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
         for key in offset.keys() - lasts.keys():
             value = offset[key]
@@ -134,7 +139,7 @@ class Position:
                     restarts[name] = Restart(int(after), int(upto), value)
                 case ["missed", since]:
                     missed = int(since), value
-                case ["scope" | "pattern" | "left" as kind, *parts]:
+                case ["scope" | "pattern" | "left" | "plain" as kind, *parts]:
                     named[kind].add(":".join(parts))
                 case ["owed" | "open" as kind, name, first]:
                     ranges[kind].append(Span(bytes.fromhex(name), int(first), value))
@@ -158,6 +163,7 @@ class Position:
             gone=gone,
             policies={x[len("policy:") :]: y for x, y in offset.items() if x.startswith("policy:")},
             status=Status.parse(offset),
+            lanes=frozenset(lasts.keys() - named["plain"] if "lanes" in offset else ()),
         )
 
     def offset(self) -> Offsets:
@@ -179,6 +185,8 @@ class Position:
         keys |= {
             f"again:{name}:{x.after}:{x.upto}": x.since_ms for name, x in self.restarts.items()
         }
+        if not self.lanes.isdisjoint(self.lasts):
+            keys |= {"lanes": 0} | {f"plain:{name}": 0 for name in self.lasts.keys() - self.lanes}
         if self.missed:
             keys[f"missed:{self.missed[0]}"] = self.missed[1]
         numbers = {"lost": self.lost, "horizon": self.horizon_ms, "complete": self.complete_ms}

@@ -123,7 +123,7 @@ class EndPlanner:
         if horizon is not None:  # what relays have deleted by now is not a loss
             newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
         self._view.reporter.unserved(newest, survey)
-        return self._with_contests(newest, newest, survey)
+        return self._with_lanes(self._with_contests(newest, newest, survey), survey)
 
     def fix_end(self) -> None:
         """End this run at the current heads."""
@@ -131,13 +131,8 @@ class EndPlanner:
 
     def next_end(self, start: Position, limit: ReadLimit | None) -> tuple[Position, Survey]:
         """Return the end of the next batch, and the heads that count for it."""
-        options = self._options
         idle = self._idle if self._idle and self._idle.start is start else None
-        if (
-            not idle
-            and self._view.surveyor.keep(start.matching(options.pattern_texts))
-            and self.fixed
-        ):
+        if not idle and self._view.surveyor.keep(start) and self.fixed:
             self.fix_end()  # it was fixed before Spark named the start
         listed = self.fixed or self._view.resolved_survey()
         self._view.watch(listed, start, once=bool(self.fixed))
@@ -147,8 +142,17 @@ class EndPlanner:
             end, survey = self._advance(start, listed, limit)
         end = self._kept_up(start, self._with_contests(start, end, survey), survey)
         if end != start:
+            end = self._with_lanes(end, survey)
             end = replace(end, policies=self._view.policies(start, end, survey))
         return end, survey
+
+    def _with_lanes(self, end: Position, survey: Survey) -> Position:
+        if survey.listed == 1 or self._options.scope:
+            return replace(end, lanes=frozenset())
+        # Only a head with messages has had to prove its parent.
+        heads = (head for held in survey.heads.values() for head in held if head.earliest_seq)
+        proven = {x.namespace_id.hex() for x in heads if x.parent_id != x.namespace_id}
+        return replace(end, lanes=(end.lanes | proven).intersection(end.lasts))
 
     def _advance(
         self, start: Position, listed: Survey, limit: ReadLimit | None

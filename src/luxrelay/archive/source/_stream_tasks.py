@@ -149,7 +149,7 @@ class TaskPlanner:
 
     def _survey_for(self, start: Position, end: Position) -> Survey:
         """Return a survey, with the resting relays if the others lack a part of the batch."""
-        self._view.surveyor.keep(end.matching(self._options.pattern_texts))
+        self._view.surveyor.keep(end)
         survey = self._view.survey()
         if self._view.resting and lost_spans(end.new_since(start), survey.reach):
             self._view.resting.clear()

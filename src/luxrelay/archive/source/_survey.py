@@ -26,6 +26,7 @@ from luxrelay.archive.source._asking import Faults, is_refusal, no_relay_answers
 from luxrelay.archive.source._client import is_busy, last_fault
 from luxrelay.archive.source._listing import Listing
 from luxrelay.archive.source._outage import FINAL_REFUSAL
+from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._proofs import Prover
 from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import Reach, Span, head_seq, union_reach
@@ -162,6 +163,7 @@ class Surveyor:
         """The horizon on which the relays that answered the last survey agree."""
         self._forget_names()
         self._kept: set[str] = set()
+        self._lanes: AbstractSet[str] = frozenset()
 
     def _forget_names(self) -> None:
         self._names = {bytes(topic_namespace(name)): name for name in self.options.topics}
@@ -198,18 +200,22 @@ class Surveyor:
         found = ((x, self.faults.get(x) or last_fault(self.options, x)) for x in relays)
         return {relay: fault for relay, fault in found if fault}
 
-    def keep(self, lanes: AbstractSet[str]) -> bool:
+    def keep(self, position: Position) -> bool:
         """Keep selecting the topics of lanes that a pattern has matched before.
 
-        Relays forget a name with the topic's last message, and those may have expired unread.
+        Relays forget a name with the topic's last message, and those may have expired unread. From
+        now on, a head that calls one of the position's lanes a plain namespace is ignored.
 
         Returns:
-            Whether the last survey lacks any of them that was not kept before.
+            Whether the last survey lacks any of them that was not kept before, or has such a head.
 
         """
-        new = lanes - self._kept
-        self._kept = set(lanes)
-        if self._last is None or new <= self._last[1].reach.keys():
+        matching = position.matching(self.options.pattern_texts)
+        new, proven = matching - self._kept, position.lanes - self._lanes
+        self._kept, self._lanes = set(matching), position.lanes
+        if (last := self.last) is None or (
+            new <= last.reach.keys() and all(last.parents.get(name) != name for name in proven)
+        ):
             return False
         self._last = None
         return True
@@ -298,8 +304,13 @@ class Surveyor:
                 self._matched.add(topic_id)
         listing.new_names.clear()
 
+    def _is_possible(self, head: PeerHead) -> bool:
+        # Asked for a namespace by its id, a relay of the base protocol names no parent.
+        is_plain = head.parent_id == head.namespace_id and not self.options.namespaces
+        return not (is_plain and head.namespace_id.hex() in self._lanes)
+
     def _joined(self, heads: dict[str, list[PeerHead]], until_ms: int) -> Survey:
-        unnamed = 0
+        heads, unnamed = {x: [*filter(self._is_possible, held)] for x, held in heads.items()}, 0
         if self.options.patterns:
             others = [x for held in heads.values() for x in held if x.parent_id not in self._names]
             chosen = self._matched | {

@@ -352,7 +352,7 @@ def _surveyed(position: Position, options: SourceOptions) -> Survey:
     """
     patterns = tuple(map(TopicPattern.parse, position.patterns))
     surveyor = Surveyor(replace(options, patterns=patterns))
-    surveyor.keep(position.matching(position.patterns))
+    surveyor.keep(position)
     return surveyor.survey().as_stated()
 
 
