@@ -88,8 +88,16 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
   switch (type) {
     case "subscribed": {
       const [nowMs, expiredMs, horizonMs] = [optional("nowMs"), optional("expiredMs"), optional("horizonMs")];
-      const times = { nowMs, expiredMs, horizonMs, forgottenMs: optional("forgottenMs") };
-      return { type, ...startsOf(frame), since: optional("since"), ...times };
+      const times = {
+        nowMs,
+        expiredMs,
+        horizonMs,
+        forgottenMs: integer(frame["ownForgottenMs"] ?? optional("forgottenMs")),
+      };
+      const losses = array(frame["losses"] ?? [])
+        .map((each) => object(each))
+        .map((x) => ({ source: string(x["source"]), sinceMs: integer(x["sinceMs"]), atMs: integer(x["atMs"]) }));
+      return { type, ...startsOf(frame), since: optional("since"), ...times, losses };
     }
     case "positions":
       return { type, ...startsOf(frame) };

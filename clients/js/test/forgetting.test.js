@@ -238,6 +238,22 @@ test("a reader that was away for longer than the relay remembers is told so once
   assert.deepEqual(missed, [[], [], [2000], []]);
 });
 
+test("a reader that was away hears of a partner's losses, with their member and their start", async (t) => {
+  const [store, missed] = [memoryStore(), []];
+  const losses = [2500, 2400, 1900].map((atMs) => ({ source: "shipper", sinceMs: atMs - 1000, atMs }));
+  for (const [times, ...frames] of [
+    [{ nowMs: 2000, expiredMs: 1000, forgottenMs: 900 }, progress(2000, 500)],
+    [{ forgottenMs: 2500, ownForgottenMs: 900, losses }, progress(3000, 500)],
+    [{ forgottenMs: 2500, ownForgottenMs: 900, losses }],
+  ]) {
+    const subscriber = await openSubscriber(t, { store, relay: telling(times, ...frames).connect([a]) });
+    await untilEvent(subscriber, "live");
+    await subscriber.close();
+    missed.push(subscriber.eventsOf("missed").map(({ source, sinceMs }) => [source, sinceMs]));
+  }
+  assert.deepEqual(missed, [[], [["shipper", 1400]], []]);
+});
+
 test("a restart of the relay during a reader's first backlog is no loss", async (t) => {
   const [store, missed, nowMs] = [memoryStore(), [], Date.now()];
   await put(a, signed(t, alice, 1, "oldest"));

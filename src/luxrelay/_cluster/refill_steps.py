@@ -274,10 +274,11 @@ class Payloads:
     def _page(self, cursor: bytes) -> tuple[list[tuple[MsgHeader, NamespaceId, bool]], bytes]:
         store, wanted, now_ms = self._store, self._wanted, self._clock_ms()
         lacking, following, _ = store.lacking(cursor, _ROWS_READ, c.MAX_U64, now_ms)
-        evicts = store.config.blob_bound() is not None  # then what it lacks may have been evicted
-        found = []
+        has_cache, found = store.config.blob_bound() is not None, []
         for header, sidecar in lacking:
             parent = store.head(header.namespace_id).parent
+            # What the cache has evicted would only evict something else; it has no partner's blobs.
+            evicts = has_cache and not any(store._route_of(header.namespace_id)[:1])  # noqa: SLF001
             if (
                 header.timestamp <= self._until_ms  # later ones are new traffic
                 and wanted.would_fetch(header, parent, now_ms, sidecar=sidecar)

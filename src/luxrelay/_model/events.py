@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from luxrelay._parsing.text import hex_repr
@@ -47,6 +47,22 @@ class Missed:
     """When the subscriber was last up to date, or the loss begins; Unix milliseconds."""
     source: str = ""
     """The member whose messages may be lost, if the relay has named one."""
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierLoss:
+    """A partner's loss from before a subscription; see `Missed`."""
+
+    source: str
+    since_ms: int
+    at_ms: int
+    """A subscriber that was last up to date before this may not have heard of it."""
+
+
+def unheard(losses: Iterable[EarlierLoss], complete_ms: int) -> list[Missed]:
+    """Return an event for each member with losses since a subscriber was last up to date."""
+    news = sorted((x for x in losses if 0 < complete_ms < x.at_ms), key=lambda x: -x.since_ms)
+    return list({each.source: Missed(each.since_ms, each.source) for each in news}.values())
 
 
 @dataclass(frozen=True, slots=True)

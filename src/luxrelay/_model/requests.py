@@ -84,3 +84,5 @@ class SubscribeRequest:
     Older relays refuse it."""
     horizon_ms: int = 0
     """``positions`` lacks the lanes that the subscriber has forgotten by this horizon."""
+    missed_since_ms: int = 0
+    """Over gRPC, also send the partners' losses that are reported after this time, as `Missed`."""

@@ -626,6 +626,7 @@ class SubscribeRequest(_message.Message):
     MAX_RATE_FIELD_NUMBER: _builtins.int
     BLOBS_FIELD_NUMBER: _builtins.int
     DISPLACED_FIELD_NUMBER: _builtins.int
+    MISSED_SINCE_MS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """begin behind this sequence in every lane"""
     latest: _builtins.bool
@@ -641,6 +642,8 @@ class SubscribeRequest(_message.Message):
     blobs: Global___SubscribeRequest.Blobs.ValueType
     displaced: _builtins.bool
     """also send FollowedDisplaced; older relays send none"""
+    missed_since_ms: _builtins.int
+    """also send FollowedMissed, for losses reported after this; 0 = none"""
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """20 bytes each"""
@@ -667,10 +670,11 @@ class SubscribeRequest(_message.Message):
         max_rate: _builtins.int = ...,
         blobs: Global___SubscribeRequest.Blobs.ValueType = ...,
         displaced: _builtins.bool = ...,
+        missed_since_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gap_wait_ms", b"_gap_wait_ms", "gap_wait_ms", b"gap_wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gap_wait_ms", b"_gap_wait_ms", "after", b"after", "blobs", b"blobs", "displaced", b"displaced", "gap_wait_ms", b"gap_wait_ms", "latest", b"latest", "max_rate", b"max_rate", "namespaces", b"namespaces", "ordered", b"ordered", "positions", b"positions", "senders", b"senders", "without_lanes", b"without_lanes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gap_wait_ms", b"_gap_wait_ms", "after", b"after", "blobs", b"blobs", "displaced", b"displaced", "gap_wait_ms", b"gap_wait_ms", "latest", b"latest", "max_rate", b"max_rate", "missed_since_ms", b"missed_since_ms", "namespaces", b"namespaces", "ordered", b"ordered", "positions", b"positions", "senders", b"senders", "without_lanes", b"without_lanes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gap_wait_ms: _TypeAlias = _typing.Literal["gap_wait_ms"]  # noqa: Y015
     _WhichOneofArgType__gap_wait_ms: _TypeAlias = _typing.Literal["_gap_wait_ms", b"_gap_wait_ms"]  # noqa: Y015
@@ -741,6 +745,7 @@ class SubscribeEvent(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
     DISPLACED_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def message(self) -> Global___FollowedMessage: ...
     @_builtins.property
@@ -761,6 +766,8 @@ class SubscribeEvent(_message.Message):
     def waiting(self) -> Global___FollowedWaiting: ...
     @_builtins.property
     def displaced(self) -> Global___FollowedDisplaced: ...
+    @_builtins.property
+    def missed(self) -> Global___FollowedMissed: ...
     def __init__(
         self,
         *,
@@ -772,16 +779,43 @@ class SubscribeEvent(_message.Message):
         refused: Global___FollowedRefused | None = ...,
         waiting: Global___FollowedWaiting | None = ...,
         displaced: Global___FollowedDisplaced | None = ...,
+        missed: Global___FollowedMissed | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["beyond", b"beyond", "displaced", b"displaced", "dropped", b"dropped", "event", b"event", "gap", b"gap", "live", b"live", "message", b"message", "refused", b"refused", "waiting", b"waiting"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["beyond", b"beyond", "displaced", b"displaced", "dropped", b"dropped", "event", b"event", "gap", b"gap", "live", b"live", "message", b"message", "missed", b"missed", "refused", b"refused", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["beyond", b"beyond", "displaced", b"displaced", "dropped", b"dropped", "event", b"event", "gap", b"gap", "live", b"live", "message", b"message", "refused", b"refused", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beyond", b"beyond", "displaced", b"displaced", "dropped", b"dropped", "event", b"event", "gap", b"gap", "live", b"live", "message", b"message", "missed", b"missed", "refused", b"refused", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["message", "gap", "live", "dropped", "beyond", "refused", "waiting", "displaced"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["message", "gap", "live", "dropped", "beyond", "refused", "waiting", "displaced", "missed"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
 Global___SubscribeEvent: _TypeAlias = SubscribeEvent  # noqa: Y015
+
+@_typing.final
+class FollowedMissed(_message.Message):
+    """messages of a consortium's member may never arrive"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    since_ms: _builtins.int
+    """they are dated from this on"""
+    source: _builtins.str
+    """the member"""
+    def __init__(
+        self,
+        *,
+        since_ms: _builtins.int = ...,
+        source: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowedMissed: _TypeAlias = FollowedMissed  # noqa: Y015
 
 @_typing.final
 class FollowedMessage(_message.Message):

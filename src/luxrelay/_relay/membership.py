@@ -56,6 +56,8 @@ class PeerMembership:
         self.closed = offered is not None
         """Whether only the cluster and the partners are let in."""
         self._offered = [TopicPattern.parse(each) for each in offered or ()]
+        self.shared: Sequence[str] = ()
+        """The roster's patterns."""
         self.crossing: tuple[str, ...] = ()
         """The patterns of what both the roster and the operator share, before any limit."""
         self.steward = b""
@@ -81,7 +83,7 @@ class PeerMembership:
         """Take a version of the roster; on the loop."""
         # Other threads must never see a wider share, or a new partner, without the new limits.
         self._index_limits(self.limits, limits := limits or {})
-        self.members, self.steward = tuple(members), steward
+        self.members, self.steward, self.shared = tuple(members), steward, shared
         pairs = product(self._offered, map(TopicPattern.parse, shared))
         common, index = set(filter(None, starmap(TopicPattern.common, pairs))), PatternIndex[bool]()
         for each in common:

@@ -295,7 +295,7 @@ def assemble(
         revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         links=links,
         resolved=ResolvedKeeper(base.resolved, store, ingest, base.hosted),
-        losses=LossNotices(base.resolved, store.config),
+        losses=base.losses,
         consortium=consortium_of(base, links),
         feed=feed,
         peer_heads=peer_heads,

@@ -8,7 +8,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Notice, Refused, Waiting
+from luxrelay._model.events import (
+    Beyond,
+    Displaced,
+    Dropped,
+    Live,
+    Missed,
+    Notice,
+    Refused,
+    Waiting,
+)
 from luxrelay._model.requests import (
     BLOBS,
     GAP_WAIT_MS_MAX,
@@ -37,7 +46,7 @@ class SubscribeWanted(SubscribeRequest):
 
     """
 
-    def __post_init__(self) -> None:
+    def __post_init__(self) -> None:  # noqa: C901  a check for each field
         """Reject what no relay accepts."""
         if not 0 < len(self.namespaces) <= NAMESPACES_MAX:
             raise _invalid("namespaces", f"give 1 to {NAMESPACES_MAX}")
@@ -48,6 +57,8 @@ class SubscribeWanted(SubscribeRequest):
         for seq in (self.after or 0, *self.positions.values(), *self.timestamps.values()):
             if not 0 <= seq <= c.MAX_U64:
                 raise _invalid("after", "a sequence has 64 bits")
+        if not 0 <= self.missed_since_ms <= c.MAX_U64:
+            raise _invalid("missed_since_ms", "give Unix milliseconds")
         if len(self.senders) > SENDERS_MAX:
             raise _invalid("senders", f"give {SENDERS_MAX} at most")
         if not 0 <= self.max_rate <= RATE_MAX:
@@ -80,7 +91,7 @@ FollowedBeyond = Beyond
 FollowedRefused = Refused
 FollowedWaiting = Waiting
 FollowedDisplaced = Displaced
-FollowEvent = Followed | Notice
+FollowEvent = Followed | Notice | Missed
 
 
 def _invalid(where: str, hint: str) -> SyncArgumentError:

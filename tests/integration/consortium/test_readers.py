@@ -10,6 +10,9 @@ from tests.history.relays import wait_for
 
 from luxrelay import Group, Missed
 from luxrelay._cluster.link.wire import Kind
+from luxrelay.bus import topic_namespace
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.following import SubscribeWanted
 
 pytestmark = pytest.mark.slow
 ORDERS, SCANS, PRIVATE = "/freight/1/orders", "/freight/1/scans", "/carrier/1/own"
@@ -69,20 +72,20 @@ def test_readers_that_were_away_hear_of_it_once_after_a_restart(firms, new_partn
     def visit():
         with ExitStack() as stack:
             kinds = {"group": "packers"}, {"position": tmp_path / "position"}
-            return [len(Reader(stack, carrier, ORDERS, **x).read(3).missed) for x in kinds]
+            return [Reader(stack, carrier, ORDERS, **x).read(3).missed for x in kinds]
 
     def restart():
         carrier.end(signal.SIGTERM)
         firms.start(carrier)
 
-    assert visit() == [0, 0]
+    assert visit() == [[], []]
     say(shipper, carrier, lost=[ORDERS])
     with carrier.application() as client:
         wait_for(lambda: client.resolved(ORDERS, now_ms() - 600_000).losses, "the record")
     restart()
-    assert (visit(), visit()) == ([1, 1], [0, 0])
+    assert (visit(), visit()) == ([["shipper"]] * 2, [[], []])
     restart()
-    assert visit()[0] == 0
+    assert visit()[0] == []
 
 
 @pytest.mark.long
@@ -150,3 +153,18 @@ def test_a_later_mark_settles_the_hole_of_a_queue_unless_jobs_were_lost(firms, n
             client.publish(ORDERS, bytes(300_000))
             worker.read(2)
         assert relay.head(job.header.namespace_id).floor_seq == (0 if lost else 5)
+
+
+@pytest.mark.long
+def test_grpc_subscribers_hear_of_new_losses_and_of_those_of_an_absence(firms, new_partner):
+    (carrier,), shipper = firms.found("carrier"), new_partner("shipper")
+    firms.start(carrier)
+    with RelaySyncClient(carrier.sync) as client:
+
+        def subscribe(**more):
+            return client.subscribe(SubscribeWanted(namespaces=[topic_namespace(ORDERS)], **more))
+
+        live = next(events := subscribe(missed_since_ms=(left_ms := now_ms())))
+        say(shipper, carrier, lost=[ORDERS])
+        assert (missed := next(events)).source == "shipper"
+        assert [next(subscribe()), next(subscribe(missed_since_ms=left_ms))] == [live, missed]

@@ -58,9 +58,10 @@ def test_a_refusal_shows_at_both_firms_and_is_made_good(firms, section, key, val
 
 
 @pytest.mark.long
-def test_thousands_of_refused_payloads_come_and_an_erased_one_does_not(firms):
+@pytest.mark.parametrize("cache_bytes", [None, 10_000])
+def test_thousands_of_refused_payloads_come_and_an_erased_one_does_not(firms, cache_bytes):
     (shipper,), (carrier,) = map(firms.found, ("shipper", "carrier"))
-    carrier.set("store", blob_bytes_max=10)
+    carrier.set("store", blob_bytes_max=10, blob_cache_bytes=cache_bytes)
     firms.start(shipper, carrier)
     payloads = {b"%20d" % number for number in range(2_500)}
     with shipper.application() as client:

@@ -1,15 +1,18 @@
 """The resolved time between real firms. A period closes 30 s after its end, so tests are few."""
 
 import json
+import shutil
 
 import pytest
 from forked import run_command
+from partner_lies import frame, new_sender, signed
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
 from tests.interop.test_old_node import source_of
 
 from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
+from luxrelay.client import Outgoing
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, SyncRemoteError
 from luxrelay.sync import RelaySyncClient
 
@@ -189,3 +192,72 @@ def test_a_member_of_the_last_release_is_unknown_until_its_upgrade(firms):
     for carrier.source in source_of("625272d3"), shipper.source:  # a rollback keeps no records
         carrier.end(), firms.start(carrier)
     assert resolved(carrier, since, timeout_s=0).state == "unknown"
+
+
+@pytest.mark.long
+def test_a_lone_relay_reports_a_restore_and_no_restart(firms, tmp_path):
+    (shipper,), own = firms.found("shipper"), "/shipper/1/own"
+    firms.start(shipper)
+    wait_for(lambda: list(shipper.folder.rglob("luxrelay-original")), "the first save")
+    shipper.end()
+    backup = shutil.copytree(store := shipper.folder / "data" / "store", tmp_path / "backup")
+    firms.start(shipper)
+    since = now_ms()
+    publish(shipper, b"salary", topic=own)
+    assert resolved(shipper, *(period := (since, now_ms())), topic=own).complete
+    shipper.end(), shutil.rmtree(store), shutil.copytree(backup, store)
+    for _ in range(2):
+        firms.start(shipper)
+        assert reasons(resolved(shipper, *period, topic=own)) == {(shipper.peer_id, "**", "reset")}
+        shipper.end()
+
+
+@pytest.mark.long
+def test_a_period_closes_although_a_firms_relays_share_different_topics(firms):
+    shippers, (carrier,) = firms.found("shipper", 2), firms.found("carrier")
+    for relay, topic in zip(shippers, (ORDERS, IDLE), strict=True):
+        relay.set("consortium", share=[topic])
+        relay.carry(ORDERS), relay.carry(IDLE)
+    firms.start(*shippers, carrier)
+    since = now_ms()
+    publish(shippers[1], b"order"), publish(shippers[0], b"other", topic=IDLE)
+    assert resolved(carrier, since, topic="/freight/**", members=["shipper"]).complete
+    assert carrier.payloads(ORDERS) | carrier.payloads(IDLE) == {b"order", b"other"}
+    assert [resolved(each, since, since + 1).state for each in shippers] == ["complete", "unknown"]
+
+
+@pytest.mark.long
+def test_an_own_message_counts_although_another_firm_has_used_its_key_since(firms, new_partner):
+    (first, second), (carrier,) = firms.found("shipper", 2), firms.found("carrier")
+    port, key = new_partner("port"), new_sender()
+    carrier.set("store", blob_bytes_max=1_000)
+    firms.start(first, second, carrier)
+    wait_for(lambda: all(x.link_to(carrier) == "live" for x in (first, second)), "the links")
+    first.end(), carrier.end()
+    header = signed(ORDERS, payload := bytes(2_000), key).header
+    with second.client() as client:
+        client.publish(
+            [Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(ORDERS))]
+        )
+    port.call(second.address, frame([signed(ORDERS, b"theirs", key, seq=2)]))
+    firms.start(first)
+    period = header.timestamp, header.timestamp + 1
+    assert resolved(first, *period, members=[]).complete
+    second.end()  # so that only the relay which has it at second hand speaks for the firm
+    firms.start(carrier)
+    assert resolved(carrier, *period, members=["shipper"]).state == "lost"
+
+
+@pytest.mark.long
+def test_a_thousand_idle_topics_cost_one_mark_and_one_write_a_second(firms):
+    (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
+    firms.start(shipper, carrier)
+    since, names = now_ms(), ("luxrelay_link_marks_total", "luxrelay_resolved_writes_total")
+    before = shipper.metrics()
+    with shipper.application() as client:
+        for number in range(1_000):
+            client.send(f"/freight/1/{number}", b"once")
+        client.flush()
+    assert resolved(carrier, since, topic="/freight/**").complete
+    after = shipper.metrics()
+    assert all(0 < after[x] - before[x] <= (now_ms() - since) / 1000 + 5 for x in names)

@@ -45,6 +45,8 @@ export interface Subscribed {
   readonly horizonMs: number;
   /** When the last message arrived in any lane that the relay has forgotten, and so cannot report gaps of. */
   readonly forgottenMs: number;
+  /** Partners' losses. A reader that was last up to date before `atMs` may not have heard of one. */
+  readonly losses?: readonly { readonly source: string; readonly sinceMs: number; readonly atMs: number }[];
 }
 
 /** All that the relay had stored by `completeMs` came before this. Times are the relay's. */

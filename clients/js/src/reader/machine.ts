@@ -165,7 +165,7 @@ export class Reader {
     else if (table.find(event.lane)) table.rewind(event.lane, event.held);
   }
 
-  #begin({ lanes, since, nowMs, expiredMs, horizonMs, forgottenMs }: Subscribed): void {
+  #begin({ lanes, since, nowMs, expiredMs, horizonMs, forgottenMs, losses = [] }: Subscribed): void {
     const [table, stream] = [this.table, this.#stream];
     [stream.nowMs, stream.ttlMs, stream.beganExpiredMs] = [nowMs, expiredMs && nowMs - expiredMs, expiredMs];
     [stream.expiredMs, stream.forgottenMs] = [Math.min(expiredMs, table.clockMs), table.memory.retired.forgottenMs];
@@ -178,6 +178,9 @@ export class Reader {
     this.#hasBegun = true;
     // A later time would have the next relay pass over new lanes.
     this.since ||= Math.min(since, Math.max(1, table.clockMs - CLOCKS_APART_MS));
+    const unheard = losses.filter((x) => this.completeMs && this.completeMs < x.atMs);
+    const earliest = new Map(unheard.sort((a, b) => b.sinceMs - a.sinceMs).map((x) => [x.source, x.sinceMs]));
+    for (const [source, sinceMs] of earliest) table.emit({ type: "missed", sinceMs, source });
     if (this.completeMs && this.completeMs < forgottenMs) {
       table.emit({ type: "missed", sinceMs: this.completeMs });
       table.emit({ type: "progress", completeMs: forgottenMs, horizonMs: 0 }); // so that it is reported once

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from luxrelay._api.grpc.loop_bridge import LoopBridge, stopping
-from luxrelay._model.events import Missed, Progress
+from luxrelay._model.events import Progress
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.subscriptions.live_runs import EncodingCache, RunEvent
 from luxrelay._relay.subscriptions.sink import Sink
@@ -99,7 +99,7 @@ class _ThreadSink(Sink):
 
 
 def _wire_event(event: Event) -> FollowEvent:
-    assert not isinstance(event, Progress | Missed), "gRPC cannot ask for it"
+    assert not isinstance(event, Progress), "gRPC cannot ask for it"
     if not isinstance(event, MessageEvent):
         return event
     message = event.message

@@ -61,7 +61,15 @@ def start_parts(
 def with_times(subscribed: str, times: StartTimes) -> str:
     """Add its times to the first of `start_parts`, whose text several subscribers may share."""
     names = "nowMs", "horizonMs", "forgottenMs", "expiredMs", "positionsMax"
-    return f"{subscribed[:-1]},{json_text(dict(zip(names, times, strict=True)))[1:]}"
+    value: dict[str, Any] = dict(zip(names, times, strict=False))
+    if losses := times.losses:
+        value["losses"] = [
+            {"source": x.source, "sinceMs": x.since_ms, "atMs": x.at_ms} for x in losses
+        ]
+        # Clients before 0.6.0 read only ``forgottenMs``, so that covers the losses too.
+        value["ownForgottenMs"] = times.forgotten_ms
+        value["forgottenMs"] = max(times.forgotten_ms, *(each.at_ms for each in losses))
+    return f"{subscribed[:-1]},{json_text(value)[1:]}"
 
 
 def progress_json(event: Progress) -> dict[str, Any]:

@@ -147,9 +147,13 @@ class PeerCalls:
                 await self._send_routes(entries)
 
     async def _send_routes(self, entries: Iterable[Entry], if_own: Iterable[Entry] = ()) -> None:
-        route_of = self._parts.store._route_of  # noqa: SLF001  no user needs it
-        lanes = {x.lane for x in entries} | {x.lane for x in if_own if route_of(x.lane) == OWN}
-        if fields := [lane + encode_route(route_of(lane)) for lane in lanes]:
+        routes_of = self._parts.store._deliveries.routes_of  # noqa: SLF001  no user needs it
+        # The marks of a peer of the cluster must wait for every firm that has a lane.
+        part = slice(None if self.takes_marks and not self._backlog.is_partner else 1)
+        lanes = {x.lane for x in entries} | {
+            x.lane for x in if_own if OWN in routes_of(x.lane)[part]
+        }
+        if fields := [x + b" ".join(map(encode_route, routes_of(x)[part])) for x in lanes]:
             await self._begin(Kind.ROUTES, wire.packed(fields))
 
     async def offer(

@@ -89,10 +89,18 @@ class PeerLinks:
         """Subscribe at each peer whenever it is connected, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.partners.keep)
+            nursery.start_soon(self._keep_reclaiming)
             for peer, reader in self._readers.items():
                 protocols, ended = (wire.LINK, wire.TOPICS), partial(self._ended, peer)
                 stream = OutboundStream(self._host, peer, protocols, reader.talk, ended=ended)
                 nursery.start_soon(stream.keep)
+
+    async def _keep_reclaiming(self) -> None:
+        """Do for broken links what each mark does, because a lane's routes expire with it."""
+        while self._parts.membership.closed:
+            await self._parts.resolved.published.wait()
+            for backlog in (each for each in self.table.backlogs.values() if not each.attached):
+                backlog.owed.reclaim(self._parts.store._deliveries.is_own)  # noqa: SLF001
 
     def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
         self._enter(peer, State.AWAY if obstacle is None else State(obstacle.value))

@@ -60,26 +60,42 @@ class MarkSender:
         if self._peer.member and len(position.floors) > 1:
             raise wire.malformed()
         self._owed.moved(position, self._parts.clock_ms())
+        self._owed.divisions = self._resolved.book.divisions
+        if (link := self._resolved.links.get(self._peer.id)) is not None:
+            floors = position.floors
+            if self._peer.member:  # its own name for this firm may be any text, and is not saved
+                floors = {self._resolved.book.table.own: min(floors.values(), default=0)}
+            self._resolved.book.peer_floors[link[0]] = floors
         return position
 
     def _mark(self) -> Mark:
         own, theirs = self._parts.own.current, self._backlog.selection
         is_covered = own.headers <= theirs.headers and not theirs.exceeds(own)
         reader = MarkReader(self._backlog.relay, bool(self._peer.member), self._gets, is_covered)
-        firms_of = self._parts.store._deliveries.firms_of  # noqa: SLF001  no user needs it
-        self._owed.reclaim(lambda lane: "" in (firms_of(lane) or ()))
+        self._owed.reclaim(self._parts.store._deliveries.is_own)  # noqa: SLF001  no user needs it
         mark = mark_for(reader, self._owed, self._resolved.tables)
-        if not self._peer.member:
-            return mark._replace(shares=self._resolved.shares)
-        membership = self._parts.membership
+        mark = mark._replace(members=tuple(x.name for x in self._parts.membership.members))
+        if self._peer.member:
+            return self._for_partner(mark)
+        return mark._replace(shares=self._resolved.shares)
+
+    def _for_partner(self, mark: Mark) -> Mark:
+        """Narrow a mark to what this relay passes on of its firm's messages."""
+        membership, resolved = self._parts.membership, self._resolved
         # A relay of this firm outside its cluster has messages that this one cannot speak for.
         is_split = any(each.name == membership.own_firm for each in membership.partners.values())
         withholds = bool(membership.withheld(self._peer.id))
-        if self._resolved.speaks_for_cluster() and not (is_split or withholds):
-            return mark._replace(shares=membership.crossing_with(self._peer.member))
-        lasts = is_split or (withholds and trio.current_time() - self._opened_at > CONFIRM_S)
+        if resolved.firm.is_known and not (is_split or withholds):
+            mark = resolved.firm.for_partner(self._peer.member, mark)
+            bare = map(resolved.topic, resolved.headers_only if membership.cluster else ())
+            if not (holds := [(x, 0) for x in bare if self._gets(x)]) and mark.passes is None:
+                return mark
+            rows = {key: row.holding(holds) for key, row in mark.rows.items()}
+        else:
+            lasts = is_split or (withholds and trio.current_time() - self._opened_at > CONFIRM_S)
+            rows = {key: SourceRow(0, unknown=lasts or x.unknown) for key, x in mark.rows.items()}
+        # The peer has not answered what was left out, which this relay may have to send later.
         cursor = mark.cursor._replace(answered_ms=self._owed.position.cursor.answered_ms)
-        rows = {key: SourceRow(0, unknown=lasts or row.unknown) for key, row in mark.rows.items()}
         return mark._replace(cursor=cursor, rows=rows)
 
     def _gets(self, topics: TopicCover) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 
 from luxrelay._cluster.link import wire
@@ -23,17 +23,23 @@ class StatedRoutes:
         self._direct: LaneRoute = (peer.member,) if peer.member else OWN
         self._stated: dict[NamespaceId, LaneRoute] = {}
         """Those of the last frame."""
+        self._further: list[tuple[NamespaceId, LaneRoute]] = []
+        """Those after each lane's first, which only a peer of the cluster states."""
 
     def take(self, fields: Sequence[bytes]) -> None:
         """Act on a `Kind.ROUTES`; raises `FrameError`."""
         names, self._stated = {each.name for each in self._parts.membership.members}, {}
+        self._further = []
         for field in fields:
             if len(lane := NamespaceId(field[:NAMESPACE_BYTES])) < NAMESPACE_BYTES:
                 raise wire.malformed()
+            stated = field[NAMESPACE_BYTES:].split(b" ", 0 if self._peer.member else -1)
             # Only the roster's names count, which bounds the number of routes.
-            hops = (x if x in names else "" for x in decode_route(field[NAMESPACE_BYTES:]))
-            self._stated[lane] = (*self._direct, *hops)[:HOPS_MAX]
+            hops = ([x if x in names else "" for x in decode_route(each)] for each in stated)
+            self._stated[lane], *others = ((*self._direct, *each)[:HOPS_MAX] for each in hops)
+            self._further += ((lane, each) for each in others)
         self._note(self._stated)
+        self._note_further(self._stated)
 
     def provenance(self, batch: Batch, *, pushed: bool) -> Provenance | None:
         """Return the routes of arriving messages; a relay pushes only its own firm's."""
@@ -49,6 +55,14 @@ class StatedRoutes:
         """Note the routes of messages that another peer was quicker to bring."""
         if commit.batch.provenance and commit.stored is not commit.batch:
             self._note(commit.batch.provenance.routes)
+        if commit.batch.provenance:  # a lane that was not stored before has taken none of them
+            self._note_further(commit.batch.provenance.routes)
+
+    def _note_further(self, lanes: Container[NamespaceId]) -> None:
+        routes_of = self._parts.store._deliveries.routes_of  # noqa: SLF001  no user needs it
+        for lane, route in self._further:
+            if lane in lanes and route not in routes_of(lane):
+                self._note({lane: route})
 
     def _note(self, routes: Mapping[NamespaceId, LaneRoute]) -> None:
         store = self._parts.store

@@ -86,7 +86,8 @@ class Kind(IntEnum):
     """Ranges in which the sender has dropped displaced messages."""
     ROUTES = 15
     """Lanes, each followed by the route by which the sender has it. They apply to what the receiver
-    has stored, and to the messages that follow outside commits."""
+    has stored, and to the messages that follow outside commits. With marks, a peer of the cluster
+    also gets a lane's further routes, each after a space."""
     PROMPT_OFFER = 16
     """An `OFFER` of messages that the sender has only just stored, so the receiver has not missed
     them. Their dates cannot show that: anybody may bring the sender old messages."""

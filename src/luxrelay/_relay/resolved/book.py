@@ -36,6 +36,7 @@ from luxrelay._relay.resolved.values import (
     Sharing,
     SourceRow,
     TopicCover,
+    reset_between,
 )
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
@@ -80,11 +81,21 @@ class ResolvedBook:
         self._links: Mapping[str, MarkSource] = {}
         self._rows = {k: v for k, v in self.table.rows.items() if k != own}
         self._cursors = dict(self.table.cursors)
+        self._partial: dict[MarkSource, dict[str, SourceRow]] = {}
+        """A member's row for each shared pattern, from the marks that hold only for some."""
+        self.peer_shares, self.peer_floors = self.table.peer_shares, dict(self.table.peer_floors)
+        self.divisions: Sequence[str] = ()
+        """See `merged`."""
+
+    def restored(self, now_ms: int) -> None:
+        """Note that the store is a copy, whose original may have run on."""
+        if not self._is_new:
+            self._record(self.table.own, [reset_between(self.table.taken_ms, now_ms)], now_ms)
 
     def revert(self) -> None:
         """Forget the marks since the last saved table: the store may have lost what they cover."""
         self._rows = {k: self.table.rows.get(k, row) for k, row in self._rows.items()}
-        self._cursors = dict(self.table.cursors)
+        self._cursors, self._partial = dict(self.table.cursors), {}
 
     # The configuration.
 
@@ -96,12 +107,25 @@ class ResolvedBook:
             self.lose(gone, [LostSpan(ANY, LossReason.REMOVED, 0, now_ms + _AHEAD_MS)], now_ms)
             del self._rows[gone]
         for new in sources - self._rows.keys():
-            self._rows[new] = SourceRow(now_ms)
+            self._rows[new] = SourceRow(self._earliest_joining(new, now_ms))
             self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
         self._cursors = {k: v for k, v in self._cursors.items() if k in links}
-        self._links = links
+        self.peer_shares = {k: v for k, v in self.peer_shares.items() if k in links}
+        self.peer_floors = {k: v for k, v in self.peer_floors.items() if k in sources}
+        self._links, self._partial = links, {}
         if stale := self._shared.keys() - self._rows.keys() - self._losses.keys():
             self._shared = {k: v for k, v in self._shared.items() if k not in stale}
+
+    def _earliest_joining(self, new: MarkSource, now_ms: int) -> int:
+        """Return since when others may have had a new source, while this relay was apart from them.
+
+        No row is moved by a relay that has a source which this one lacks.
+        """
+        rows = (each for each in self.table.rows.items() if each[0] != self.table.own)
+        known = (
+            x for source, x in rows if not source.is_member or (new.is_member and not x.unknown)
+        )
+        return min([now_ms, *(max(each.time_ms, self._since_ms) for each in known)])
 
     def share(
         self, member: MarkSource, ours: tuple[str, ...], closed: tuple[str, ...], now_ms: int
@@ -151,12 +175,21 @@ class ResolvedBook:
         for source in self.position(sender, relay).floors.keys() & mark.rows.keys():
             old, losses = self._rows[source], mark.losses.get(source, ())
             new = mark.rows[source].holding([(ANY, now_ms - LIVE_TOLERANCE_MS)])
+            is_partial = source.is_member and mark.passes is not None
             if source == sender or source not in self._links.values():
                 self.lose(source, self._as_of_joining(source, losses), now_ms)
+                new = self._completed(source, new, mark) if is_partial else new
                 self._rows[source] = old.advanced(new)
             # What is lost on the way through the sender may yet come from the source itself.
-            elif not any(beyond(old, losses, new.time_ms)):
-                self._rows[source] = old.advanced(replace(new, unknown=old.unknown))
+            elif not (is_partial or any(beyond(old, losses, new.time_ms))):
+                self._rows[source] = old.advanced(SourceRow(new.time_ms, new.held, old.unknown))
+
+    def _completed(self, member: MarkSource, row: SourceRow, mark: Mark) -> SourceRow:
+        """Return a row, held back by what other relays have said of the patterns that it lacks."""
+        known, passes = self._partial.get(member, {}), set(mark.passes or ())
+        rows = self._partial[member] = {x: known.get(x, SourceRow(0)) for x in mark.shares or ()}
+        rows |= {x: rows[x].advanced(row) for x in passes & rows.keys()}
+        return row.holding(x for y in rows.values() for x in [(ANY, y.time_ms), *y.held.items()])
 
     def _is_of_new_relay(self, sender: MarkSource, relay: str, mark: Mark) -> bool:
         """Return whether another relay of that member must speak for the time before this one."""
@@ -171,7 +204,7 @@ class ResolvedBook:
         """Let a source that was listed before its first start join at that start."""
         row, joined = self._rows[source], LossReason.JOINED
         known = (x for x in self._losses.get(source, ()) if x.reason is joined)
-        if row.unknown or not any(each.until_ms >= row.time_ms for each in known):
+        if not spans or row.unknown or not any(each.until_ms >= row.time_ms for each in known):
             return spans
         return [
             x._replace(reason=joined) if x.reason is LossReason.UNRECORDED else x for x in spans
@@ -198,7 +231,7 @@ class ResolvedBook:
 
     def _record(self, source: MarkSource, spans: Sequence[LostSpan], now_ms: int) -> None:
         old, new = self._losses.get(source, ()), (x._replace(learned_ms=now_ms) for x in spans)
-        if spans and (joined := merged([*old, *new])) != old:
+        if spans and (joined := merged([*old, *new], self.divisions)) != old:
             self._losses = {**self._losses, source: joined}
 
     # Tables: take a `draft`, let the commits under way end, `seal` it, save it and `publish` it.
@@ -223,6 +256,8 @@ class ResolvedBook:
             cursors=dict(self._cursors),
             carried=self._carried,
             shared=self._shared,
+            peer_shares=self.peer_shares,
+            peer_floors=dict(self.peer_floors),
         )
 
     def _forget_before(self, time_ms: int) -> None:

@@ -45,6 +45,8 @@ def encode_mark(mark: Mark) -> bytes:
         yours=mark.yours_ms,
         behind=mark.behind,
         shares=mark.shares,
+        passes=mark.passes,
+        members=mark.members,
     )
 
 
@@ -58,6 +60,8 @@ def decode_mark(data: bytes) -> Mark:
             _time_in(found["yours"]),
             behind=bool(found["behind"]),
             shares=_patterns_in(found["shares"]),
+            passes=_patterns_in(found["passes"]),
+            members=tuple(map(str, found["members"])),
         )
 
 
@@ -80,6 +84,7 @@ def encode_times(table: ResolvedTable) -> bytes:
         runs=table.runs,
         rows=_by_source(table.rows, _row),
         cursors=table.cursors,
+        floors=_by_source(table.peer_floors, lambda each: _by_source(each, int)),
     )
 
 
@@ -89,6 +94,7 @@ def encode_records(table: ResolvedTable) -> bytes:
         losses=_by_source(table.losses, _spans),
         carried=_dates(table.carried),
         shared=_by_source(table.shared, list),
+        shares=table.peer_shares,
     )
 
 
@@ -107,6 +113,8 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             losses=_sources_in(rest["losses"], _spans_in),
             carried=_dates_in(rest["carried"]),
             shared=_sources_in(rest["shared"], lambda each: tuple(map(_sharing_in, each))),
+            peer_shares={k: _patterns_in(v) or () for k, v in rest["shares"].items()},
+            peer_floors=_sources_in(found["floors"], lambda each: _sources_in(each, _time_in)),
         )
 
 

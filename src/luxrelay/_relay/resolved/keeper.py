@@ -29,9 +29,12 @@ from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError
 from luxrelay.store import RelayStore
+from luxrelay.store.durability import copies
 
 INTERVAL_S: Final = 1.0
-_RECORDS: Final = attrgetter("losses", "carried", "shared")
+_REST_MS: Final = 600_000
+"""Between two calls of `copies.claim`, and two saves without peers."""
+_RECORDS: Final = attrgetter("losses", "carried", "shared", "peer_shares")
 """The book replaces each of these only when it changes."""
 _LOOK_S: Final = 0.01, 0.25
 """The first and the longest pause while commits are under way."""
@@ -50,6 +53,7 @@ class ResolvedKeeper:
         )
         self.report = ResolvedReport(resolved)
         self._saved: ResolvedTable | None = None
+        self._claimed_ms = 0
         self._searched = self._reopened = self._follows_others = False
         ingest.commits.subscribe(self._payloads.committed)
         ingest.commits.subscribe(self.report.committed)
@@ -120,6 +124,14 @@ class ResolvedKeeper:
             (firms, LostSpan(topic, LossReason.PAYLOAD, oldest, newest + 1))
             for (topic, firms), (oldest, newest) in periods.items()
         ]
+        saved = self._book.table.rows
+        cluster = [row for x, row in saved.items() if not x.is_member and x != draft.own]
+        # A key may publish at several firms, and what the cluster's rows have passed is not ours.
+        spans += [
+            (None, x)
+            for firms, x in spans
+            if firms and "" in firms and all(x.since_ms < row.at(x.topics) for row in cluster)
+        ]
         for source in draft.rows.keys() - {draft.own}:
             if source.is_member:
                 own = (x for firms, x in spans if firms is None or source.name in firms)
@@ -132,8 +144,13 @@ class ResolvedKeeper:
         if saved is None or not all(map(is_, _RECORDS(saved), _RECORDS(table))):
             values[RECORDS_KEY] = codec.encode_records(table)
         # The only row of a relay without peers follows from its clock, so its disk can rest.
-        if values or len(table.rows) > 1:
+        has_rested = abs(table.taken_ms - self._claimed_ms) >= _REST_MS
+        if values or has_rested or len(table.rows) > 1:
             values[TIMES_KEY] = codec.encode_times(table)
             await abandoned_on_cancel(partial(self._store._deliveries.save, values))  # noqa: SLF001
             self._saved = table
             self.report.writes += 1
+        if has_rested:  # only now, when the loss of a restored store is saved
+            self._claimed_ms = table.taken_ms
+            with suppress(OSError):  # health reports the disk
+                await abandoned_on_cancel(partial(copies.claim, self._store._folder.path))  # noqa: SLF001

@@ -50,7 +50,7 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
             row = SourceRow(table.taken_ms, unknown=unknown)
             rows[source] = row.holding(x for x in holds if not x[0].id or reader.gets(x[0]))
             spans = (x for x in _losses(source, reader, table, own) if x.until_ms > floor_ms)
-            losses[source] = merged(_shown(set(spans).difference(deferred), reader))
+            losses[source] = merged(_shown(set(spans).difference(deferred), reader), owed.divisions)
     if not reader.is_partner and _has_further_sources(table, reader, floors):
         rows[table.own] = SourceRow(0, unknown=True)
     # A restart forgets the link's losses, and must find their messages again.

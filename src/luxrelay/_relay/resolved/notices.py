@@ -10,17 +10,26 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from luxrelay._model.events import Missed
+from luxrelay._model.events import EarlierLoss, Missed
 from luxrelay._observers import Observers
 from luxrelay._relay.resolved.outlook import STALE_MS, marked_ms, possible_losses
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicCover
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    MarkSource,
+    SourceRow,
+    TopicCover,
+)
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStoreConfig
 
 PAUSE_MS: Final = 10_000
+EARLIER_MAX: Final = 8
+"""Losses of one member at the start of a subscription; the oldest of more are merged."""
 
 Followed = Sequence[NamespaceId] | TopicSelection
 Told = Mapping[str, int]
@@ -32,8 +41,8 @@ class _Announced(NamedTuple):
 
     at_ms: int
     recorded: Sequence[LostSpan]
-    by_topic: Mapping[bytes, Mapping[LostSpan, int]]
-    """With the time at which each was passed on; those of patterns are under the empty id."""
+    by_topic: Mapping[bytes, dict[LostSpan, int]]
+    """With when the whole cluster has passed each on; those of patterns are under the empty id."""
 
 
 class LossNotices:
@@ -62,6 +71,7 @@ class LossNotices:
             if not (recorded := [*possible_losses(table, source), *self._silences(source, now_ms)]):
                 continue
             old = self._members[source.name] = before.get(source.name, _Announced(0, (), {}))
+            self._await_cluster(source, now_ms)
             if old.recorded == recorded or 0 <= now_ms - old.at_ms < PAUSE_MS:
                 continue
             by_topic = dict[bytes, dict[LostSpan, int]]()
@@ -71,8 +81,20 @@ class LossNotices:
                 at_ms = old.by_topic.get(span.topics.id, {}).get(span, at_ms)
                 by_topic.setdefault(span.topics.id, {})[span] = at_ms
             self._members[source.name] = _Announced(now_ms, recorded, by_topic)
+            self._await_cluster(source, now_ms)
         if self._members != before:
             self.changed.notify()
+
+    def _await_cluster(self, member: MarkSource, now_ms: int) -> None:
+        """Keep the losses new that a reader who fails over may not have heard at its relay."""
+        table = self._resolved.book.table
+        row = table.rows.get(member, SourceRow(0))
+        peers = (table.peer_floors.get(each, {}) for each in table.rows if not each.is_member)
+        if floors := [each[member] for each in peers if member in each]:
+            for spans in self._members[member.name].by_topic.values():
+                for span, at_ms in spans.items():
+                    if at_ms == now_ms + 1 or min(floors) < min(span.until_ms, row.at(span.topics)):
+                        spans[span] = now_ms + 2 * PAUSE_MS  # a peer may pause before its notice
 
     def _silences(self, member: MarkSource, now_ms: int) -> Iterator[LostSpan]:
         """Yield a span of each time to live that a member has been silent for."""
@@ -114,9 +136,18 @@ class LossNotices:
                 known[member] = max(each.learned_ms for each in spans)
         return events, known
 
-    def latest_ms(self, followed: Followed) -> int:
-        """Return when the last loss was passed on; a reader that left before has not heard it."""
-        return max((ms for x in self._members for _, ms in self._of(x, followed)), default=0)
+    def earlier(self, followed: Followed) -> list[EarlierLoss]:
+        """Return the losses so far, from which a reader that resumes picks those of its absence."""
+        found, now_ms = list[EarlierLoss](), self._resolved.clock_ms()
+        for member in self._members:
+            spans = ((-min(ms, now_ms + 1), x.since_ms) for x, ms in self._of(member, followed))
+            kept = list[EarlierLoss]()
+            for before_ms, since_ms in sorted(spans):  # the latest first
+                if not kept or since_ms < kept[-1].since_ms:
+                    at_ms = kept.pop().at_ms if len(kept) == EARLIER_MAX else -before_ms
+                    kept.append(EarlierLoss(member, since_ms, at_ms))
+            found += kept
+        return found
 
     def _of(self, member: str, followed: Followed) -> Iterator[tuple[LostSpan, int]]:
         resolved, by_topic = self._resolved, self._members[member].by_topic

@@ -90,6 +90,8 @@ class OwedMessages:
         self._found: dict[DatedMessage, AcceptedBy] = {}
         self.position = MarkPosition(MarkCursor(), {})
         """The peer's last; it has no floors if the peer takes no marks."""
+        self.divisions: Sequence[str] = ()
+        """See `merged`."""
         self._opened_ms = self._deferred_ms = 0
         self._names: dict[NamespaceId, str] = {}
         """The relay may forget a topic's name while its messages are owed."""
@@ -128,7 +130,7 @@ class OwedMessages:
         with self._lock:
             listed = [*theirs.queued, *theirs.waiting, *self._foreign]
             lanes, spans = set(filter(is_own, {each.lane for each in listed})), []
-            for each in (x for x in listed if x.lane in lanes):
+            for each in (x for x in listed if x.lane in lanes) if lanes else ():
                 if (reason := self._foreign.pop(each, None)) is not None:
                     period = each.timestamp, each.timestamp + 1
                     spans.append(LostSpan(self._topic(each.parent), reason, *period))
@@ -179,7 +181,7 @@ class OwedMessages:
             self._add_losses(AcceptedBy.SELF, spans)
 
     def _add_losses(self, by: AcceptedBy, spans: Iterable[LostSpan]) -> None:
-        self._parts[by].losses = merged([*self._parts[by].losses, *spans])
+        self._parts[by].losses = merged([*self._parts[by].losses, *spans], self.divisions)
 
     def _remove(self, message: DatedMessage) -> AcceptedBy | None:
         found = [self._found.pop(message)] if message in self._found else []
@@ -256,7 +258,8 @@ class OwedMessages:
             self._foreign = {k: v for k, v in self._foreign.items() if k.timestamp >= floor_ms}
             self._opened_ms = min(self._opened_ms, now_ms)
             for part in self._parts.values():
-                part.losses = tuple(each for each in part.losses if each.until_ms > floor_ms)
+                if part.losses:
+                    part.losses = tuple(each for each in part.losses if each.until_ms > floor_ms)
 
     def defers(self, spans: Sequence[LostSpan], now_ms: int) -> bool:
         """Return whether the mark waits before some losses, which it does once and briefly."""
@@ -270,6 +273,8 @@ class OwedMessages:
             return {by: self._debt(part, before_ms, now_ms) for by, part in self._parts.items()}
 
     def _debt(self, part: _Part, before_ms: int, now_ms: int) -> Debt:
+        if not (part.queued or part.waiting or part.to_compare or part.comparing):
+            return Debt({}, now_ms, part.losses, behind=False)
         dates: dict[NamespaceId, int] = {}
         for each in [x for x in chain(part.queued, part.waiting) if x.timestamp < before_ms]:
             if each.timestamp < dates.get(each.parent, before_ms):

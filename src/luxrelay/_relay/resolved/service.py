@@ -20,6 +20,7 @@ from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.answer import PeriodQuery, concerns, resolve
 from luxrelay._relay.resolved.book import ResolvedBook
+from luxrelay._relay.resolved.firm_share import FirmShare
 from luxrelay._relay.resolved.owed import BEHIND_MS
 from luxrelay._relay.resolved.retention import TopicRetention
 from luxrelay._relay.resolved.sharing import covers, crosses
@@ -40,6 +41,7 @@ from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import BusArgumentError, StoreError
 from luxrelay.net.addresses import peer_text
 from luxrelay.store import RelayStore
+from luxrelay.store.durability import copies
 
 log = field_log(logging.getLogger("luxrelay.node.resolved"))
 
@@ -59,7 +61,7 @@ class ResolvedTime:
         names: The relay's.
         own: This relay's id.
         carried: Returns the topics and patterns that the relay carries.
-        headers_only: TopicCover whose payloads it does not keep.
+        headers_only: The topics whose payloads it does not keep.
         is_open: Whether it gets messages from relays beyond its cluster and its consortium.
         clock_ms: The clock by which it accepts messages.
         rolled_back: Whether the last run was of a release that records no deletions.
@@ -83,16 +85,18 @@ class ResolvedTime:
         self.carried, self.headers_only = carried, headers_only
         self._is_open, self.clock_ms = is_open, clock_ms
         self._store, self._retention = store, TopicRetention(store, names)
-        store.reopened.subscribe(self._divide_deletions)
-        saved = None if rolled_back else _saved(store)
+        store.reopened.subscribe(self._divide)
+        saved = None if rolled_back else saved_table(store)
         self.book = book = ResolvedBook(MarkSource(peer_text(own)), saved, now_ms := clock_ms())
         self.links: Mapping[bytes, tuple[MarkSource, str]] = {}
         """The source and the id as text of each relay that may have a link to this one."""
         self._through_at: Mapping[bytes, float] = {}
         """For each open link with marks, when it last had no backlog."""
         self.shares: tuple[str, ...] = ()
-        self._shares_of: dict[MarkSource, tuple[str, ...]] = {}
         self._follow(now_ms)
+        if saved is not None and copies.is_copy(store._folder.path):  # noqa: SLF001
+            log(logging.WARNING, "the store is a copy, so later messages count as possibly lost")
+            book.restored(now_ms)
         book.carry(carried(), now_ms)
         book.publish(book.seal(book.draft(now_ms), {}))
         self.is_open = is_open()
@@ -121,10 +125,13 @@ class ResolvedTime:
         self.shares = membership.crossing
         for each in (source for source in sources if source.is_member):
             self.book.share(each, self.shares, membership.closed_to(each.name), now_ms)
-        self._divide_deletions()
+        self._divide()
 
-    def _divide_deletions(self) -> None:
-        patterns = map(parsed, (*self.shares, *self._membership.limits))
+    def _divide(self) -> None:
+        """Keep the records of private, shared and limited topics apart."""
+        self.firm = FirmShare(self._membership, self._own, self.book.peer_shares)
+        self.book.divisions = *self.shares, *self.firm.further, *self._membership.limits
+        patterns = map(parsed, self.book.divisions)
         self._store._deliveries.divide(patterns)  # noqa: SLF001  no user needs it
 
     def publish(self, table: ResolvedTable) -> None:
@@ -144,17 +151,19 @@ class ResolvedTime:
             return None
         at = -math.inf if mark is None or mark.behind else time.monotonic()
         self._through_at = {**self._through_at, peer: at}
-        if mark is not None:
+        names = {each.name for each in self._membership.members}
+        # A later roster follows in a moment; no period may close without its members meanwhile.
+        if mark is not None and (not names or names.issuperset(mark.members)):
             self.book.take(*link, self._believed(link[0], mark), self.clock_ms())
         return self.book.position(*link)
 
     def _believed(self, sender: MarkSource, mark: Mark) -> Mark:
         """Return a mark without what its sender cannot know, or has no say in."""
         if not sender.is_member:
-            self._shares_of[sender] = shares = mark.shares or ()
-            if covers(shares, self.shares):
-                return mark
-            return mark._replace(rows={k: v for k, v in mark.rows.items() if not k.is_member})
+            if self.book.peer_shares.get(sender.name) != (shares := mark.shares or ()):
+                self.book.peer_shares = {**self.book.peer_shares, sender.name: shares}
+                self._divide()
+            return self.firm.of_peer(mark)
         if (row := mark.rows.get(sender)) is None:
             return mark._replace(shares=None)
         fits = sum(len(each) + 16 for each in mark.shares or ()) <= _SHARES_CHARS_MAX
@@ -166,16 +175,6 @@ class ResolvedTime:
             rows={sender: replace(row, held=held)},
             losses={sender: losses},
             shares=mark.shares if fits else (ANY.pattern,),
-        )
-
-    def speaks_for_cluster(self) -> bool:
-        """Return whether this relay passes on to partners all that its cluster's relays share."""
-        cluster = [source for source, _ in self.links.values() if not source.is_member]
-        bare = (self._names.get(each) for each in self.headers_only if cluster)
-        if any(map(self._membership.shares, bare)):
-            return False
-        return all(
-            x in self._shares_of and covers(self.shares, self._shares_of[x]) for x in cluster
         )
 
     def may_tell(self, member: str, topics: TopicCover) -> bool:
@@ -256,6 +255,9 @@ class ResolvedTime:
             found = Resolution(state="unknown", reason=reason)
         elif any(each.overlaps(other) for each in partial for other in asked):
             found = Resolution(state="unknown", reason="this relay keeps only the topic's headers")
+        elif (members is None or members) and any(map(self.firm.crosses_elsewhere, asked)):
+            reason = "only another relay of this cluster has the topic in its consortium.share"
+            found = Resolution(state="unknown", reason=reason)
         else:
             longest = {topics: max(each) for topics, each in ttls_ms.items()}
             question = PeriodQuery(
@@ -279,7 +281,7 @@ class ResolvedTime:
             raise BusArgumentError(what, where="members", hint="see `luxrelay consortium status`")
 
 
-def _saved(store: RelayStore) -> ResolvedTable | None:
+def saved_table(store: RelayStore) -> ResolvedTable | None:
     """Return the table of the last run, unless the store has lost writes since."""
     load = store._deliveries.load  # noqa: SLF001  no user needs it
     try:

@@ -3,28 +3,53 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final
 
-from luxrelay._relay.resolved.values import ANY, LostSpan, SourceRow
+from luxrelay._model.groups import DEAD_LETTERS
+from luxrelay._relay.resolved.values import ANY, LostSpan, SourceRow, TopicCover, parsed
+from luxrelay.bus._patterns import EVERY_NAME, is_name
 
 SPANS_MAX: Final = 256
 """Of each source, so that a liar's losses blur no others."""
 _GAPS_MS: Final = (0, 1000, 60_000, 3_600_000)
+_PRIVATE: Final = TopicCover(pattern="*"), TopicCover(pattern="*/**")
+"""Together every name. Unlike `ANY`, a pattern that is wider than the share goes to no partner."""
 
 
-def merged(spans: Iterable[LostSpan]) -> tuple[LostSpan, ...]:
-    """Return at most `SPANS_MAX` spans that cover the given ones."""
-    found = [each for each in spans if each.since_ms < each.until_ms]
+def merged(spans: Iterable[LostSpan], divisions: Sequence[str] = ()) -> tuple[LostSpan, ...]:
+    """Return at most `SPANS_MAX` spans that cover the given ones.
+
+    ``divisions`` are the shared and the limited patterns, whose topics stay apart from others.
+    """
+    if len(found := [each for each in spans if each.since_ms < each.until_ms]) <= 1:
+        return tuple(found)
     for gap_ms in _GAPS_MS:
         if len(found := _joined(found, gap_ms)) <= SPANS_MAX:
             return tuple(found)
     # Readers ask mostly about recent periods, so the oldest spans give up their topics first.
     found.sort(key=attrgetter("until_ms"))
     half = SPANS_MAX // 2
-    old = _joined((each._replace(topics=ANY) for each in found[:-half]), _GAPS_MS[-1])
-    return tuple(sorted([*(old if len(old) <= half else _joined(old, math.inf)), *found[-half:]]))
+    old = found[:-half]
+    for kept, gap in (divisions, _GAPS_MS[-1]), (divisions, math.inf), ((), math.inf):
+        if len(old) > half:
+            old = _joined((x._replace(topics=y) for x in old for y in _wider(x.topics, kept)), gap)
+    return tuple(sorted([*old, *found[-half:]]))
+
+
+def _wider(topics: TopicCover, divisions: Sequence[str]) -> Sequence[TopicCover]:
+    if not divisions:
+        return [ANY]
+    if not topics.id:
+        return [topics]
+    matching = [each for each in map(parsed, divisions) if each.matches(topics.name)]
+    if not matching or topics.name.endswith(DEAD_LETTERS):
+        return [each for each in _PRIVATE if each.overlaps(topics)]
+    common = EVERY_NAME
+    for each in matching:
+        common = common.common(each) or common
+    return [TopicCover.matching(common) if is_name(common.text) else ANY]
 
 
 def _joined(spans: Iterable[LostSpan], gap_ms: float) -> list[LostSpan]:

@@ -100,6 +100,8 @@ class SourceRow:
 
     def advanced(self, new: SourceRow) -> SourceRow:
         """Return the later time of each topic."""
+        if not (self.held or new.held) and new.time_ms >= self.time_ms:
+            return new
         held = ((x, max(self.at(x), new.at(x))) for x in {*self.held, *new.held})
         return SourceRow(max(self.time_ms, new.time_ms), unknown=new.unknown).holding(held)
 
@@ -177,7 +179,11 @@ class Mark(NamedTuple):
     behind: bool = False
     """Whether a backlog or a comparison is under way."""
     shares: tuple[str, ...] | None = None
-    """The patterns that the sender exchanges with this partner, or in a cluster with any."""
+    """The patterns that the sender's firm exchanges with this partner; in a cluster, its own."""
+    passes: tuple[str, ...] | None = None
+    """Those of ``shares`` that a member's row holds for; None for all."""
+    members: tuple[str, ...] = ()
+    """The names in the sender's roster."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,6 +206,10 @@ class ResolvedTable:
     """Since when the relay has carried each topic and pattern; 0 for all the time."""
     shared: Mapping[MarkSource, tuple[Sharing, ...]]
     """For each member, the oldest first; it outlasts a removal while the member has losses."""
+    peer_shares: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """What each peer of the cluster shares."""
+    peer_floors: Mapping[MarkSource, Mapping[MarkSource, int]] = field(default_factory=dict)
+    """The last `MarkPosition.floors` from a relay of each source."""
 
     def reset(self, marked_ms: int) -> list[LostSpan]:
         """Return what is lost if a peer has a mark that this store has not made.
@@ -211,5 +221,10 @@ class ResolvedTable:
             return []
         before = max((last for _, last in self.runs if last < marked_ms), default=0)
         after = min((first for first, _ in self.runs if first > marked_ms), default=self.taken_ms)
-        since_ms = max(0, before - LIVE_TOLERANCE_MS)
-        return [LostSpan(ANY, LossReason.RESET, since_ms, after + LIVE_TOLERANCE_MS + 1)]
+        return [reset_between(before, after)]
+
+
+def reset_between(before_ms: int, after_ms: int) -> LostSpan:
+    """Return the loss of what a relay may have acknowledged between two readings of its clock."""
+    since_ms = max(0, before_ms - LIVE_TOLERANCE_MS)
+    return LostSpan(ANY, LossReason.RESET, since_ms, after_ms + LIVE_TOLERANCE_MS + 1)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import product, starmap
 from typing import Final, NamedTuple
 
+from luxrelay._model.events import EarlierLoss
 from luxrelay._model.requests import positions_max
 from luxrelay.bus import NamespaceId
 from luxrelay.store import RelayStore
@@ -36,6 +37,7 @@ class StartTimes(NamedTuple):
     """Messages that are dated up to this have expired before the subscription."""
     positions_max: int
     """Not a time: how many positions the relay takes in a request."""
+    losses: Sequence[EarlierLoss] = ()
 
 
 class Horizon:

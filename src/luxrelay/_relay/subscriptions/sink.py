@@ -46,7 +46,7 @@ class Sink:
     forgets = False
     """Its client takes a lane that begins again without a `Beyond`, even without `Progress`."""
     takes_missed = False
-    """Its protocol has an event for the losses of partners."""
+    """It gets the losses of partners without asking for them."""
 
     async def subscribed(
         self,

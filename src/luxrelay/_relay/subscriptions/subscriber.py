@@ -23,7 +23,7 @@ import trio
 
 from luxrelay._limits.cost import Price
 from luxrelay._limits.metering import PAYER
-from luxrelay._model.events import Live, Missed, Progress
+from luxrelay._model.events import Live, Missed, Progress, unheard
 from luxrelay._model.requests import BulkPositions, SubscribeRequest, positions_max
 from luxrelay._relay.feed import CommitFeed, CommitNotice, volume
 from luxrelay._relay.history.store_and_archive import StoreAndArchive
@@ -158,6 +158,9 @@ class SubscriptionDriver:
         self._followed = followed or request.namespaces
         self._told: Told = shared.losses.missed(self._followed, {})[1] if shared.losses else {}
         self._missed: dict[str, Missed] = {}
+        if shared.losses and request.missed_since_ms:
+            earlier = unheard(shared.losses.earlier(self._followed), request.missed_since_ms)
+            self._missed = {each.source: each for each in earlier}
         self._shared, self._request, self._sink = shared, request, sink
         self._claim, self._confined = claim, confined
         store, payer = shared.store, PAYER.get()
@@ -241,8 +244,8 @@ class SubscriptionDriver:
 
     def _with_losses(self, times: StartTimes) -> StartTimes:
         """Let a client that resumes find the partners' losses of its absence."""
-        lost_ms = self._shared.losses.latest_ms(self._followed) if self._shared.losses else 0
-        return times._replace(forgotten_ms=max(times.forgotten_ms, lost_ms))
+        losses = self._shared.losses
+        return times._replace(losses=losses.earlier(self._followed)) if losses else times
 
     def _apply_lacking(self) -> None:
         request = self._request
@@ -283,7 +286,7 @@ class SubscriptionDriver:
             await self._run()
 
     def _note_losses(self) -> None:
-        if self._shared.losses and self._sink.takes_missed:
+        if self._shared.losses and (self._sink.takes_missed or self._request.missed_since_ms):
             events, self._told = self._shared.losses.missed(self._followed, self._told)
             for each in events:
                 waiting = self._missed.get(each.source, each)

@@ -11,6 +11,7 @@ from luxrelay._model.events import (
     Beyond,
     Displaced,
     Dropped,
+    EarlierLoss,
     Live,
     Missed,
     Notice,
@@ -51,6 +52,7 @@ class Began:
     """The latest arrival of a message whose lane the relay no longer lists."""
     positions_max: int = 0
     """How many positions the relay takes."""
+    losses: Sequence[EarlierLoss] = ()
 
     @property
     def gone_ms(self) -> int:
@@ -184,7 +186,13 @@ class EventDecoder:
         """Return the start with its last frame: a part of it would let the rest be repeated."""
         if value["type"] == "subscribed":
             names = "since", "nowMs", "horizonMs", "expiredMs", "forgottenMs", "positionsMax"
-            self._began = Began({}, {}, *(int(value.get(each, 0)) for each in names))
+            since, now, horizon, expired, forgotten, most = (int(value.get(x, 0)) for x in names)
+            forgotten = int(value.get("ownForgottenMs", forgotten))
+            losses = tuple(
+                EarlierLoss(clean(str(x["source"]), 80), max(0, int(x["sinceMs"])), int(x["atMs"]))
+                for x in value.get("losses", ())
+            )
+            self._began = Began({}, {}, since, now, horizon, expired, forgotten, most, losses)
         if self._began is None:
             return None
         self._positions |= _by_lane(value["positions"])

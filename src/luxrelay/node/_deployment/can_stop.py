@@ -18,6 +18,9 @@ from typing import Final
 
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.resolved.outlook import STALE_MS
+from luxrelay._relay.resolved.service import saved_table
+from luxrelay._relay.resolved.values import ResolvedTable
 from luxrelay._relay.subscriptions.reading import all_heads
 from luxrelay._relay.topics.policy_store import read_histories
 from luxrelay.bus import NamespaceId
@@ -91,9 +94,9 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
     """
     if not config.sync_peers:
         return StopVerdict(["sync.peers is empty, so no other relay can be asked"], (), ())
-    notes, held = [], {}
+    notes, held = list[str](), dict[NamespaceId, _Holdings]()
     try:
-        held = _holdings(config)
+        held, notes = _holdings(config)
     except StoreError as error:
         if error.code != "store.corrupt":
             raise
@@ -139,11 +142,12 @@ def _broken_links(ready: Sequence[PeerReadiness], replicas: int) -> Iterator[str
             yield f"{address} has no connection to {', '.join(sorted(links.keys() - reached))}"
 
 
-def _holdings(config: NodeConfig) -> dict[NamespaceId, _Holdings]:
+def _holdings(config: NodeConfig) -> tuple[dict[NamespaceId, _Holdings], list[str]]:
+    """Return what the store holds, and the warnings that follow from its resolved time."""
     path, now_ms = config.data_dir / STORE_FOLDER, wall_ms()
     held: dict[NamespaceId, _Holdings] = {}
     if config.data_dir.is_dir() and not (path / MARKER).exists():
-        return held  # without the data folder, the command runs on the wrong machine
+        return held, []  # without the data folder, the command runs on the wrong machine
     histories = read_histories(config.data_dir, now_ms)
     with RelayStore.open_read_only(path, store_config_of(config), now_ms=now_ms) as store:
         for head in _unexpired(store, now_ms):
@@ -155,7 +159,20 @@ def _holdings(config: NodeConfig) -> dict[NamespaceId, _Holdings]:
         for each in store.large_blobs(config.inline_blob_max, PAYLOADS_MAX, _ROWS_MAX, now_ms):
             for parent in {store.head(x).parent for x in store.blob_namespaces(each)} & held.keys():
                 held[parent].payloads.append(each)
-    return held
+        table = saved_table(store)
+    return held, list(_members_behind(table)) if table else []
+
+
+def _members_behind(table: ResolvedTable) -> Iterator[str]:
+    """Yield warnings only: a partner must not be able to keep a relay from being stopped."""
+    for member, row in sorted(table.rows.items()):
+        if member.is_member and not row.unknown:
+            times = {f"this relay may lack messages of {member.name}": row.floor_ms}
+            if ours := table.peer_floors.get(member):
+                times[f"{member.name} may lack this firm's messages"] = min(ours.values())
+            for text, time_ms in times.items():
+                if (age_s := (table.taken_ms - time_ms) // 1000) > STALE_MS / 1000:
+                    yield f"{text} of the last {age_s:,} s; see `luxrelay consortium status`"
 
 
 def _invalid(

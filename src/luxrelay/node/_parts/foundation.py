@@ -19,6 +19,7 @@ from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.limits.meters import Meters
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved.notices import LossNotices
 from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -80,6 +81,7 @@ class BaseParts:
     known: KnownPeers
     links: LinkTable
     resolved: ResolvedTime
+    losses: LossNotices
     repair: RepairState
 
     @property
@@ -159,6 +161,7 @@ def base_of(
         known=known,
         links=LinkTable(membership.cluster, host.peer_id),
         resolved=resolved,
+        losses=LossNotices(resolved, store.config),
         repair=RepairState(rng, config.sync_limits.declined_ms / 1000),
     )
 

@@ -39,8 +39,8 @@ def resolved_of(
     def is_open() -> bool:
         # A sync peer without a link may be anybody, and states no time.
         follows = bool(config.sync_peers) and not config.gossip_peers
-        strangers = not membership.cluster.issuperset(host.connected())
-        return bool(config.peering.bootstrap) or follows or strangers
+        has_unlisted_peers = not membership.cluster.issuperset(host.connected())
+        return bool(config.peering.bootstrap) or follows or has_unlisted_peers
 
     return ResolvedTime(
         store,

@@ -70,6 +70,7 @@ def subscriptions_of(base: BaseParts, ingest: Ingest, feed: CommitFeed) -> GrpcS
         clock_ms=base.clock.now_ms,
         in_order=ingest.validator.in_order,
         hosts=base.hosted.asked,
+        losses=base.losses if base.membership.closed else None,
     )
     topics = TopicSubscriptions(subscriptions)
 

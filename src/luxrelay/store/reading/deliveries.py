@@ -11,7 +11,7 @@ from luxrelay.bus._patterns import TopicPattern
 from luxrelay.store import layout
 from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store._routes import AcceptedBy, accepted_by
+from luxrelay.store._routes import OWN, AcceptedBy, LaneRoutes, accepted_by
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.rocks import Database
@@ -51,6 +51,14 @@ class DeliveryRecords:
     def accepted_by(self, lane: NamespaceId) -> AcceptedBy:
         """Return who has accepted the messages that peers have brought of a lane; reads no disk."""
         return accepted_by(self._ledger().quotas.routes_of(lane), by_peer=True)
+
+    def routes_of(self, lane: NamespaceId) -> LaneRoutes:
+        """Return all routes of a lane; reads no disk."""
+        return self._ledger().quotas.routes_of(lane)
+
+    def is_own(self, lane: NamespaceId) -> bool:
+        """Return whether this firm has published in a stored lane, whoever else has."""
+        return OWN in self.routes_of(lane) and self._ledger().quotas.has_messages(lane)
 
     def firms_of(self, lane: NamespaceId) -> frozenset[str] | None:
         """Return the members on a lane's routes, and "" for this firm; None if they are unknown."""

@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Final
 
+from luxrelay._model.events import Missed
+from luxrelay._parsing.text import clean
 from luxrelay._proto import relay_node_pb2 as pb
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
@@ -28,7 +30,7 @@ from luxrelay.sync.rpc.frames import from_message, to_message
 
 FRAME_BYTES: Final = 1024 * 1024
 """Bytes of messages in one frame; one message always fits."""
-KNOWS: Final = 11
+KNOWS: Final = 12
 """Highest field of SubscribeRequest that is read here."""
 _BLOBS: Final = {
     "held": pb.SubscribeRequest.HELD,
@@ -55,6 +57,7 @@ def from_wanted(wanted: SubscribeWanted) -> pb.SubscribeRequest:
         max_rate=wanted.max_rate,
         blobs=_BLOBS[wanted.blobs],
         displaced=wanted.displaced,
+        missed_since_ms=wanted.missed_since_ms,
     )
 
 
@@ -79,6 +82,7 @@ def to_wanted(frame: pb.SubscribeRequest) -> SubscribeWanted:
         max_rate=frame.max_rate,
         blobs=_BLOBS_OF.get(frame.blobs, ""),
         displaced=frame.displaced,
+        missed_since_ms=frame.missed_since_ms,
     )
 
 
@@ -115,7 +119,7 @@ def to_events(frame: pb.SubscribeReply) -> list[FollowEvent]:
     return [each for each in found if each is not None]
 
 
-def _from_event(event: FollowEvent) -> pb.SubscribeEvent:
+def _from_event(event: FollowEvent) -> pb.SubscribeEvent:  # noqa: C901  a case for each event
     frame = pb.SubscribeEvent()
     match event:
         case Followed(message, parent, late, regressed, completes):
@@ -154,6 +158,8 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:
             frame.waiting.CopyFrom(pb.FollowedWaiting(**asdict(event)))
         case FollowedDisplaced():
             frame.displaced.CopyFrom(pb.FollowedDisplaced(**asdict(event)))
+        case Missed():
+            frame.missed.CopyFrom(pb.FollowedMissed(**asdict(event)))
     return frame
 
 
@@ -193,6 +199,8 @@ def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:
             lost = frame.displaced
             content, digest, winner = map(_hash, (lost.content_id, lost.digest, lost.superseded_by))
             event = FollowedDisplaced(_id(lost.namespace_id), lost.seq, content, digest, winner)
+        case "missed":
+            event = Missed(frame.missed.since_ms, clean(frame.missed.source, 80))
     return event
 
 

@@ -46,7 +46,7 @@ class History:
             self.relays.append(Relay(self, name, "shipper", listed=rng.random() < 0.6))
         self.links = [Link(*x) for x in permutations(self.relays, 2) if Relay.is_linked(*x)]
         self.acknowledged, self.answers, self.backups, self.was_reset = [], [], {}, False
-        self.story = []
+        self.story, self.was_copied = [], False
 
     def run(self):
         for relay in self.relays:
@@ -159,6 +159,8 @@ class History:
             self.restart(relay)
 
     def restore(self, relay):
+        if not self.was_reset:  # from a copy of the files, or from a snapshot of the disk
+            self.was_copied = self.backups[relay].is_copy = self.now_ms % 2 == 0
         self.wipe(relay, self.backups[relay])
 
     def remove(self, relay):
@@ -205,6 +207,7 @@ class History:
             assert (found.state, holder in silent) == ("lost", True), f"progress: {found}"
 
     def check_answers(self):
+        is_unnoticed = self.was_reset and not self.was_copied
         for number, (relay, disk, topic, found) in enumerate(self.answers):
             assert found.resolved_ms is not None, f"isolation: {relay.name} says {found}"
             assert self.is_lossy or not found.losses, f"precision: {relay.name} says {found}"
@@ -215,7 +218,7 @@ class History:
                     and disk.had.get(each, number + 1) > number
                     and (topic != PRIVATE or each.firm == relay.firm)
                     # A lone relay hears of its loss from partners, who cannot touch private topics.
-                    and not (topic == PRIVATE and relay.name == "c" and self.was_reset)
+                    and not (topic == PRIVATE and relay.name == "c" and is_unnoticed)
                 ):
                     lost = any(x.since_ms <= each.timestamp < x.until_ms for x in found.losses)
                     assert lost, f"safety: {relay.name} lacks {each}, and says {found}"

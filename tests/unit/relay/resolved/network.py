@@ -42,6 +42,7 @@ class Disk:
     had: dict = field(default_factory=dict)
     """For the oracle: how many answers had been given when each message was first whole."""
     table: object = None
+    is_copy: bool = False
 
     def copy(self):
         return replace(self, copies={**self.copies}, deleted=[*self.deleted], had={**self.had})
@@ -67,6 +68,8 @@ class Relay:
         self.book = ResolvedBook(MarkSource(self.name), self.disk.table, self.now_ms)
         self.follow()
         self.has_lost = False
+        if self.disk.is_copy:
+            self.book.restored(self.now_ms)
         self.book.carry([ANY], self.now_ms)
         self.book.publish(self.book.seal(self.book.draft(self.now_ms), {}))
         self.up, self.tables, self.draft, self.validated = True, deque(maxlen=16), None, []
@@ -146,6 +149,7 @@ class Relay:
             for source in self.suspects(message):
                 holds.setdefault(source, []).append((BY_ID[message.parent], message.timestamp))
         self.disk.table, self.draft = self.book.seal(self.draft, holds), None
+        self.disk.is_copy = False
         self.book.publish(self.disk.table)
         self.tables.append(self.disk.table)
         return True

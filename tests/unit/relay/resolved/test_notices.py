@@ -5,9 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from luxrelay import Missed
+from luxrelay._model.events import unheard
 from luxrelay._relay.groups.coordination import frames
 from luxrelay._relay.groups.records import Output
-from luxrelay._relay.resolved.notices import PAUSE_MS, LossNotices
+from luxrelay._relay.resolved.notices import EARLIER_MAX, PAUSE_MS, LossNotices
 from luxrelay._relay.resolved.outlook import JOINING_MS, STALE_MS, PartnerOutlook
 from luxrelay._relay.resolved.values import (
     ANY,
@@ -29,6 +30,7 @@ class Relay:
     def __init__(self):
         self.now_ms, self.losses, self.woken = 1_000_000, {}, []
         self.since_ms, self.rows, self.config = 1, {}, RelayStoreConfig()
+        self.peer_floors = {}
         resolved = SimpleNamespace(
             book=SimpleNamespace(table=self),
             links_through=lambda _: [],
@@ -63,7 +65,7 @@ def test_a_liar_wakes_readers_seldom_and_delays_no_other_member():
     relay.now_ms += PAUSE_MS
     relay.notices.look()
     assert relay.notices.missed([ORDERS.id], told)[0] == [Missed(5, "liar")]
-    assert relay.notices.latest_ms([ORDERS.id]) > relay.now_ms  # for a reader that has just left
+    assert unheard(relay.notices.earlier([ORDERS.id]), relay.now_ms) == [Missed(5, "liar")]
 
 
 @pytest.mark.parametrize(("prefix", "hears"), [("/freight/or", True), ("/freight/sc", False)])
@@ -71,7 +73,7 @@ def test_a_reader_hears_only_of_topics_that_its_token_allows(prefix, hears):
     relay = Relay()
     relay.lose("shipper")
     selection = TopicSelection(frozenset({TopicPattern.parse("/freight/*")}), prefixes=(prefix,))
-    assert bool(relay.notices.latest_ms(selection)) == hears
+    assert bool(relay.notices.earlier(selection)) == hears
 
 
 def test_a_private_topic_a_later_group_and_what_is_no_members_loss_get_no_notice():
@@ -80,7 +82,7 @@ def test_a_private_topic_a_later_group_and_what_is_no_members_loss_get_no_notice
     relay.lose("relay", ANY, LossReason.RESET, is_member=False)
     assert not relay.woken
     relay.lose("liar", ANY)
-    assert not relay.notices.latest_ms([PRIVATE.id])
+    assert not relay.notices.earlier([PRIVATE.id])
     assert not relay.notices.missed([ORDERS.id], {}, since_ms=relay.now_ms + 1)[0]
 
 
@@ -123,3 +125,30 @@ def test_a_partners_lane_is_known_after_its_topic_has_stopped_crossing():
     relay.rows[SHIPPER] = SourceRow(relay.now_ms)
     asked = (ORDERS.id, b"theirs"), (PRIVATE.id, b"own"), (PRIVATE.id, b"theirs")
     assert [relay.outlook.is_unshared(*each) for each in asked] == [False, False, True]
+
+
+def test_a_loss_is_news_after_a_failover_until_every_peer_has_had_time_to_report_it():
+    relay, peer, heard = Relay(), MarkSource("peer"), []
+    relay.rows = dict.fromkeys([SHIPPER, peer], SourceRow(passed_ms := relay.now_ms + 9))
+    relay.peer_floors[peer] = {SHIPPER: 5}
+    relay.lose("shipper")
+    for floor_ms, pauses in (5, 100), (passed_ms, 1), (passed_ms, 2):
+        relay.peer_floors[peer], relay.now_ms = (
+            {SHIPPER: floor_ms},
+            relay.now_ms + pauses * PAUSE_MS,
+        )
+        relay.notices.look()
+        heard.append(unheard(relay.notices.earlier([ORDERS.id]), relay.now_ms))
+    assert heard == [[Missed(5, "shipper")], [Missed(5, "shipper")], []]
+
+
+def test_an_absent_reader_hears_where_the_losses_of_its_absence_begin():
+    relay, left = Relay(), {}
+    for since_ms in range(2 * EARLIER_MAX):
+        left[since_ms] = relay.now_ms = relay.now_ms + PAUSE_MS
+        span = LostSpan(ORDERS, LossReason.DELETED, since_ms, since_ms + 1, relay.now_ms)
+        relay.losses[SHIPPER] = *relay.losses.get(SHIPPER, ()), span
+        relay.notices.look()
+    assert len(earlier := relay.notices.earlier([ORDERS.id])) == EARLIER_MAX
+    for since_ms, left_ms in left.items():
+        assert unheard(earlier, left_ms) == [Missed(since_ms * (since_ms > EARLIER_MAX), "shipper")]

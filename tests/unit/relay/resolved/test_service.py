@@ -9,11 +9,22 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.membership import Firm, PeerMembership
 from luxrelay._relay.resolved.payloads import LackingPayloads
 from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, Mark, MarkCursor, SourceRow, TopicCover
+from luxrelay._relay.resolved.spans import SPANS_MAX
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    Mark,
+    MarkCursor,
+    MarkSource,
+    SourceRow,
+    TopicCover,
+)
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.gossip import peer_id_of
+from luxrelay.node._deployment.can_stop import _members_behind
 from luxrelay.store._routes import Provenance
 
 FIRMS = [
@@ -21,12 +32,13 @@ FIRMS = [
     for number, name in enumerate(("shipper", "north", "south"))
 ]
 SHARE, ORDERS, OF_NORTH = ["/freight/**"], "/freight/orders", "/freight/north/orders"
+SCANS, PEER = "/freight/scans", peer_id_of(b"p" * 32)
 
 
 class Shipper:
-    def __init__(self, store, cluster=()):
+    def __init__(self, store, cluster=(), share=SHARE):
         (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
-        self.store, self.membership = store, PeerMembership(own, cluster, SHARE)
+        self.store, self.membership = store, PeerMembership(own, cluster, share)
         self.take_roster(FIRMS)
         self.resolved = ResolvedTime(
             store,
@@ -91,16 +103,53 @@ def test_a_forgotten_topic_has_expired_although_the_time_to_live_is_longer_now(s
     assert not shipper.ask(ORDERS).expired
 
 
+def say(relay, peer, time_ms=NOW + 9, **fields):
+    rows = dict.fromkeys(relay.resolved.book.table.rows, SourceRow(time_ms))
+    relay.resolved.take(peer, Mark(MarkCursor(), rows, {}, **fields))
+
+
 @pytest.mark.parametrize(
-    ("shares", "speaks", "state"),
-    [("/freight/**", True, "complete"), ("/**", False, "complete"), (ORDERS, True, "open")],
+    ("shares", "state"), [("/freight/**", "complete"), ("/**", "complete"), (ORDERS, "open")]
 )
-def test_only_a_relay_with_the_wider_share_speaks_for_another(shipper, shares, speaks, state):
-    relay = Shipper(shipper.store, [peer := peer_id_of(b"p" * 32)])
-    assert not relay.resolved.speaks_for_cluster()
-    rows = dict.fromkeys(relay.resolved.book.table.rows, SourceRow(NOW + 9))
-    relay.resolved.take(peer, Mark(MarkCursor(), rows, {}, shares=(shares,)))
-    assert (relay.resolved.speaks_for_cluster(), relay.ask("/freight/x").state) == (speaks, state)
+def test_only_a_relay_with_the_wider_share_speaks_for_another(shipper, shares, state):
+    say(relay := Shipper(shipper.store, [PEER]), PEER, shares=(shares,))
+    assert relay.ask("/freight/x").state == state
+
+
+def test_a_relay_says_which_part_of_its_firms_share_it_passes_on_and_knows_no_other(shipper):
+    relay, mark = Shipper(shipper.store, [PEER], share=[ORDERS]), Mark(MarkCursor(), {}, {})
+    relay.take_roster([replace(FIRMS[0], peers=FIRMS[0].peers | {PEER}), *FIRMS[1:]])
+    assert not relay.resolved.firm.is_known
+    say(relay, PEER, shares=(SCANS, OF_NORTH, "/of/a/later/roster"))
+    said = relay.resolved.firm.for_partner("south", mark)
+    assert (said.shares, said.passes) == ((ORDERS, SCANS), (ORDERS,))
+    states = [relay.ask(each).state for each in (ORDERS, SCANS, "**", "/own")]
+    assert states == ["open", "unknown", "unknown", "complete"]
+
+
+@pytest.mark.parametrize("listed", [True, False])
+def test_the_time_advances_when_each_shared_pattern_has_come_from_some_relay(shipper, listed):
+    peers, states = {ORDERS: PEER, SCANS: peer_id_of(b"q" * 32)}, []
+    relay = Shipper(shipper.store, () if listed else peers.values())
+    firms = FIRMS[:2]
+    firms[listed] = replace(firms[listed], peers=frozenset(peers.values()))
+    relay.take_roster([*firms, FIRMS[2]])
+    for topic, time_ms in (SCANS, NOW), (ORDERS, NOW + 9), (SCANS, NOW + 9):
+        fields = {"shares": (*peers,), "passes": (topic,)} if listed else {"shares": (topic,)}
+        say(relay, peers[topic], time_ms, **fields)
+        states.append("north" in {each.source for each in relay.ask(SCANS).holders})
+    assert states == [True, True, False]
+
+
+def test_no_period_closes_without_a_member_that_others_had_while_this_relay_was_apart(shipper):
+    late, partners = Firm("late", (), frozenset({PEER})), FIRMS[1].peers | FIRMS[2].peers
+    for holders in {"north", "south"}, {"late"}:
+        for peer in partners:
+            say(shipper, peer, members=("shipper", "north", "south", "late"))
+        assert {each.source for each in shipper.ask(ORDERS).holders} == holders
+        shipper.take_roster([*FIRMS, late])
+    say(shipper, PEER)
+    assert shipper.ask(ORDERS).complete
 
 
 def test_a_member_learns_only_of_the_patterns_that_it_shares(shipper):
@@ -122,3 +171,36 @@ def test_a_missing_payload_counts_against_the_firms_of_its_lane_and_is_given_up(
     for is_linked, expected in (False, (period, {})), (True, ({}, period)):
         clock[0] += 100
         assert payloads.survey(shipper.now_ms, is_linked=is_linked) == expected
+
+
+@pytest.mark.parametrize(
+    ("prefix", "told"),
+    [
+        ("/own/", []),
+        ("own-", []),
+        ("/freight/north/", ["north"]),
+        ("/freight/", ["north", "south"]),
+    ],
+)
+def test_merged_losses_concern_only_the_members_of_their_topics(shipper, prefix, told):
+    relay = Shipper(shipper.store, [PEER])
+    (source, _), book = relay.resolved.links[PEER], relay.resolved.book
+    topics = [TopicCover.named(f"{prefix}{each}") for each in range(2 * SPANS_MAX)]
+    book.lose(source, [LostSpan(x, LossReason.DELETED, NOW, NOW + 1) for x in topics], NOW)
+    assert all(relay.ask(each.name).losses for each in topics[::16])
+    (wide,) = (each.topics for each in book.table.losses[source] if not each.topics.id)
+    assert [
+        x for x in ("north", "south") if wide == ANY or relay.resolved.may_tell(x, wide)
+    ] == told
+
+
+def test_can_stop_warns_of_what_either_side_lacks(shipper):
+    book, (north,) = shipper.resolved.book, FIRMS[1].peers
+    shipper.now_ms = NOW + 100_000
+    say(shipper, north, shipper.now_ms)
+    book.peer_floors[MarkSource("north", is_member=True)] = {book.table.own: NOW}
+    shipper.ask(ORDERS)
+    assert [each.partition(";")[0] for each in _members_behind(book.table)] == [
+        "north may lack this firm's messages of the last 100 s",
+        "this relay may lack messages of south of the last 100 s",
+    ]

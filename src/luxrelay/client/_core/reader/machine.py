@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from luxrelay._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting
+from luxrelay._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, unheard
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
@@ -130,6 +130,8 @@ class Reader:
         # A later time would have the next relay pass over new lanes.
         since_ms = min(began.since_ms, max(1, table.clock_ms - CLOCK_ERROR_MS))
         table.has_begun, self.since_ms = True, self.since_ms or since_ms
+        for missed in unheard(began.losses, table.complete_ms):
+            self._emit(missed)
         if 0 < table.complete_ms < began.forgotten_ms:
             self._emit(Missed(table.complete_ms))
             self._emit(Progress(began.forgotten_ms, 0))  # so that it is reported once

@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Generic
 
-from luxrelay._model.events import Dropped, Live, Missed, Progress
+from luxrelay._model.events import Dropped, Live, Missed, Progress, unheard
 from luxrelay._model.fitness import Service
 from luxrelay._model.requests import PATTERN_LANES_MAX
 from luxrelay.bus.seq_ranges import NAMED_MAX, inside
@@ -81,6 +81,10 @@ def _apply(event: StreamEvent, place: Place, wanted: Subscribe) -> Event | Progr
     if isinstance(event, Receipts | GroupEvent | HeadsReported | TopicNamed):
         return None
     return event if place.take(event) else None
+
+
+def _unheard(event: StreamEvent, place: Place) -> Sequence[Missed]:
+    return unheard(event.losses, place.complete_ms) if isinstance(event, Began) else ()
 
 
 def _may_have_filled(event: Event | Progress, *, had_gaps: bool) -> bool:
@@ -254,7 +258,7 @@ async def follow(
                     while True:
                         for received in await stream.receive():
                             again.received(relay, received, wanted)
-                            for event in holes.split(received):
+                            for event in (*_unheard(received, place), *holes.split(received)):
                                 if (seen := _apply(event, place, wanted)) is None:
                                     continue
                                 yield seen
