@@ -208,7 +208,10 @@ class LogShipper:
         for message in backlog.failed:
             if message.outcome == "refused" and not _is_unacceptable(message):
                 assert message.receipt is not None
-                raise PublishError(f"the relay refuses them: {message.receipt.reason}")
+                is_absent = message.receipt.code == Code.INVALID_NAMESPACE
+                remedy = "add a [[namespace]] for the topic" if is_absent else "fix the cause"
+                hint = f"{remedy}, and they are sent again automatically"
+                raise PublishError(f"the relay refuses them: {message.receipt.reason}", hint=hint)
         messages, backlog.failed, backlog.parked = backlog.failed + backlog.parked, [], []
         for message in messages:
             rows = rows_of(message.payload) or []
