@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from luxrelay._model.events import Missed, unheard
+from luxrelay._model.events import Missed
 from luxrelay._model.groups import JoinRequest, MemberReport, knows_envelopes
 from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
@@ -529,11 +529,7 @@ class GroupRunner:
     def _tell_partners_losses(self) -> None:
         """Report them once, when the group has a worker; each relay of a cluster knows them."""
         notices = self._parts.losses
-        if notices is None:
-            return
-        # Another relay's workers have heard only of the losses that it has had time to pass on.
-        elsewhere, now_ms = self.overview.members_elsewhere(), self._parts.clock_ms()
-        if self._members or (elsewhere and not unheard(notices.earlier([self._topic]), now_ms)):
+        if notices and (self._members or self.overview.members_elsewhere()):
             events, told = notices.missed([self._topic], self._losses_told, self.record.created_ms)
             if events:
                 self._losses_told = told
