@@ -196,7 +196,7 @@ def merge(arguments: argparse.Namespace) -> int:
 def fetch(arguments: argparse.Namespace) -> int:
     """Run `consortium fetch`."""
     roster = in_force = RosterFiles(*member_config(arguments.config)).at_start
-    path, notes = arguments.roster or Path(roster.taken.name + SUFFIX), []
+    path, notes = arguments.roster or Path(roster.newest.name + SUFFIX), []
     if not path.name:
         raise UsageError("this is a folder", where="--roster", hint="name a file")
     with _changing(path):
@@ -205,7 +205,7 @@ def fetch(arguments: argparse.Namespace) -> int:
         write_branches(path, roster, 0o644)
     if roster is not in_force:
         notes.append(
-            f"The file has changes that the relay's version {in_force.taken.version} lacks."
+            f"The file has changes that the relay's version {in_force.newest.version} lacks."
         )
     if roster.others:
         notes.append(
@@ -217,8 +217,8 @@ def fetch(arguments: argparse.Namespace) -> int:
 
 
 def _joined(roster: RosterBranches, path: Path) -> RosterBranches:
-    hint = f"give a copy of the roster of {roster.taken.name}"
-    if not (other := read_roster(path, hint)).is_version_of(roster.taken):
+    hint = f"give a copy of the roster of {roster.newest.name}"
+    if not (other := read_roster(path, hint)).is_version_of(roster.newest):
         raise UsageError("it is of another consortium or steward", where=str(path), hint=hint)
     return roster.joined(with_conflicts(other, path).versions)
 
@@ -249,11 +249,8 @@ def _next_version(
         if new is not own:
             write_branches(path, new, 0o644)
     if old.others:
-        notes.append(
-            f"It follows version {old.taken.version}. Of the other copies it has only what they "
-            "remove or limit: repeat any other change."
-        )
-        notes += [f"The conflict has left out {each}." for each in old.left_out]
+        notes.append("It combines several copies. Check where they differ, and correct any of it:")
+        notes += [f"  {each}" for each in old.differences]
     outcome = (
         "Copy it over the consortium.roster of any linked relay, which passes it on; "
         "`luxrelay consortium status` shows whether it is taken."
@@ -295,15 +292,15 @@ def limit_text(pattern: str, to: Iterable[str]) -> str:
 
 
 def _report(path: Path, roster: RosterBranches, notes: list[str], *, as_json: bool) -> None:
-    taken, limits = roster.taken, {k: sorted(v) for k, v in sorted(roster.limits.items())}
+    newest, limits = roster.newest, {k: sorted(v) for k, v in sorted(roster.limits.items())}
     if as_json:
-        named = {"file": str(path), "name": taken.name, "version": taken.version}
+        named = {"file": str(path), "name": newest.name, "version": newest.version}
         listed = {"share": roster.share, "members": roster.members, "limits": limits}
-        print_json({**named, "steward": taken.steward_address, **listed, "notes": notes})
+        print_json({**named, "steward": newest.steward_address, **listed, "notes": notes})
         return
     lines = [
-        f"{path}: version {taken.version} of {taken.name}",
-        f"  steward  {taken.steward_address}",
+        f"{path}: version {newest.version} of {newest.name}",
+        f"  steward  {newest.steward_address}",
         f"  share    {shlex.join(roster.share)}",
         f"  members  {', '.join(roster.members) or 'none'}",
         *(f"  limit    {limit_text(*each)}" for each in limits.items()),

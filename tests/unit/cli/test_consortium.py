@@ -183,18 +183,27 @@ def test_what_is_shared_is_carried_and_keeps_the_settings_of_its_table(tmp_path)
     assert {x.content_topic: x.ttl_ms for x in config.namespaces} == {"/c": 86_400_000, "/d": 0}
 
 
-def test_a_merge_names_what_a_conflict_has_left_out(run):
+def test_a_merge_has_the_changes_of_both_copies_and_names_them(run):
     assert "stored past" in run(f"consortium add shipper {A}")
     run(f"consortium add north {B}")
     run("consortium limit /freight/n/** --to shipper north")
     shutil.copy("freight.roster", "freight.old")
     run("consortium share /freight/** /customs/**")
     assert "stored past" not in run(f"consortium add north {C} --replaces {B} --roster freight.old")
-    run("consortium share /news --roster freight.old")
-    assert "in common" in run("consortium merge freight.old", fails=True)
     run("consortium share /freight/n/** --roster freight.old")
 
     said = run("consortium merge freight.old")
-    assert f"left out the relay {C.rpartition('/')[2]} of north" in said
-    assert "left out north in the limit of /freight/n/**" in said
-    assert "left out the shared pattern /customs/**" in said
+    assert f"the relay {B.rpartition('/')[2]} of north is not taken" in said
+    assert f"the relay {C.rpartition('/')[2]} of north is taken" in said
+    assert current().members == {"north": (C,), "shipper": (A,)}
+    assert current().extension.limits == {"/freight/n/**": {"north", "shipper"}}
+    assert set(current().share) == {"/freight/n/**", "/customs/**"}
+
+
+def test_copies_that_leave_no_shared_topic_are_not_merged(run):
+    shutil.copy("freight.roster", "freight.old")
+    run("consortium share /freight/a")
+    run("consortium share /freight/b --roster freight.old")
+    assert "in common" in run("consortium merge freight.old", fails=True)
+    run("consortium share /freight/** --roster freight.old")
+    assert "share    '/freight/**'" in run("consortium merge freight.old")

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
 from luxrelay._cluster.consortium.branches import RosterBranches
-from luxrelay._cluster.consortium.extension import STAMPS_MAX, RosterExtension, RosterLimit
+from luxrelay._cluster.consortium.extension import STAMPS_MAX, RosterExtension
 from luxrelay._cluster.consortium.roster import (
     ADDRESSES_MAX,
     SHARED_MAX,
     Roster,
+    RosterGrant,
     check_patterns,
+    grants_of,
     overlapping,
     peer_of,
     uncovered,
@@ -53,7 +56,7 @@ class RosterDraft:
         while listed and len(listed) + len(extension.entries(version)) > SHARED_MAX:
             extension = replace(extension, share=(listed.pop(), *extension.share))
         listed += extension.entries(version)
-        return Roster.signed(key, self.before.taken.name, version, listed, self.members)
+        return Roster.signed(key, self.before.newest.name, version, listed, self.members)
 
     def _stamps(self, now_us: int) -> tuple[int, ...]:
         histories = [each.extension.stamps for each in self.before.versions]
@@ -66,26 +69,28 @@ class RosterDraft:
         return tuple(stamps[-STAMPS_MAX:])
 
     def _extension(self, stamps: tuple[int, ...]) -> RosterExtension:
-        before, stamp = self.before, stamps[-1]
-        earlier = [each.extension for each in before.versions]
-        removed, limits = dict[str, int](), dict[str, RosterLimit]()
-        for name, old in (x for each in earlier for x in each.removed.items()):
-            # A restriction that two branches have made gets a stamp that neither of them follows.
-            removed[name] = old if removed.get(name, old) == old else stamp
-        removed |= dict.fromkeys((*before.relays, *before.members), stamp)
-        present = {*self.members, *(peer_of(x) for each in self.members.values() for x in each)}
-        gone = sorted((x for x in removed if x not in present), key=removed.__getitem__)
-        for pattern, to in self.limits.items():
-            olds = {each.limits[pattern].stamp for each in earlier if pattern in each.limits}
-            is_same = len(olds) == 1 and before.limits.get(pattern) == to
-            # A later member of the same name does not inherit a removed one's place in a limit.
-            limits[pattern] = RosterLimit(to & set(self.members), olds.pop() if is_same else stamp)
-        narrowed = {each.narrowed for each in earlier}
-        narrows = len(narrowed) > 1 or uncovered(before.share, self.share)
+        before, grants = self.before, grants_of(self.share, self.members)
+        earlier = (x for each in before.versions for x in each.extension.removed)
+        present = {x for each in grants for x in (each.member, each.peer)}
+        known = dict.fromkeys((*earlier, *before.relays, *before.members))
         return RosterExtension(
             stamps=stamps,
-            share=tuple(overlapping(self.share, limits)),
-            limits=limits,
-            removed={name: removed[name] for name in gone[-REMOVALS_MAX:]},
-            narrowed=stamp if narrows else narrowed.pop(),
+            share=tuple(overlapping(self.share, self.limits)),
+            # A later member of the same name does not inherit a removed one's place in a limit.
+            limits={pattern: to & set(self.members) for pattern, to in self.limits.items()},
+            removed=tuple(x for x in known if x not in present)[-REMOVALS_MAX:],
+            added=tuple(min(self._earlier_stamps(x), default=stamps[-1]) for x in grants),
         )
+
+    def _earlier_stamps(self, grant: RosterGrant) -> Iterator[int]:
+        """Yield when the branches have added a grant, or a pattern that covers it."""
+
+        def addresses(members: Mapping[str, Sequence[str]]) -> set[str]:
+            return {x for x in members[grant.member] if peer_of(x) == grant.peer}
+
+        for each in self.before.versions:
+            if grant.pattern:
+                wider = (x for x in each.share if not uncovered([grant.pattern], [x]))
+                yield from (each.added[RosterGrant(pattern=x)] for x in wider)
+            elif grant in each.added and addresses(each.members) == addresses(self.members):
+                yield each.added[grant]

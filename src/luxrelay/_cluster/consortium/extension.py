@@ -12,10 +12,11 @@ Source: docs/reference/wire-formats.md.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import Final, NamedTuple
+from typing import Final
 from urllib.parse import parse_qs, urlencode
 
 from luxrelay.bus._patterns import NAME_BYTES_MAX
@@ -25,26 +26,20 @@ STAMPS_MAX: Final = 512
 _PART_CHARS: Final = NAME_BYTES_MAX - len(PREFIX)
 
 
-class RosterLimit(NamedTuple):
-    """The members that may have the topics of a pattern, and the version that has set them."""
-
-    to: frozenset[str]
-    stamp: int
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RosterExtension:
-    """Each restriction has its stamp, so a relay can tell whether another version has seen it."""
+    """With the history, a relay can tell what another version has dropped from what it never had."""
 
     stamps: tuple[int, ...]
     """Ascending, up to this version's own. The first also stands for all below it."""
     share: tuple[str, ...] = ()
     """The shared patterns that relays of 0.5.0 do not see."""
-    limits: Mapping[str, RosterLimit] = field(default_factory=dict)
-    removed: Mapping[str, int] = field(default_factory=dict)
-    """The latest removals, by a member's name or a peer id."""
-    narrowed: int = 0
-    """The last version that has stopped sharing a topic."""
+    limits: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    """The members that may have the topics of each limited pattern."""
+    removed: tuple[str, ...] = ()
+    """The latest removals, by a member's name or a peer id; the oldest first."""
+    added: tuple[int, ...] = ()
+    """The stamps of `Roster.added`, in its order; empty in a version that 0.5.0 has signed."""
 
     def follows(self, stamp: int) -> bool:
         """Return whether this version was signed with the changes of another, or is that one."""
@@ -54,10 +49,10 @@ class RosterExtension:
         """Return a query string in parts; it has no star, so each part is a valid name."""
         limits = sorted(self.limits.items())
         fields = {
-            "limit": [f"{x}:{','.join(sorted(to))}:{stamp:x}" for x, (to, stamp) in limits],
+            "limit": [f"{pattern}:{','.join(sorted(to))}" for pattern, to in limits],
             "share": list(self.share),
-            "removed": [f"{name}:{stamp:x}" for name, stamp in self.removed.items()],
-            "narrowed": [f"{self.narrowed:x}"],
+            "removed": list(self.removed),
+            "added": [",".join(f"{bisect_left(self.stamps, each):x}" for each in self.added)],
             "version": [str(version)],
             "stamps": [",".join(f"{b - a:x}" for a, b in pairwise((0, *self.stamps)))],
         }
@@ -66,25 +61,24 @@ class RosterExtension:
 
     @classmethod
     def of(cls, entries: Sequence[str], version: int) -> RosterExtension:
-        """Undo `entries`, among any others; raises `ValueError` or `KeyError`."""
+        """Undo `entries`, among any others; raises `ValueError` or `LookupError`."""
         text = "".join(x.removeprefix(PREFIX) for x in entries if x.startswith(PREFIX))
         if not text:
             return cls(stamps=(version,))
         fields = parse_qs(text, strict_parsing=True, errors="strict")
         steps = [int(each, 16) for each in fields["stamps"][0].split(",")]
         # The commands of 0.5.0 copy these entries into the versions that they sign.
-        steps += [1] * min(version - int(fields["version"][0]), STAMPS_MAX)
+        copies = version - int(fields["version"][0])
+        steps += [1] * min(copies, STAMPS_MAX)
         if min(steps) < 1:
             raise ValueError("the stamps do not ascend")
-        limits = (each.rsplit(":", 2) for each in fields.get("limit", ()))
-        removed = (each.split(":") for each in fields.get("removed", ()))
+        stamps = tuple(accumulate(steps))
+        limits = (each.rsplit(":", 1) for each in fields.get("limit", ()))
+        places = (x for each in fields.get("added", ()) for x in each.split(","))
         return cls(
-            stamps=tuple(accumulate(steps)),
+            stamps=stamps,
             share=tuple(fields.get("share", ())),
-            limits={
-                pattern: RosterLimit(frozenset(to.split(",")) - {""}, int(stamp, 16))
-                for pattern, to, stamp in limits
-            },
-            removed={name: int(stamp, 16) for name, stamp in removed},
-            narrowed=int(fields["narrowed"][0], 16),
+            limits={pattern: frozenset(to.split(",")) - {""} for pattern, to in limits},
+            removed=tuple(fields.get("removed", ())),
+            added=() if copies else tuple(stamps[int(each, 16)] for each in places),
         )

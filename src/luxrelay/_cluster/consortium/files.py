@@ -82,7 +82,7 @@ class RosterFiles:
             except ConfigError as error:
                 hint = error.hint if "format version" in error.what else _REPLACE
                 raise ConfigError(error.what, where=error.where, hint=hint) from error
-            if saved.is_version_of(self.at_start.taken):
+            if saved.is_version_of(self.at_start.newest):
                 self.saved = with_conflicts(saved, self._path)
                 self.at_start = self.saved.joined(self.at_start.versions)
 

@@ -22,7 +22,7 @@ def roster_problems(
     roster: RosterBranches, own: str, cluster: Collection[str], share: Sequence[str]
 ) -> Iterator[Problem]:
     """Report where a roster and a relay's configuration disagree; peer ids are text."""
-    named = f"version {roster.taken.version} of the roster"
+    named = f"version {roster.newest.version} of the roster"
     if own not in roster.relays:
         text = f"{named} does not list this relay, so it has no partners: removed, or not yet added"
         remedy = (
@@ -41,13 +41,9 @@ def roster_problems(
         remedy = "ask the steward for `luxrelay consortium share`, or narrow consortium.share"
         yield _warning("roster-share", text, remedy)
     if roster.others:
-        numbers = ", ".join(str(each.version) for each in roster.others)
-        text = (
-            f"the steward has signed on two different copies: {named} is in force, and version "
-            f"{numbers} from another copy is not taken, except for what it removes or limits"
-        )
-        if roster.left_out:
-            text += f"; this leaves out {', '.join(roster.left_out)}"
+        numbers = " and ".join(str(each.version) for each in roster.versions)
+        text = f"the steward has signed the versions {numbers} on different copies of the roster"
+        text = "; ".join([text, *roster.differences])
         yield _warning("roster-conflict", text, _MERGE)
 
 

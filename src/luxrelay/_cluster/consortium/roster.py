@@ -13,8 +13,9 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain, repeat
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from luxrelay._cluster.consortium.extension import PREFIX, RosterExtension
 from luxrelay._os.formats import check_version
@@ -37,6 +38,20 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _TAG: Final = b"lux.relay.roster.v1\x00"
 _FIELDS: Final = {"format", "consortium", "version", "share", "members", "signature"}
 _FRESH_COPY: Final = "get a new copy from the steward; only `luxrelay consortium` can change it"
+
+
+class RosterGrant(NamedTuple):
+    """A member, one relay of a member, or a shared pattern."""
+
+    member: str = ""
+    peer: str = ""
+    pattern: str = ""
+
+
+def grants_of(share: Iterable[str], members: Mapping[str, Sequence[str]]) -> list[RosterGrant]:
+    """Return all that a version admits, sorted."""
+    relays = (RosterGrant(name, peer_of(x)) for name, each in members.items() for x in each)
+    return sorted({*map(RosterGrant, members), *relays, *(RosterGrant(pattern=x) for x in share)})
 
 
 @dataclass(frozen=True)
@@ -147,6 +162,12 @@ class Roster:
         return {peer_of(x): name for name, addresses in self.members.items() for x in addresses}
 
     @cached_property
+    def added(self) -> Mapping[RosterGrant, int]:
+        """The stamp of the version that has added each grant; a later one if that is not known."""
+        stamps = chain(self.extension.added, repeat(self.extension.stamps[-1]))
+        return dict(zip(grants_of(self.share, self.members), stamps, strict=False))
+
+    @cached_property
     def rank(self) -> tuple[int, int, bytes]:
         """The order of versions whose history does not decide it; relays of 0.5.0 know no other.
 
@@ -224,7 +245,7 @@ def _check(content: dict[str, Any]) -> None:
     _check_syntax(share)
     try:
         extension = RosterExtension.of(share, version)
-    except (ValueError, KeyError):
+    except (ValueError, LookupError):
         raise ConfigError("the roster's limits or its history cannot be read") from None
     _check_syntax([*extension.share, *extension.limits])
     if not isinstance(members, dict) or not all(

@@ -105,7 +105,7 @@ class MemberTable:
         (roster, ids, _), rows = self._current(), []
         for text, member in roster.relays.items():
             if text == self._own:
-                rows.append(MemberRow(member, text, SELF, 0, 0.0, roster.taken.version))
+                rows.append(MemberRow(member, text, SELF, 0, 0.0, roster.newest.version))
             else:
                 link, stated = self._links.state(ids[text]), self.versions.peers.statements
                 version = stated[ids[text]].version if ids[text] in stated else None
@@ -118,9 +118,9 @@ class MemberTable:
         """Return the table for the status page."""
         roster, stated = self.versions.current, self.versions.peers.statements
         return {
-            "name": roster.taken.name,
-            "version": roster.taken.version,
-            "steward": roster.taken.steward_address,
+            "name": roster.newest.name,
+            "version": roster.newest.version,
+            "steward": roster.newest.steward_address,
             "share": list(roster.share),
             "limits": {pattern: sorted(to) for pattern, to in sorted(roster.limits.items())},
             "without_limits": sorted(peer_text(k) for k, v in stated.items() if v.listed),
@@ -131,7 +131,7 @@ class MemberTable:
         """Return the table for a scrape."""
         rows = {(x.member, x.peer_id): x for x in self.rows() if x.link != SELF}
         return ConsortiumMetrics(
-            version=self.versions.current.taken.version,
+            version=self.versions.current.newest.version,
             linked={key: int(x.link in _LINKED) for key, x in rows.items()},
             lag_messages={k: x.lag_messages for k, x in rows.items() if x.lag_messages is not None},
             lag_s={k: x.lag_s for k, x in rows.items() if x.lag_s is not None},

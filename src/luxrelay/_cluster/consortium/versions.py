@@ -56,7 +56,7 @@ def put_in_force(roster: RosterBranches, membership: PeerMembership) -> None:
         Firm(name, addresses, frozenset(peer_id_from_text(peer_of(x)) for x in addresses))
         for name, addresses in roster.members.items()
     ]
-    membership.update(members, roster.share, roster.taken.steward, roster.limits)
+    membership.update(members, roster.share, roster.newest.steward, roster.limits)
 
 
 class RosterVersions:
@@ -64,7 +64,7 @@ class RosterVersions:
 
     def __init__(self, host: RelayHost, membership: PeerMembership, files: RosterFiles) -> None:
         self._host, self._membership, self._files = host, membership, files
-        self.current = self._newest = files.at_start
+        self.current = self._seen = files.at_start
         """The roster in force."""
         self.file_fault: ConfigError | None = None
         """Why the configured file does not count now, or the newest version is not saved."""
@@ -85,13 +85,13 @@ class RosterVersions:
                 for peer in peers - senders.keys():
                     senders[peer] = trio.CancelScope()
                     nursery.start_soon(self._keep_sending, PeerId(peer), senders[peer])
-                while self._newest is self.current:
+                while self._seen is self.current:
                     await self._offered.wait(math.inf)
-                await self._apply(self._newest)
+                await self._apply(self._seen)
 
     def _offer(self, *versions: Roster) -> None:
-        if (joined := self._newest.joined(versions)) is not self._newest:
-            self._newest = joined
+        if (joined := self._seen.joined(versions)) is not self._seen:
+            self._seen = joined
             self._offered.tell()
 
     async def _apply(self, roster: RosterBranches) -> None:
@@ -109,7 +109,7 @@ class RosterVersions:
         put_in_force(roster, known)
         self.current, self.peers.leaving = roster, False
         self.peers.refresh()
-        version, members = roster.taken.version, ",".join(roster.members)
+        version, members = roster.newest.version, ",".join(roster.members)
         log(logging.INFO, "a new roster is in force", version=version, members=members)
 
     async def _save(self, roster: RosterBranches) -> None:
@@ -122,7 +122,7 @@ class RosterVersions:
             fault = None
             try:
                 found = await abandoned_on_cancel(self._read)
-                self._offer(roster := found.taken, *found.others)
+                self._offer(roster := found.newest, *found.others)
                 # A file that stays as it is falls behind in the normal course of things.
                 if accepted not in {None, roster.rank}:
                     self._require_taken(roster)
@@ -130,7 +130,7 @@ class RosterVersions:
             except ConfigError as error:
                 fault = error
             try:
-                await abandoned_on_cancel(partial(self._files.save, self._newest))
+                await abandoned_on_cancel(partial(self._files.save, self._seen))
             except OSError as error:
                 what = f"the newest roster is not saved: {error.strerror}"
                 fault = ConfigError(what, hint="check the data folder's disk")
@@ -140,8 +140,8 @@ class RosterVersions:
             await trio.sleep(LOOK_S)
 
     def _read(self) -> RosterBranches:
-        roster = (found := self._files.read()).taken
-        if not roster.is_version_of(self.current.taken):
+        roster = (found := self._files.read()).newest
+        if not roster.is_version_of(self.current.newest):
             raise ConfigError(
                 f"the file is now of {roster.name}, steward {roster.steward_address}, and ignored",
                 where=str(self._files.configured),
@@ -150,10 +150,10 @@ class RosterVersions:
         return found
 
     def _require_taken(self, roster: Roster) -> None:
-        if all(each.rank != roster.rank for each in self._newest.versions):
+        if all(each.rank != roster.rank for each in self._seen.versions):
             raise ConfigError(
                 f"version {roster.version} of the roster is not taken, because version "
-                f"{self._newest.taken.version} is in force",
+                f"{self._seen.newest.version} is in force",
                 where=str(self._files.configured),
                 hint="`luxrelay consortium fetch` writes that one; sign any change on it",
             )
@@ -219,10 +219,10 @@ class RosterVersions:
         if max(map(len, parts)) > BYTES_MAX:
             raise ValueError("too large")
         limits = _limits_of(parts.pop(0)) if protocol == BRANCHES else None
-        taken, *others = map(self._received, parts)
-        self._offer(taken, *others)
+        newest, *others = map(self._received, parts)
+        self._offer(newest, *others)
         return RosterStatement(
-            taken.version, limits or {}, taken.listed if limits is None else None
+            newest.version, limits or {}, newest.listed if limits is None else None
         )
 
     def _foreign(self, stream: RelayStream, frame: bytes) -> RosterStatement:
@@ -235,9 +235,9 @@ class RosterVersions:
         return RosterStatement(0)
 
     def _received(self, data: bytes) -> Roster:
-        known = (each for each in self._newest.versions if each.encoded == data)
+        known = (each for each in self._seen.versions if each.encoded == data)
         roster = next(known, None) or Roster.decode(data, "a peer")
-        if not roster.is_version_of(self.current.taken):
+        if not roster.is_version_of(self.current.newest):
             raise ValueError("of another steward")
         return roster
 

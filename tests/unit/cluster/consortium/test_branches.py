@@ -16,7 +16,7 @@ from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import ConfigError
 from luxrelay.node.folder import peer_id_of
 
-KEYS = {x: SigningKey.from_seed(SignatureScheme.ED25519, x.encode() * 32) for x in "sabcd"}
+KEYS = {x: SigningKey.from_seed(SignatureScheme.ED25519, x.encode() * 32) for x in "sabcde"}
 ADDRESSES = {x: [f"/ip4/192.0.2.1/tcp/9640/p2p/{peer_id_of(key)}"] for x, key in KEYS.items()}
 SHARE = "/freight/**", "/news"
 CLOCK = count(1_700_000_000_000_000, 10**7)
@@ -34,6 +34,8 @@ def after(roster, change, name="", now_us=None):
     match change:
         case "add":
             draft.members[name] = ADDRESSES[name]
+        case "move":
+            draft.members[name] = [x.replace("9640", "9650") for x in ADDRESSES[name]]
         case "remove":
             draft.members.pop(name, None)
         case "limit":
@@ -77,6 +79,8 @@ def test_no_copy_undoes_a_restriction_and_all_relays_agree(steps, rng):
     state = seen(*versions)
     assert seen(*rng.sample(versions, len(versions))) == state
     assert not [name for _, name in shut_out.values() if may_read(state, name)]
+    removed = {name for _, change, name, _ in steps if change == "remove"}
+    assert {x for each in versions for x in each.members} - removed <= state.members.keys()
     merged = seen(after(state, "merge"), *versions)
     assert (merged.others, merged.terms) == ((), state.terms)
 
@@ -86,9 +90,40 @@ def test_an_old_copy_drops_no_later_member_and_its_restrictions_count():
     old = after(after(after(FIRST, "remove", "a"), "limit", "b"), "share", ["/freight/x/*", "/y"])
     state = seen(old, main)
 
-    assert (state.taken, state.others) == (main, (old,))
-    assert (list(state.members), state.share) == (["b", "c", "d"], ("/freight/x/*",))
+    assert (list(state.members), set(state.share)) == (list("bcd"), {"/freight/x/*", "/y"})
     assert state.limits == {"/freight/x/**": {"c"}}
+
+
+@pytest.mark.parametrize("is_abandoned", [True, False])
+def test_a_stray_version_neither_displaces_others_nor_reverses_a_restriction(is_abandoned):
+    def stray():
+        return after(after(common, "add", "a"), "lift")
+
+    common = after(after(FIRST, "remove", "a"), "limit", "b")
+    early = stray()
+    main = after(after(after(common, "add", "d"), "move", "c"), "share", [*SHARE, "/y"])
+    state = seen(main, early if is_abandoned else stray())
+
+    assert state.terms == seen(main).terms
+    assert "the limit of /freight/x/** is taken" in state.differences
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+def test_what_0_5_0_signs_on_an_old_copy_neither_displaces_nor_readmits(has_history):
+    old = after(FIRST, "limit", "c") if has_history else FIRST
+    without_a = of_0_5_0(old.version + 1, "bc", old.listed)
+    main = after(after(without_a, "add", "d"), "share", [*SHARE, "/y"])
+    assert seen(main, of_0_5_0(20, "abc", old.listed)).terms == seen(main).terms
+
+
+def test_a_copy_from_before_the_upgrade_keeps_the_changes_that_0_5_0_made_later():
+    main = after(of_0_5_0(6, "bcd"), "limit", "c")
+    assert list(seen(main, after(after(FIRST, "add", "e"), "move", "a")).members) == list("bcde")
+
+
+def test_a_narrower_share_drops_only_what_its_copy_had():
+    main = after(FIRST, "share", ["/news", "/customs"])
+    assert seen(main, after(FIRST, "share", ["/freight/x"])).share == ("/customs",)
 
 
 def test_a_relay_that_has_missed_versions_takes_a_readmission():
@@ -127,7 +162,7 @@ def test_too_many_branches_cost_no_restriction():
 
 def test_a_removal_can_be_signed_in_the_fullest_roster():
     stamps = tuple(range(1, STAMPS_MAX * 2**41, 2**41))
-    removed = {f"{x:064}": stamps[-1] for x in range(REMOVALS_MAX)}
+    removed = tuple(f"{x:064}" for x in range(REMOVALS_MAX))
     history = RosterExtension(stamps=stamps, removed=removed).entries(9)
     aged = of_0_5_0(9, "abc", ["/news", *history])
     with pytest.raises(ConfigError, match="too large"):
@@ -140,7 +175,9 @@ def test_a_removal_can_be_signed_in_the_fullest_roster():
     assert last.supersedes(aged)
 
 
-@pytest.mark.parametrize("text", ["x", "stamps=1", "stamps=1,0&version=1&narrowed=0", "a=%ff"])
+@pytest.mark.parametrize(
+    "text", ["x", "stamps=1", "stamps=1,0&version=1", "stamps=1&version=1&added=1", "a=%ff"]
+)
 def test_a_malformed_extension_is_refused(text):
     with pytest.raises(ConfigError, match="cannot be read"):
         of_0_5_0(1, "a", [PREFIX + text])

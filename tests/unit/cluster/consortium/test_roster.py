@@ -164,16 +164,16 @@ def test_a_start_takes_the_newer_of_the_two_files(start):
     files = start(roster(1))
     files.save(RosterBranches(roster(3)))
     files.save(RosterBranches(roster(2)))
-    assert start(roster(1)).at_start.taken == roster(3)
-    assert start(roster(4)).at_start.taken == roster(4)
+    assert start(roster(1)).at_start.newest == roster(3)
+    assert start(roster(4)).at_start.newest == roster(4)
 
 
 def test_the_configured_file_names_the_steward(start):
     start(roster(9)).save(RosterBranches(roster(9)))
     files = start(successor := roster(1, steward=5))
-    assert files.at_start.taken == successor
+    assert files.at_start.newest == successor
     files.save(RosterBranches(roster(2, steward=5)))
-    assert start(successor).at_start.taken.version == 2
+    assert start(successor).at_start.newest.version == 2
 
 
 def test_a_damaged_saved_version_stops_the_start(start, tmp_path):
