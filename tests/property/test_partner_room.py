@@ -116,9 +116,9 @@ def test_floods_delete_no_own_message_and_leave_room(
             firm.flood(*each)
         assert firm.lost() == 0
 
-        gives_back = when_full is WhenFull.EVICT and set(SHARED).isdisjoint(queues)
-        assert store.stats().size_bytes - own_bytes <= STORE * (0.5 if gives_back else 0.8)
-        firm.publish(later, firm.room(later) // (1 if gives_back else 4))
+        has_both_kinds = when_full is WhenFull.EVICT and not set(SHARED).isdisjoint(queues)
+        assert store.stats().size_bytes - own_bytes <= STORE * (0.55 if has_both_kinds else 0.5)
+        firm.publish(later, firm.room(later))
         assert firm.lost() == 0
 
 
@@ -139,6 +139,54 @@ def test_a_flood_takes_nothing_from_a_nearly_full_store(tmp_path, topic):
         firm.publish(topic, STORE // OWN_CHARGE)
         assert set(firm.flood(SHARED[0], ROUTES[0], 1, 150_000, 3)) == {PutOutcome.FULL}
         assert firm.lost() == 0
+
+
+KINDS = {"evict": {}, "queue": {"queues": SHARED}, "refuse": {"when_full": WhenFull.REFUSE}}
+
+
+@pytest.mark.parametrize("topic", [PRIVATE, SHARED[0]])
+@pytest.mark.parametrize("kind", ["queue", "refuse"])
+def test_what_cannot_be_evicted_takes_none_of_the_firms_room(tmp_path, kind, topic):
+    with opened(tmp_path, **KINDS[kind]) as store:
+        firm = Firm(store)
+        outcomes = [x for each in ROUTES for x in firm.flood(SHARED[0], each, 1, 30_000, 3)]
+        firm.publish(topic, count := STORE // OWN_CHARGE)
+    with opened(tmp_path, **KINDS[kind]) as firm.store:
+        assert firm.lost() == 0
+        assert firm.store.stats().messages == count + outcomes.count(PutOutcome.STORED)
+        firm.store.put_many([message(topic, 0, count + x, 90_000) for x in range(1, 9)], NOW)
+        assert STORE < firm.store.stats().size_bytes <= 1.5 * STORE
+
+
+@pytest.mark.parametrize("here", [{1}, {12}, set(range(1, 60, 5))], ids=["first", "later", "often"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_key_that_also_floods_at_a_partner_costs_no_other_key_a_message(tmp_path, kind, here):
+    with opened(tmp_path, **KINDS[kind]) as store:
+        firm = Firm(store)
+        firm.publish(PRIVATE, 20)
+        for seq in range(1, 60):
+            if seq in here:
+                assert store.put_many([message(SHARED[0], 7, seq, 1)], NOW) == [PutOutcome.STORED]
+            else:
+                sent = message(SHARED[0], 7, seq, 30_000)
+                store._put_routed([sent], NOW, Provenance({sent.header.namespace_id: ROUTES[0]}, 3))
+    with opened(tmp_path, **KINDS[kind]) as firm.store:
+        firm.publish(PRIVATE, firm.room(PRIVATE) - 2)
+        assert firm.lost() == 0
+        firm.store.expire(NOW + store.config.cold_store_ttl_ms + 1)
+        assert not (firm.store._ledger.quotas.brought or firm.store._ledger.counted_bytes)
+
+
+def test_one_message_by_a_partner_does_not_expose_an_own_lane(tmp_path):
+    with opened(tmp_path) as store:
+        firm = Firm(store)
+        lane = [message(SHARED[0], 7, 1_000 + x, OWN_BYTES) for x in range(40)]
+        store.put_many(lane[:-1], NOW)
+        store._put_routed(lane[-1:], NOW, Provenance({lane[0].header.namespace_id: ROUTES[0]}, 3))
+        firm.flood(SHARED[0], ROUTES[0], 40, 30_000, 3)
+        assert all(store.has(each.header.content_id) for each in lane)
+        firm.publish(PRIVATE, 120)  # these are older, and more than fit
+        assert all(store.has(each.header.content_id) for each in lane[1:])
 
 
 TABLES = (

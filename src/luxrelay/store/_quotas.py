@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus import NamespaceId
 from luxrelay.store._routes import OWN, UNKNOWN, LaneRoute, LaneRoutes, largest_route
 from luxrelay.store.config import RelayStoreConfig, WhenFull
+from luxrelay.store.namespaces import NamespaceState
 
 LOW_WATER_PERCENT: Final = 90
 """After a quota or the store was full, eviction continues down to this percentage of it."""
@@ -49,6 +50,8 @@ _STANDS_OUT: Final = 4
 _SHARES: Final = 16
 """An eviction step frees at least 1 / _SHARES of the space above the low-water mark, so that an
 account of many equal namespaces needs few steps."""
+BROUGHT: Final[LaneRoute] = ("*",)
+"""The group of the bytes that partners have brought into the firm's own lanes."""
 
 
 class Lack(IntEnum):
@@ -80,6 +83,13 @@ class Payment(NamedTuple):
     """The namespace to evict from."""
     size_bytes: int
     """The least number of bytes to free, if it has that many."""
+
+
+class BroughtBytes(NamedTuple):
+    """The partners' part of an own lane, at most; a key may publish at several firms."""
+
+    size_bytes: int = 0
+    last_seq: int = 0
 
 
 def low_water(size_bytes: int) -> int:
@@ -132,7 +142,11 @@ class _StorageAccount:
 
     def partners(self) -> dict[LaneRoute, int]:
         """Return the sizes of partners' routes; a lane with an unknown one may be the firm's."""
-        return {k: v.size_bytes for k, v in self.groups.items() if k not in {OWN, UNKNOWN}}
+        return {k: v.size_bytes for k, v in self.groups.items() if k not in {OWN, UNKNOWN, BROUGHT}}
+
+    def foreign_bytes(self) -> int:
+        """Return all that partners have brought; for any thread."""
+        return sum(v.size_bytes for k, v in list(self.groups.items()) if k not in {OWN, UNKNOWN})
 
     def payment(self, excess: int, limit_bytes: int, *, of_topics: bool) -> Payment | None:
         """Return the next step that frees a part of ``excess``; None if there is none."""
@@ -186,6 +200,7 @@ class QuotaAccounts:
         "_homes",
         "_kept",
         "_patterns",
+        "brought",
         "foreign",
         "lanes_by_route",
         "rerouted",
@@ -201,8 +216,9 @@ class QuotaAccounts:
         self._full: set[NamespaceId] = set()
         self.routes: dict[NamespaceId, LaneRoutes] = {}
         """Of the lanes that have messages or are being written, and are not the relay's own."""
+        self.brought: dict[NamespaceId, BroughtBytes] = {}
         self.rerouted: set[NamespaceId] = set()
-        """The lanes whose routes are not saved yet."""
+        """The lanes whose `routes` or `brought` are not saved yet."""
         self.lanes_by_route = Counter[LaneRoute]()
         self.foreign: set[NamespaceId] = set()
         """The lanes of the current write that do not come from the relay's own firm."""
@@ -234,10 +250,28 @@ class QuotaAccounts:
         known = self._accounts.get(account)
         return 0 if known is None else known.size_bytes
 
+    def extra_bytes(self, account: NamespaceId | None) -> int:
+        """Return the bytes that come on top of a quota, or else of the store's limit.
+
+        They are partners' and cannot be evicted, so counting them would take the firm's room.
+        """
+        known = self._kept if account is None else self._accounts.get(account)
+        if known is None or not known.groups or (account is not None and self.evicts(account)):
+            return 0
+        return min(known.foreign_bytes(), self._config.max_storage_bytes // 2)
+
+    def counted_bytes(self, account: NamespaceId) -> int:
+        """Return the bytes that count against an account's quota."""
+        return self.size_bytes(account) - self.extra_bytes(account)
+
+    def is_spared(self, account: NamespaceId) -> bool:
+        """Return whether an account is a queue within its quota, which a full store leaves whole."""
+        return account in self._config.queues and self.counted_bytes(account) <= self.quota(account)
+
     def free_bytes(self, namespace: NamespaceId, parent: NamespaceId) -> int:
         """Return how much more the account of a namespace may hold."""
         account = self.account_of(namespace, parent)
-        return self.quota(account) - self.size_bytes(account)
+        return self.quota(account) - self.counted_bytes(account)
 
     def update(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> None:
         """Record the current size and parent of a namespace."""
@@ -253,19 +287,41 @@ class QuotaAccounts:
         if home is not None and not size_bytes and namespace not in self.foreign:
             self.reroute(namespace, (OWN,))
 
+    def track_brought(self, before: NamespaceState, state: NamespaceState) -> None:
+        """Keep `brought` in step with a change of a lane; call it before `update`."""
+        lane, growth = state.namespace_id, state.size_bytes - before.size_bytes
+        size, last_seq = old = self.brought.get(lane, BroughtBytes())
+        if growth > 0 and lane in self.foreign and OWN in self.routes_of(lane):
+            size, last_seq = size + growth, state.latest
+        elif not size:
+            return
+        elif state.earliest > last_seq:
+            size = 0
+        elif state.evicted > before.evicted and self.evicts(self.account_of(lane, state.parent)):
+            size += growth  # the lane has given that much back, whichever messages it has lost
+        if (new := BroughtBytes(min(size, state.size_bytes), last_seq)) != old:
+            self.brought[lane] = new
+            self.rerouted.add(lane)
+            if new.size_bytes <= 0:
+                del self.brought[lane]
+
     def has_messages(self, namespace: NamespaceId) -> bool:
         """Return whether a namespace takes one of the store's lanes."""
         return namespace in self._homes
 
     def routes_of(self, namespace: NamespaceId) -> LaneRoutes:
-        """Return a lane's routes; it counts against the first."""
+        """Return a lane's routes."""
         return self.routes.get(namespace, (OWN,))
 
-    def reroute(self, namespace: NamespaceId, routes: LaneRoutes) -> None:
-        """Replace a lane's routes."""
+    def _payer(self, namespace: NamespaceId) -> LaneRoute:
+        routes = self.routes_of(namespace)
+        return OWN if OWN in routes else routes[0]
+
+    def reroute(self, namespace: NamespaceId, routes: LaneRoutes, latest: int = 0) -> None:
+        """Replace a lane's routes; ``latest`` is its last sequence, if it may become an own one."""
         if (before := self.routes_of(namespace)) == routes:
             return
-        old, new = before[0], routes[0]
+        old, new, payer = before[0], routes[0], self._payer(namespace)
         self.rerouted.add(namespace)
         self.routes[namespace] = routes
         if new == OWN:
@@ -274,14 +330,23 @@ class QuotaAccounts:
             self.lanes_by_route[route] += change * (route != OWN)
             if not self.lanes_by_route[route]:
                 del self.lanes_by_route[route]
-        if old != new and (home := self._homes.get(namespace)) is not None:
-            self._group(home, old, namespace, 0)
-            self._group(home, new, namespace, self._accounts[home].members[namespace])
+        if payer != self._payer(namespace) and (home := self._homes.get(namespace)) is not None:
+            size = self._accounts[home].members[namespace]
+            self._group(home, payer, namespace, 0)
+            self.brought.pop(namespace, None)
+            if OWN in routes and payer != UNKNOWN:
+                self.brought[namespace] = BroughtBytes(size, latest)
+            self._group(home, self._payer(namespace), namespace, size)
 
     def _group(self, account: NamespaceId, route: LaneRoute, lane: NamespaceId, size: int) -> None:
-        self._accounts[account].group(route, lane, size)
+        known = self._accounts[account]
         if route != OWN:
             (self._evictable if self.evicts(account) else self._kept).group(route, lane, size)
+        elif lane in self.brought or BROUGHT in known.groups:
+            brought = min(size, self.brought.get(lane, BroughtBytes()).size_bytes)
+            self._group(account, BROUGHT, lane, brought)
+            size -= brought
+        known.group(route, lane, size)
 
     def evicts(self, account: NamespaceId) -> bool:
         """Return whether an account's messages can be evicted to make room."""
@@ -299,11 +364,11 @@ class QuotaAccounts:
 
     def all_partner_bytes(self) -> int:
         """Return the partners' bytes in the store, also those that cannot be evicted."""
-        return self.partner_bytes(None) + sum(self._kept.partners().values())
+        return self._evictable.foreign_bytes() + self._kept.foreign_bytes()
 
     def is_partners(self, namespace: NamespaceId) -> bool:
         """Return whether a lane counts against a partner."""
-        return self.routes_of(namespace)[0] not in {OWN, UNKNOWN}
+        return self._payer(namespace) not in {OWN, UNKNOWN}
 
     def partner_payment(self, account: NamespaceId | None, down_to: int) -> Payment | None:
         """Return a small eviction step while `partner_bytes` is above ``down_to``."""
@@ -313,10 +378,18 @@ class QuotaAccounts:
         group, needed = known.groups[largest_route(sizes)], min(excess, _step(known.quota) + 1)
         return group.payment(needed, known.quota, of_topics=known.of_pattern)
 
+    def brought_payment(self, account: NamespaceId | None, excess: int) -> Payment | None:
+        """Return an eviction step from the own lane into which partners have brought most."""
+        known = self._evictable if account is None else self._accounts.get(account)
+        if known is None or excess <= 0 or BROUGHT not in known.groups:
+            return None
+        size, lane = known.groups[BROUGHT].largest()[0]
+        return Payment(lane, min(size, excess))
+
     def partners_half(self) -> int:
         """Return how large `partner_bytes` may grow in the store."""
         most = self._config.max_storage_bytes
-        return max(most // 2 - sum(self._kept.partners().values()), partners_least(most))
+        return max(most // 2 - self.extra_bytes(None), partners_least(most))
 
     def take_next_route(self, namespace: NamespaceId) -> bool:
         """Spare a lane that is due for eviction if it has another route; return whether it has."""
@@ -337,7 +410,7 @@ class QuotaAccounts:
 
     def largest_unspared(self) -> NamespaceId | None:
         """Return the largest namespace of the largest account, but of no queue within its quota."""
-        accounts = self._accounts.keys() - (self._config.queues - self._full)
+        accounts = [each for each in self._accounts if not self.is_spared(each)]
         return self.largest(max(accounts, key=self.size_bytes)) if accounts else None
 
     def payment(self, account: NamespaceId) -> Payment | None:
@@ -359,8 +432,8 @@ class QuotaAccounts:
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
             self._accounts[account] = known
-        if known.groups or namespace in self.routes:
-            self._group(account, self.routes_of(namespace)[0], namespace, size_bytes)
+        if known.groups or namespace in self.routes or namespace in self.brought:
+            self._group(account, self._payer(namespace), namespace, size_bytes)
         known.resize(namespace, size_bytes)
         if known.size_bytes > known.quota:
             self._full.add(account)

@@ -6,7 +6,8 @@ Routes form a tree, and each branch shares among its own branches. A liar can in
 below its own name, and a flood that an honest firm passes on stays apart from its other lanes.
 
 A liar can also deliver an honest lane first. So a lane keeps one route for each firm that has it
-independently. It counts against the first, and is evicted only under the last.
+independently. It counts against the first, and is evicted only under the last. A lane that
+the firm itself has is its own, apart from the bytes that partners have brought into it.
 
 Source: docs/development/link.md.
 """

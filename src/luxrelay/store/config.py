@@ -87,7 +87,8 @@ class RelayStoreConfig:
         GIB, key="store.max_storage_bytes", unit="bytes", low=MIB, high=2**50
     )
     """Maximum size of all stored messages, including their index rows (LP-6421 §1.1). If a file of
-    the profile `relay` sets only a larger namespace_quota_bytes, it is four times that."""
+    the profile `relay` sets only a larger namespace_quota_bytes, it is four times that. In a
+    consortium, partners' messages that cannot be evicted can add up to half as much again."""
     when_full: WhenFull = setting(WhenFull.EVICT, key="store.when_full")
     """What a full quota or store does: `evict` the oldest messages, or `refuse` new ones."""
     namespace_quota_bytes: int | None = setting(

@@ -55,6 +55,7 @@ default               ``layout``                             version, u32
                       ``hold/``…                             see `luxrelay.store._handoff`
                       ``released/``…                         see `luxrelay.store._released`
                       ``routes/`` ‖ namespace (20)           its `_routes`, with spaces between them
+                      ``brought/`` ‖ namespace (20)          `BroughtBytes` (8 each)
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
                                                              each range that was erased
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
@@ -131,6 +132,7 @@ ABSENCE_PREFIX: Final = b"absence/"
 HOLD_PREFIX: Final = b"hold/"
 RELEASED_PREFIX: Final = b"released/"
 ROUTES_PREFIX: Final = b"routes/"
+BROUGHT_PREFIX: Final = b"brought/"
 ERASED_PREFIX: Final = b"erased/"
 DELETED_PREFIX: Final = b"deleted/"
 

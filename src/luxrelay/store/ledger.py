@@ -23,7 +23,7 @@ from luxrelay.store._handoff import Holds
 from luxrelay.store._head_log import HeadLog
 from luxrelay.store._horizons import Horizons
 from luxrelay.store._hot_cache import HotCache
-from luxrelay.store._quotas import QuotaAccounts
+from luxrelay.store._quotas import BroughtBytes, QuotaAccounts
 from luxrelay.store._released import ReleasedRuns
 from luxrelay.store._routes import decode_route
 from luxrelay.store.config import RelayStoreConfig
@@ -173,6 +173,18 @@ class Ledger:
                 self.quotas.rerouted.discard(lane)
             else:
                 self.quotas.rerouted.add(lane)  # so that the next write deletes the row
+        prefix = layout.BROUGHT_PREFIX
+        for key, value in database.scan(layout.META, prefix, layout.after(prefix)):
+            if (lane := NamespaceId(key.removeprefix(prefix))) in stored:
+                numbers = int.from_bytes(value[:8]), int.from_bytes(value[8:16])
+                self.quotas.brought[lane] = BroughtBytes(*numbers)
+            else:
+                self.quotas.rerouted.add(lane)
+
+    @property
+    def counted_bytes(self) -> int:
+        """The bytes that count against ``max_storage_bytes``."""
+        return self.size_bytes - self.quotas.extra_bytes(None)
 
     def watermark(self, state: NamespaceState) -> int | None:
         """Return how far the archive has read a namespace; None if no archive reads it.
@@ -214,6 +226,8 @@ class Ledger:
         for state in states:
             name, before = state.namespace_id, self.states.get(state.namespace_id)
             self.states[name] = state
+            if before is not None and (self.quotas.foreign or self.quotas.brought):
+                self.quotas.track_brought(before, state)
             self.quotas.update(name, state.parent, state.size_bytes)
             if state.messages:
                 self.empty.pop(name, None)
@@ -265,7 +279,7 @@ class Ledger:
     def why_full(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> str:
         """Explain which limit a message of ``size_bytes`` exceeds, with the numbers."""
         account = self.quotas.account_of(namespace, parent)
-        quota, held = self.quotas.quota(account), self.quotas.size_bytes(account)
+        quota, held = self.quotas.quota(account), self.quotas.counted_bytes(account)
         most = self._config.max_storage_bytes
         if not self.head(namespace).messages and self.quotas.lanes >= self._config.namespaces_max:
             return (
@@ -287,13 +301,13 @@ class Ledger:
         if (
             self.quotas.routes
             and held + size_bytes <= quota
-            and self.size_bytes + size_bytes <= most
+            and self.counted_bytes + size_bytes <= most
         ):
             return "partners have used their share of the topic's quota or of the store"
         if held + size_bytes > quota:
             what, of = f"its namespace holds {held:,}", quota
         else:
-            what, of = f"the store holds {self.size_bytes:,}", most
+            what, of = f"the store holds {self.counted_bytes:,}", most
         return f"{what} of {of:,} bytes, the message takes {size_bytes:,} and can evict none"
 
     def forget(self, names: Iterable[NamespaceId]) -> None:

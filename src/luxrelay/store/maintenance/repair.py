@@ -319,7 +319,7 @@ def _copy_documents(database: Database, fresh: Database) -> None:
     batch = fresh.batch()
     losers = displaced.MESSAGES, displaced.SIDECARS, displaced.LOSSES
     of_topics = layout.TOPIC_PREFIX, layout.MARK_PREFIX, layout.MARKED_PREFIX, layout.HOLD_PREFIX
-    for prefix in (b"document/", layout.ROUTES_PREFIX, *of_topics, *losers):
+    for prefix in (b"document/", layout.ROUTES_PREFIX, layout.BROUGHT_PREFIX, *of_topics, *losers):
         with suppress(StoreError):
             for key, value in database.scan(layout.META, prefix, layout.after(prefix)):
                 batch.put(layout.META, key, value)

@@ -417,8 +417,8 @@ class StoreReading:
             return False
         account = quotas.account_of(namespace_id, parent)
         return (
-            100 * quotas.size_bytes(account) < ROOMY_PERCENT * quotas.quota(account)
-            and 100 * ledger.size_bytes < ROOMY_PERCENT * config.max_storage_bytes
+            100 * quotas.counted_bytes(account) < ROOMY_PERCENT * quotas.quota(account)
+            and 100 * ledger.counted_bytes < ROOMY_PERCENT * config.max_storage_bytes
             and self.has_room_for(namespace_id)
         )
 

@@ -1,11 +1,16 @@
 """`RoutedWrites`: writes to a store that partners share; see `luxrelay.store._routes`.
 
-Partners get only room that the firm's own messages leave free, in the store and in each quota:
+Partners get up to half of the store, out of the room that the firm's own messages leave free in it
+and in each quota. The firm can still fill every limit itself:
 
 - Where messages can be evicted, a partner's message evicts only partners' messages, and the firm's
-  own take the room back. Partners have half of the store at most.
-- Where none can, in a queue or with ``when_full = "refuse"``, they get a part of that room
-  (`spare_of`), and the rest of their messages waits at the sender.
+  own take the room back.
+- Where none can, in a queue or with ``when_full = "refuse"``, partners get a part of that room
+  (`spare_of`), and the rest of their messages waits at the sender. What they have stored does not
+  count against the limits (`QuotaAccounts.extra_bytes`).
+
+A lane is evicted from its front. So if a key publishes both here and at a partner, its lane stays
+the firm's own, and gives up as many bytes as partners have brought before another own lane does.
 
 The rule acts only on arriving messages, so no change of the configuration deletes any through it.
 """
@@ -19,7 +24,7 @@ from functools import cache, reduce
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
-from luxrelay.store._quotas import low_water
+from luxrelay.store._quotas import BROUGHT, low_water
 from luxrelay.store._routes import (
     OWN,
     UNKNOWN,
@@ -89,7 +94,7 @@ class RoutedWrites:
         quotas.foreign, held = set(routes), quotas.partner_bytes(None)
         try:
             for lane in lanes:  # the write's evictions must see them
-                quotas.reroute(lane, after[lane])
+                self._reroute(lane, after[lane])
             refused = self._make_room(messages, routes, firms) if routes else ()
             others = iter(put([x for at, x in enumerate(messages) if at not in refused]))
             outcomes = []
@@ -110,8 +115,12 @@ class RoutedWrites:
     def note(self, routes: Mapping[NamespaceId, LaneRoute]) -> None:
         """Add routes by which stored lanes could have come too."""
         for lane, route in routes.items():
-            self._quotas.reroute(lane, with_route(self._quotas.routes_of(lane), route))
+            self._reroute(lane, with_route(self._quotas.routes_of(lane), route))
         self._save()
+
+    def _reroute(self, lane: NamespaceId, routes: LaneRoutes) -> None:
+        state = self._ledger.states.get(lane)
+        self._quotas.reroute(lane, routes, state.latest if state else 0)
 
     def _routes_after(self, lane: NamespaceId, route: LaneRoute) -> LaneRoutes:
         quotas = self._quotas
@@ -149,7 +158,8 @@ class RoutedWrites:
             is_accepted = not firms and account in self._config.queues
             if lane not in routes or quotas.evicts(account) or is_accepted:
                 continue
-            route, rooms = routes[lane], (room_of(account), room_of(None))
+            route = BROUGHT if OWN in quotas.routes_of(lane) else routes[lane]
+            rooms = room_of(account), room_of(None)
             size = layout.charge_bytes(new_row(each, 0, self._config.inline_blob_bytes_max))
             if lane in stopped or any(size > room.spare(route, firms) for room in rooms):
                 stopped.add(lane)  # its later messages would take the room of this one
@@ -168,7 +178,7 @@ class RoutedWrites:
         own = self._ledger.size_bytes - used.total() - quotas.partner_bytes(None)
         if self._config.when_full is WhenFull.EVICT:
             own = min(own, low_water(most))
-        return _Room(most - own, used)
+        return _Room(min(most - own, 2 * most // 3), used)  # three quarters of that are half
 
     def _save(self) -> None:
         """Without these rows a flood would be the relay's own after a restart."""
@@ -181,5 +191,10 @@ class RoutedWrites:
                 batch.put(layout.META, layout.ROUTES_PREFIX + lane, value)
             else:
                 batch.delete(layout.META, layout.ROUTES_PREFIX + lane)
+            if brought := self._quotas.brought.get(lane):
+                value = b"".join(map(layout.u64, brought))
+                batch.put(layout.META, layout.BROUGHT_PREFIX + lane, value)
+            else:
+                batch.delete(layout.META, layout.BROUGHT_PREFIX + lane)
         self._database.write(batch)
         lanes.clear()

@@ -45,7 +45,7 @@ class Append:
         """The header rows by message id."""
         self._contents: list[bytes] = []
         self._size_bytes = 0
-        self._room_bytes = config.max_storage_bytes - ledger.size_bytes
+        self._room_bytes = config.max_storage_bytes - ledger.counted_bytes
         """The least that is free in the store and in the accounts of the lanes."""
         self._first_ms = self._due_ms = NEVER
 

@@ -171,7 +171,7 @@ class PendingWrite:
         self._growth: dict[NamespaceId, int] = {}
         self._quota_free: dict[NamespaceId, int] = {}
         """Bytes by which an account may have grown once the group is committed."""
-        self._store_free = config.max_storage_bytes - ledger.size_bytes
+        self._store_free = config.max_storage_bytes - ledger.counted_bytes
         """The same for the store."""
         self._slice: Slice | None = None
         """The slice of the last message."""
@@ -633,7 +633,7 @@ class PendingWrite:
         room = self._quota_free.get(account)
         if room is None:
             quotas = self._ledger.quotas
-            room = self._quota_free[account] = quotas.quota(account) - quotas.size_bytes(account)
+            room = self._quota_free[account] = quotas.quota(account) - quotas.counted_bytes(account)
         return room
 
     def _complete(

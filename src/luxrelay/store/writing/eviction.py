@@ -92,7 +92,7 @@ class Evictor:
         self._ledger = ledger
         self._config = config
         self._pressed: set[NamespaceId] = set()
-        self._store_pressed = ledger.size_bytes > config.max_storage_bytes
+        self._store_pressed = ledger.counted_bytes > config.max_storage_bytes
 
     def victims_for(self, shortage: Shortage, header: MsgHeader) -> list[bytes]:
         """Return messages to evict so that ``header`` may fit; none if it must be refused."""
@@ -120,17 +120,19 @@ class Evictor:
 
     def _held(self, account: NamespaceId | None) -> int:
         ledger = self._ledger
-        return ledger.size_bytes if account is None else ledger.quotas.size_bytes(account)
+        return ledger.counted_bytes if account is None else ledger.quotas.size_bytes(account)
 
     def _for_partner(self, account: NamespaceId | None, header: MsgHeader) -> list[bytes]:
         quotas, lane = self._ledger.quotas, header.namespace_id
-        room = self._limit(account) - self._held(account) + quotas.partner_bytes(account)
+        theirs, brought = quotas.partner_bytes(account), quotas.brought_payment(account, 1)
+        is_largest = brought == Payment(lane, 1) and quotas.brought[lane].size_bytes > theirs
         # A message that cannot fit must not cost other partners theirs.
-        if header.blob_len < room and (found := self.of_partners(account, 0, header=header)):
+        fits = header.blob_len < self._limit(account) - self._held(account) + theirs
+        if fits and not is_largest and (found := self.of_partners(account, 0, header=header)):
             return found
         # A key that also publishes at this firm replaces its own messages, as it does there.
-        is_own = not quotas.is_partners(lane) and quotas.has_messages(lane)
-        return self._of_lane(Payment(lane, 1), header, 1) if account and is_own else []
+        is_own = account and not quotas.is_partners(lane) and quotas.has_messages(lane)
+        return self._of_lane(Payment(lane, 1), header, 1) if is_own or is_largest else []
 
     def of_partners(
         self,
@@ -147,11 +149,16 @@ class Evictor:
                 return self._of_lane(payment, header, limit or self._config.gc_chunk_size)
         return []
 
-    def _of_partners_first(self, account: NamespaceId | None, limit: int) -> list[bytes]:
-        """Return their part of what is above the low-water mark."""
+    def _of_partners_first(
+        self, account: NamespaceId | None, header: MsgHeader | None, limit: int
+    ) -> list[bytes]:
+        """Return their part of what is above the low-water mark, or in the way of a message."""
         most, theirs = self._limit(account), self._ledger.quotas.partner_bytes(account)
-        down_to = max(theirs + low_water(most) - self._held(account), partners_least(most))
-        return self.of_partners(account, down_to, limit=limit)
+        excess = self._held(account) - theirs - low_water(most)
+        if found := self.of_partners(account, max(-excess, partners_least(most)), limit=limit):
+            return found
+        payment = self._ledger.quotas.brought_payment(account, max(excess, header is not None))
+        return self._of_lane(payment, None, limit) if payment else []
 
     def victims_of_pressure(self, limit: int) -> tuple[list[bytes], Lack]:
         """Return up to ``limit`` messages above a low-water mark, and the limit concerned."""
@@ -206,7 +213,7 @@ class Evictor:
         self, account: NamespaceId, header: MsgHeader | None, limit: int
     ) -> list[bytes]:
         """Return the oldest messages of the account's largest namespace, for its low-water mark."""
-        if found := self._of_partners_first(account, limit):
+        if found := self._of_partners_first(account, header, limit):
             return found
         quotas = self._ledger.quotas
         while True:
@@ -229,9 +236,9 @@ class Evictor:
 
     def _of_store(self, header: MsgHeader | None, limit: int) -> list[bytes]:
         """Return the oldest messages of the store, towards its low-water mark."""
-        if found := self._of_partners_first(None, limit):
+        if found := self._of_partners_first(None, header, limit):
             return found
-        own_bytes = self._ledger.size_bytes - self._ledger.quotas.partner_bytes(None)
+        own_bytes = self._ledger.counted_bytes - self._ledger.quotas.partner_bytes(None)
         needed = own_bytes - low_water(self._config.max_storage_bytes)
         if needed <= 0 and header is None:
             return []
@@ -248,11 +255,8 @@ class Evictor:
         return _take(self._with_values(oldest), needed, limit)
 
     def _is_spared(self, index_key: bytes) -> bool:
-        queue, quotas = (
-            self._ledger.states[layout.split_slot(index_key[8:])[0]].parent,
-            self._ledger.quotas,
-        )
-        return queue in self._config.queues and quotas.size_bytes(queue) <= quotas.quota(queue)
+        lane, _ = layout.split_slot(index_key[8:])
+        return self._ledger.quotas.is_spared(self._ledger.states[lane].parent)
 
     def _of_largest(self, needed: int, limit: int) -> list[bytes]:
         """Return the oldest messages of the largest namespace that is not spared."""
