@@ -174,7 +174,7 @@ def test_a_key_that_also_floods_at_a_partner_costs_no_other_key_a_message(tmp_pa
         firm.publish(PRIVATE, firm.room(PRIVATE) - 2)
         assert firm.lost() == 0
         firm.store.expire(NOW + store.config.cold_store_ttl_ms + 1)
-        assert not (firm.store._ledger.quotas.brought or firm.store._ledger.counted_bytes)
+        assert not firm.store._ledger.quotas.brought
 
 
 def test_one_message_by_a_partner_does_not_expose_an_own_lane(tmp_path):

@@ -63,17 +63,17 @@ class PeerMeter(SharedMeter):
         known_peers: Iterable[bytes] = (),
         pace: Callable[[], float] = lambda: 1.0,
         member_of: Callable[[bytes], str] = lambda _: "",
-        holds_back: Callable[[bytes], bool] = lambda _: False,
+        sync_refusal: Callable[[bytes], str] = lambda _: "",
     ) -> None:
         """Take the addresses and the peer ids that the configuration names.
 
         ``member_of`` returns the firm of a partner, and an empty string for any other peer.
-        ``holds_back`` says that a peer is not to be served at all for now.
+        ``sync_refusal`` returns why a peer is not to be served now, or an empty string.
         """
         super().__init__(config, clock, known_hosts=known_hosts, pace=pace)
         self._known_peers = frozenset(known_peers)
         self._peers: dict[Payer, MeteredPeer] = {}
-        self._member_of, self.holds_back = member_of, holds_back
+        self._member_of, self.sync_refusal = member_of, sync_refusal
         self._members: dict[str, TokenBucket] = {}
         """One for each name that a roster has had since the start."""
 

@@ -6,7 +6,9 @@ import argparse
 import base64
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import cache
 from typing import Final
 
 from luxrelay._model.dead_letter import REFUSED_JOB, DeadLetter
@@ -246,19 +248,27 @@ def _retry(arguments: argparse.Namespace) -> int:
     relays = chosen_relays(arguments)
     record = RetryRecord(relays, _source(arguments))
     jobs, copies = _chosen(arguments, record), RetryCopies(relays, arguments.topic)
-    key = _key_for_retries(arguments) if copies.is_shared else chosen_key(arguments)
     done, unrecorded = list[str](), list[PublishedLetter]()
-    config, fee = PublisherConfig(remember=True), chosen_fee(arguments, key)
+    config, opened = PublisherConfig(remember=True), ExitStack()
+
+    @cache
+    def publisher(*, is_withheld: bool) -> Publisher:
+        key = _key_for_retries(arguments) if is_withheld else chosen_key(arguments)
+        fee = chosen_fee(arguments, key)
+        made = Publisher(arguments.topic, key, relay=relays, fee=fee, config=config)
+        return opened.enter_context(made)
+
     try:
-        with Publisher(arguments.topic, key, relay=relays, fee=fee, config=config) as publisher:
+        with opened:
             for letters in jobs:
                 if (payload := letters[0].letter.payload) is None:
                     print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
                     continue
-                if (blob := copies.blob(letters, payload)) is None:
+                if (blob := copies.blob(letters, payload, may_cross=not arguments.all)) is None:
                     continue
+                is_withheld = copies.is_shared and is_private_retry(blob)
                 # Published first, so that a crash repeats a retry and loses none.
-                publisher._publish_blob(blob)  # noqa: SLF001
+                publisher(is_withheld=is_withheld)._publish_blob(blob)  # noqa: SLF001
                 done.append(letters[0].id)
                 unrecorded += letters
                 if len(unrecorded) >= _RECORDED_TOGETHER:

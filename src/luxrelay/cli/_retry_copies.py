@@ -53,16 +53,19 @@ class RetryCopies:
             if x["topic"] == self._topic
         }
 
-    def blob(self, letters: Sequence[PublishedLetter], payload: bytes) -> bytes | None:
+    def blob(
+        self, letters: Sequence[PublishedLetter], payload: bytes, *, may_cross: bool
+    ) -> bytes | None:
         """Return the blob with which a job runs again, at once, in the groups that failed it.
 
-        Returns None, after a warning, if the retry could not be kept from a consortium's partners.
+        Returns None, after a warning, if the retry might reach a consortium's partners and may not.
         """
         letter, names = letters[0].letter, sorted({each.letter.group for each in letters})
         groups = {name: self._groups.get(name, self._unknown) for name in names}
         old = [name for name, group in groups.items() if not group.knows_envelopes]
+        must_stay = self.is_shared and not may_cross
         if old and not letter.envelope:
-            if self.is_shared:
+            if must_stay:
                 self._warn_left(letters[0], f"the workers of {old[0]} know no envelopes")
                 return None
             self._warn(
@@ -78,23 +81,23 @@ class RetryCopies:
         cluster.add(ONLY)  # also for a private topic, which may be shared later
         originals = originals_after(letter.header, sent)
         whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
-        for envelope in (whole,) if self.is_shared else (whole, named):
+        for envelope in (whole,) if must_stay else (whole, named):
             with suppress(BusArgumentError):
                 if len(blob := wrap(payload, envelope)) <= MAX_BLOB_BYTES:
                     if envelope is named:
                         self._warn_of_size(letters[0], "a partner's group of the same name runs")
                     return blob
-        if self.is_shared:
+        if must_stay:
             self._warn_left(letters[0], "it has too little room left for an envelope")
             return None
-        self._warn_of_size(letters[0], "all groups run")
+        self._warn_of_size(letters[0], "all groups" + ", also partners'," * self.is_shared + " run")
         # A payload that begins with the marker may leave no room for an envelope either.
         return wrap(payload, bare) if letter.envelope else payload
 
     def _warn_left(self, letter: PublishedLetter, why: str) -> None:
         self._warn(
             f"{letter.id[:12]} stays a dead letter: {why}, so partners would run it again too. "
-            "If they may, publish it as a new message"
+            "If they may, give its id instead of --all"
         )
 
     def _warn_of_size(self, letter: PublishedLetter, who: str) -> None:

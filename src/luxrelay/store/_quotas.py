@@ -265,7 +265,7 @@ class QuotaAccounts:
         return self.size_bytes(account) - self.extra_bytes(account)
 
     def is_spared(self, account: NamespaceId) -> bool:
-        """Return whether an account is a queue within its quota, which a full store leaves whole."""
+        """Return whether an account is a queue within its quota, which a full store keeps."""
         return account in self._config.queues and self.counted_bytes(account) <= self.quota(account)
 
     def free_bytes(self, namespace: NamespaceId, parent: NamespaceId) -> int:

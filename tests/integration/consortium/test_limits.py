@@ -223,9 +223,36 @@ def test_a_wider_share_that_would_evict_is_refused(firms):
     relay.end(signal.SIGTERM)
     relay.set("consortium", share=[SHARED])
     assert f"keep {NORTH} beside" in relay.command("node", "check").stderr
+    (relay.folder / "data" / "share.json").unlink()  # as after a run of 0.5.0
     relay.launch()
     wait_for(lambda: not relay.runs, "the refusal")
 
     relay.set("consortium", share=[SHARED, NORTH])
     firms.start(relay)
     assert len(relay.messages(ORDERS)) == 5
+
+
+@pytest.mark.long
+def test_a_wider_share_that_would_shorten_a_life_is_refused(firms):
+    (relay,) = firms.found("shipper", share=[NEWS])
+    start(firms, relay)
+    publish(relay, NEWS, b"for a day")
+    relay.end(signal.SIGTERM)
+    relay.set("consortium", share=[SHARED])
+    rule = '\n[[retention]]\nprefix = "/freight/"\nttl_ms = "1h"\n'
+    relay.config.write_text(relay.config.read_text() + rule)
+    assert f"keep {NEWS} beside" in relay.command("node", "check").stderr
+
+
+@pytest.mark.long
+def test_a_partner_that_names_the_sync_port_is_not_served(firms):
+    (shipper,), (south,) = firms.found("shipper"), firms.found("south")
+    firms.steward("limit", NORTH, "--to", "shipper")
+    for relay in firms.relays:
+        relay.carry(ORDERS)
+    south.set("sync", peers=[shipper.sync], interval_ms=1_000)
+    start(firms, shipper)
+    publish(shipper, ORDERS, b"limited")
+    firms.hand_to(south)
+    south.launch()
+    wait_for(lambda: "serves only the relays in its gossip.peers" in south.log.read_text(), "it")

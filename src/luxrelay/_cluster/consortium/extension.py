@@ -28,7 +28,7 @@ _PART_CHARS: Final = NAME_BYTES_MAX - len(PREFIX)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RosterExtension:
-    """With the history, a relay can tell what another version has dropped from what it never had."""
+    """The history tells what another version has dropped from what it never had."""
 
     stamps: tuple[int, ...]
     """Ascending, up to this version's own. The first also stands for all below it."""

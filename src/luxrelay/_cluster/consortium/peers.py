@@ -120,6 +120,17 @@ class PeerRosters:
         # Without a connection, it may have started again with any version.
         return not (self._host.connections(PeerId(peer)) and self._is_cleared(PeerId(peer)))
 
+    def sync_refusal(self, peer: bytes) -> str:
+        """Return why the sync service, which has every topic, refuses a relay; for any thread."""
+        known = self._membership
+        if peer not in known.cluster and peer != self._host.peer_id:
+            member = known.member_of(peer)
+            if known.limits or (member is not None and member.name != known.own_firm):
+                return "this relay of a consortium serves only the relays in its gossip.peers"
+        if self.holds_back(peer):
+            return "the calling relay has not confirmed the roster's limits at the gossip port"
+        return ""
+
     async def _await_statement(self, peer: PeerId) -> None:
         is_own = peer in self._membership.cluster
         with trio.move_on_after(LIMIT_S if is_own else STATEMENT_S) as waiting:

@@ -112,11 +112,11 @@ def base_of(
     peer_clocks = PeerClocks(membership.cluster, peers_min=config.peering.clock_peers_min)
     clock = RelayClock(peer_clocks, clock_ms, steady_ms)
 
-    def holds_back(peer: bytes) -> bool:
-        return versions is not None and versions.peers.holds_back(peer)
+    def sync_refusal(peer: bytes) -> str:
+        return "" if versions is None else versions.peers.sync_refusal(peer)
 
     certificates = Certificates(config, clock.now_ms)
-    meters = meters_of(config, membership, holds_back)
+    meters = meters_of(config, membership, sync_refusal)
     host = _host(config, identity, meters.peers, membership, clock.machine_ms)
     versions: RosterVersions | None = RosterVersions(host, membership, roster) if roster else None
     router = _router(config, rng, host.peer_id, EnvelopeSigner(identity, clock.now_ms))

@@ -63,5 +63,5 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
         relays,
         secrets.token_bytes,
         may_have,
-        holds_back=base.meters.peers.holds_back,
+        holds_back=lambda peer: base.roster is not None and base.roster.peers.holds_back(peer),
     )

@@ -61,7 +61,7 @@ def meter_of(config: NodeConfig) -> SharedMeter:
 
 
 def _peer_meter(
-    config: NodeConfig, membership: PeerMembership, holds_back: Callable[[bytes], bool]
+    config: NodeConfig, membership: PeerMembership, sync_refusal: Callable[[bytes], str]
 ) -> PeerMeter:
     return PeerMeter(
         _budgets(config),
@@ -69,7 +69,7 @@ def _peer_meter(
         known_peers=membership.cluster,
         pace=pace_here(),
         member_of=membership.firm_of,
-        holds_back=holds_back,
+        sync_refusal=sync_refusal,
     )
 
 
@@ -78,10 +78,10 @@ def _budgets(config: NodeConfig) -> CostConfig:
 
 
 def meters_of(
-    config: NodeConfig, membership: PeerMembership, holds_back: Callable[[bytes], bool]
+    config: NodeConfig, membership: PeerMembership, sync_refusal: Callable[[bytes], str]
 ) -> Meters:
     """Return the meters of a configuration, with full buckets."""
-    return Meters(meter_of(config), _peer_meter(config, membership, holds_back))
+    return Meters(meter_of(config), _peer_meter(config, membership, sync_refusal))
 
 
 def pages_of(config: NodeConfig) -> ObserverConfig:

@@ -50,9 +50,9 @@ def stored_topics(
     return _ask(path, config, configured, _Forecast.topics)
 
 
-def above_quota(path: Path, config: RelayStoreConfig) -> set[str]:
-    """Return the topics that a start would evict from; otherwise as `early_deletions`."""
-    return _ask(path, config, {}, lambda x: {x.name_of(each) for each in x.above_quota()})
+def reduced_topics(path: Path, config: RelayStoreConfig) -> set[str]:
+    """Return the topics that get too low a quota, or a shorter life; see `early_deletions`."""
+    return _ask(path, config, {}, _Forecast.reduced)
 
 
 def _ask(
@@ -117,10 +117,14 @@ class _Forecast:
                 "the relay deletes them unless a ttl_ms covers their age"
             )
 
-    def name_of(self, lane: NamespaceState) -> str:
-        return self._names.get(lane.parent) or lane.parent.hex()
+    def reduced(self) -> set[str]:
+        old, new = self._before.ttl_ms_of, self._config.ttl_ms_of
+        shorter = (x for x in self._lanes if new(x.parent) < old(x.parent))
+        return {
+            name for x in (*self._above_quota(), *shorter) if (name := self._names.get(x.parent))
+        }
 
-    def above_quota(self) -> list[NamespaceState]:
+    def _above_quota(self) -> list[NamespaceState]:
         config, quotas = self._config, QuotaAccounts(self._config)
         if config.when_full is WhenFull.REFUSE:
             return []
@@ -137,7 +141,7 @@ class _Forecast:
     def evicted(self) -> Iterator[str]:
         if (config := self._config).when_full is WhenFull.REFUSE:
             return
-        if over := self.above_quota():
+        if over := self._above_quota():
             yield (
                 f"quota_bytes or store.namespace_quota_bytes is too low for {self._described(over)}"
                 ": the relay evicts the oldest"

@@ -405,14 +405,13 @@ class CallTracker:
             call.ended.wait(pause_s)
 
     def _require_limits(self, call: ServedCall, context: grpc.ServicerContext) -> None:
-        """Refuse a relay that would pass limited topics on to every member of a consortium."""
+        """Refuse a relay that would take topics to a consortium's members without the right."""
         if self._peers is None:
             return
         peer = getattr(context, "peer_id", b"") or proven_peer(context)
         deadline = time.monotonic() + _ROSTER_S
-        while peer and self._peers.holds_back(peer):
+        while peer and (why := self._peers.sync_refusal(peer)):
             if time.monotonic() > deadline or call.ended.wait(_AGAIN_S):
-                why = "the calling relay has not confirmed the roster's limits at the gossip port"
                 call.refuse(grpc.StatusCode.UNAVAILABLE, why)
 
     def _relay(
