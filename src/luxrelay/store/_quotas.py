@@ -393,7 +393,7 @@ class QuotaAccounts:
 
     def take_next_route(self, namespace: NamespaceId) -> bool:
         """Spare a lane that is due for eviction if it has another route; return whether it has."""
-        if others := self.routes_of(namespace)[1:]:
+        if others := () if self._payer(namespace) == OWN else self.routes_of(namespace)[1:]:
             self.reroute(namespace, others)
         return bool(others)
 
