@@ -189,6 +189,16 @@ def test_one_message_by_a_partner_does_not_expose_an_own_lane(tmp_path):
         assert all(store.has(each.header.content_id) for each in lane[1:])
 
 
+def test_what_partners_have_brought_into_a_lane_in_use_lapses(tmp_path):
+    with opened(tmp_path, when_full=WhenFull.REFUSE, cold_store_ttl_ms=10_000) as store:
+        for seq in range(1, 120):  # each lives for ten rounds
+            sent, now = message(SHARED[0], 7, seq, OWN_BYTES), NOW + seq - 10
+            routes = {} if seq % 10 else {sent.header.namespace_id: ROUTES[0]}
+            assert store._put_routed([sent], now, Provenance(routes, 3)) == [PutOutcome.STORED]
+            store.expire(now)
+        assert 0 < store.stats().size_bytes - store._ledger.counted_bytes < 3 * OWN_CHARGE
+
+
 TABLES = (
     '[[namespace]]\npattern = "/freight/*/photos"\nquota_bytes = "700MiB"\n',
     '[[retention]]\nprefix = "/fr"\nquota_bytes = "800MiB"\n',

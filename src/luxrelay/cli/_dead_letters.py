@@ -85,6 +85,11 @@ def register(actions: SubParsers) -> None:
         help="key file of the sender (default: sender.pem next to the contexts file; "
         "retry.pem for a topic that a consortium shares)",
     )
+    retry.add_argument(
+        "--partners-too",
+        action="store_true",
+        help="also retry shared jobs that can have no envelope, which partners then run again",
+    )
     add_owner(retry, "publish only jobs")
     add_passphrase_file(retry)
     add_fee(retry)
@@ -264,7 +269,9 @@ def _retry(arguments: argparse.Namespace) -> int:
                 if (payload := letters[0].letter.payload) is None:
                     print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
                     continue
-                if (blob := copies.blob(letters, payload, may_cross=not arguments.all)) is None:
+                if (
+                    blob := copies.blob(letters, payload, may_cross=arguments.partners_too)
+                ) is None:
                     continue
                 is_withheld = copies.is_shared and is_private_retry(blob)
                 # Published first, so that a crash repeats a retry and loses none.

@@ -97,7 +97,7 @@ class RetryCopies:
     def _warn_left(self, letter: PublishedLetter, why: str) -> None:
         self._warn(
             f"{letter.id[:12]} stays a dead letter: {why}, so partners would run it again too. "
-            "If they may, give its id instead of --all"
+            "If they may, add --partners-too"
         )
 
     def _warn_of_size(self, letter: PublishedLetter, who: str) -> None:

@@ -90,6 +90,21 @@ class BroughtBytes(NamedTuple):
 
     size_bytes: int = 0
     last_seq: int = 0
+    older_bytes: int = 0
+    """The part up to `older_seq`. It lapses by itself, or a lane in use would never forget any."""
+    older_seq: int = 0
+
+    def since(self, earliest: int) -> BroughtBytes:
+        """Return what remains when the lane begins at ``earliest``."""
+        if earliest <= self.older_seq:
+            return self
+        size = 0 if earliest > self.last_seq else self.size_bytes - self.older_bytes
+        return BroughtBytes(size, self.last_seq, size, self.last_seq)
+
+    def less(self, size_bytes: int) -> BroughtBytes:
+        """Return what remains when the lane has given some bytes back."""
+        size, older = (max(x - size_bytes, 0) for x in (self.size_bytes, self.older_bytes))
+        return self._replace(size_bytes=size, older_bytes=older)
 
 
 def low_water(size_bytes: int) -> int:
@@ -290,16 +305,15 @@ class QuotaAccounts:
     def track_brought(self, before: NamespaceState, state: NamespaceState) -> None:
         """Keep `brought` in step with a change of a lane; call it before `update`."""
         lane, growth = state.namespace_id, state.size_bytes - before.size_bytes
-        size, last_seq = old = self.brought.get(lane, BroughtBytes())
+        new = old = self.brought.get(lane, BroughtBytes())
         if growth > 0 and lane in self.foreign and OWN in self.routes_of(lane):
-            size, last_seq = size + growth, state.latest
-        elif not size:
+            new = old._replace(size_bytes=old.size_bytes + growth, last_seq=state.latest)
+        elif not old.size_bytes:
             return
-        elif state.earliest > last_seq:
-            size = 0
         elif state.evicted > before.evicted and self.evicts(self.account_of(lane, state.parent)):
-            size += growth  # the lane has given that much back, whichever messages it has lost
-        if (new := BroughtBytes(min(size, state.size_bytes), last_seq)) != old:
+            new = old.less(-growth)  # whichever messages the lane has lost
+        new = new.less(max(new.size_bytes - state.size_bytes, 0)).since(state.earliest)
+        if new != old:
             self.brought[lane] = new
             self.rerouted.add(lane)
             if new.size_bytes <= 0:

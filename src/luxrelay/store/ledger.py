@@ -176,7 +176,7 @@ class Ledger:
         prefix = layout.BROUGHT_PREFIX
         for key, value in database.scan(layout.META, prefix, layout.after(prefix)):
             if (lane := NamespaceId(key.removeprefix(prefix))) in stored:
-                numbers = int.from_bytes(value[:8]), int.from_bytes(value[8:16])
+                numbers = (int.from_bytes(value[at : at + 8]) for at in range(0, 32, 8))
                 self.quotas.brought[lane] = BroughtBytes(*numbers)
             else:
                 self.quotas.rerouted.add(lane)

@@ -245,9 +245,10 @@ def test_a_wider_share_that_would_shorten_a_life_is_refused(firms):
 
 
 @pytest.mark.long
-def test_a_partner_that_names_the_sync_port_is_not_served(firms):
+@pytest.mark.parametrize("change", [("limit", NORTH, "--to", "shipper"), ("remove", "south")])
+def test_a_partner_that_names_the_sync_port_is_not_served(firms, change):
     (shipper,), (south,) = firms.found("shipper"), firms.found("south")
-    firms.steward("limit", NORTH, "--to", "shipper")
+    firms.steward(*change)
     for relay in firms.relays:
         relay.carry(ORDERS)
     south.set("sync", peers=[shipper.sync], interval_ms=1_000)

@@ -297,7 +297,7 @@ def test_a_retry_stays_within_its_firm(firms, new_partner):
 
 
 @pytest.mark.long
-def test_a_job_without_room_for_the_mark_of_its_firm_is_retried_only_by_its_id(firms):
+def test_a_job_without_room_for_the_mark_of_its_firm_is_retried_only_on_request(firms):
     (shipper,) = firms.found("shipper")
     firms.start(shipper)
     publish(shipper, bytes(2**21), b"small")
@@ -310,8 +310,7 @@ def test_a_job_without_room_for_the_mark_of_its_firm_is_retried_only_by_its_id(f
         assert (done.returncode, "stays a dead letter" in done.stderr) == (1, True)
         assert jobs.receive(60).payload == b"small"
         assert len(shipper.messages(ORDERS)) == 3
-        left = done.stderr.partition(" stays a dead letter")[0].split()[-1]
-        done = command(firms, shipper, "group", "retry", ORDERS, left)
+        done = command(firms, shipper, "group", "retry", ORDERS, "--all", "--partners-too")
         assert (done.returncode, "also partners'" in done.stderr) == (0, True)
         assert jobs.receive(60).payload == bytes(2**21)
     # Partners get the second retry but not the first, so one lane for both would have a gap.

@@ -7,6 +7,7 @@ A relay of the cluster gets every topic, so it is sent no message until it has t
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -16,6 +17,7 @@ from luxrelay._cluster.consortium.roster import overlapping
 from luxrelay._relay.membership import PeerMembership, TopicLimits, unkept
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
+from luxrelay.net.addresses import peer_text
 from luxrelay.net.peer_streams import InboundStreams
 
 STATEMENT_S: Final = 10.0
@@ -120,12 +122,13 @@ class PeerRosters:
         # Without a connection, it may have started again with any version.
         return not (self._host.connections(PeerId(peer)) and self._is_cleared(PeerId(peer)))
 
-    def sync_refusal(self, peer: bytes) -> str:
+    def sync_refusal(self, peer: bytes, removed: Container[str]) -> str:
         """Return why the sync service, which has every topic, refuses a relay; for any thread."""
         known = self._membership
         if peer not in known.cluster and peer != self._host.peer_id:
             member = known.member_of(peer)
-            if known.limits or (member is not None and member.name != known.own_firm):
+            is_foreign = member.name != known.own_firm if member else peer_text(peer) in removed
+            if known.limits or is_foreign:
                 return "this relay of a consortium serves only the relays in its gossip.peers"
         if self.holds_back(peer):
             return "the calling relay has not confirmed the roster's limits at the gossip port"

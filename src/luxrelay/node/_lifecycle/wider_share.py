@@ -29,8 +29,8 @@ def require_no_eviction(config: NodeConfig) -> None:
                 f"{min(harmed)} comes under a quota_bytes or ttl_ms that would delete its stored "
                 "messages",
                 where="consortium.share",
-                hint=f"raise that limit, or keep {replaced} beside the wider pattern; to lower a "
-                "limit on purpose, do it at the next restart",
+                hint=f"if you have widened the share, raise that limit or keep {replaced} beside "
+                "the wider pattern; to lower a limit, start once with the old one first",
             )
 
 

@@ -113,7 +113,7 @@ def base_of(
     clock = RelayClock(peer_clocks, clock_ms, steady_ms)
 
     def sync_refusal(peer: bytes) -> str:
-        return "" if versions is None else versions.peers.sync_refusal(peer)
+        return versions.peers.sync_refusal(peer, versions.current.removed) if versions else ""
 
     certificates = Certificates(config, clock.now_ms)
     meters = meters_of(config, membership, sync_refusal)

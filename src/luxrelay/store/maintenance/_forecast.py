@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
@@ -146,7 +147,11 @@ class _Forecast:
                 f"quota_bytes or store.namespace_quota_bytes is too low for {self._described(over)}"
                 ": the relay evicts the oldest"
             )
-        if (size_bytes := _size_bytes(self._lanes)) > config.max_storage_bytes:
+        queued = (x for x in self._lanes if x.parent in config.queues)
+        routes = partial(self._database.get, layout.META)
+        partners = [x for x in queued if routes(layout.ROUTES_PREFIX + x.namespace_id)]
+        extra = min(_size_bytes(partners), config.max_storage_bytes // 2)  # as in `QuotaAccounts`
+        if (size_bytes := _size_bytes(self._lanes)) > config.max_storage_bytes + extra:
             yield (
                 f"store.max_storage_bytes is below the {size_text(size_bytes)} that are stored: "
                 "the relay evicts the oldest messages"
