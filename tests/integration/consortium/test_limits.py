@@ -67,7 +67,8 @@ def test_a_member_outside_a_limit_obtains_only_its_entry_and_cannot_write(firms,
 
 @pytest.mark.long
 def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
-    (shipper,) = firms.found("shipper", share=(ORDERS, NEWS))
+    (shipper,) = firms.found("shipper", share=(ORDERS, NEWS, alone := "/freight/drafts"))
+    firms.steward("limit", alone, "--to", "shipper")
     north, south, traces = new_partner("north"), new_partner("south"), Traces()
     firms.steward("limit", NORTH, "--to", "shipper", "north")
     shipper.set("store", namespace_quota_bytes=4 * 2**20)
@@ -90,8 +91,8 @@ def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
     assert traces.found_in(south.recording()) == {}
     with shipper.application() as client:
         period = now_ms(), now_ms() + 10**6
-        asked = (ORDERS, "south"), (ORDERS, "north"), (NEWS, "south")
-        states = [client.resolved(x, *period, members=[y], timeout_s=0).state for x, y in asked]
+        asked = (alone, None), (ORDERS, ["north"]), (NEWS, ["south"])
+        states = [client.resolved(x, *period, members=y, timeout_s=0).state for x, y in asked]
     assert states == ["open", "unknown", "unknown"]  # a mock sends no marks
 
 
