@@ -90,7 +90,7 @@ class Dispatcher:
         self.dead: dict[GroupJob, None] = {}
         """To be published as dead letters."""
         self.blocked: dict[GroupJob, Blocked] = {}
-        self._untold: OrderedDict[Gap | Missed, None] = OrderedDict()
+        self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
         self._restart_until: float | None = None
         self._claims: dict[ContentId, MemberRecord] = {}
@@ -217,14 +217,15 @@ class Dispatcher:
             self.woken.add(member)
 
     def _keep_untold(self, gaps: Iterable[Gap | Missed]) -> None:
-        self._untold |= dict.fromkeys(gaps)
+        self._untold |= {each: each for each in gaps}
         while len(self._untold) > GAPS_MAX:
             self._untold.popitem(last=False)
 
     def confirm(self, gaps: Iterable[Gap | Missed]) -> None:
         """Note that a member has got these gaps."""
         for gap in gaps:
-            self._untold.pop(gap, None)
+            if self._untold.get(gap) is gap:  # a loss that has grown gives an equal event
+                del self._untold[gap]
 
     def unsent_losses(self) -> int:
         """Return how many of the latest losses no member has confirmed."""
@@ -232,11 +233,11 @@ class Dispatcher:
 
     def untold_missed(self) -> list[Missed]:
         """Return the losses of partners that no member has confirmed."""
-        return [each for each in self._untold if isinstance(each, Missed)]
+        return [each for each in self._untold.values() if isinstance(each, Missed)]
 
     def tell_missed(self, events: list[Missed]) -> None:
-        """Report the losses of partners like gaps; without members, another relay has."""
-        self._keep_untold(events if self.members else ())
+        """Report the losses of partners like gaps."""
+        self._keep_untold(events)
         for member in self.members:
             member.output.missed += events[: GAPS_MAX - len(member.output.missed)]
             self.woken.add(member)
@@ -280,7 +281,7 @@ class Dispatcher:
                 self._hold(member, known, now)
         self._resume_timers(member, away_s, now)
         if self._untold:
-            member.output.gaps += (each for each in self._untold if isinstance(each, Gap))
+            member.output.gaps += (x for x in self._untold.values() if isinstance(x, Gap))
             member.output.missed += self.untold_missed()
             self.woken.add(member)
         self._tell_blocked(member, list(self.blocked.values()))

@@ -48,6 +48,8 @@ LOG_REPEAT_S: Final = 600.0
 """Seconds after which the log line of a lasting condition is repeated."""
 LOG_MIN_S: Final = 60.0
 """The least time between two log lines of one kind, however often the condition changes."""
+ALONE_S: Final = 3600.0
+"""After this, peers that the operator has not named no longer impair a relay by their absence."""
 NETWORK: Final = "network"
 """The reason for peers that were disconnected because they are of another network or version."""
 _EVENTS: Final = {
@@ -294,7 +296,7 @@ class NetworkHealth:
         elif 0 < self._silence_max_s < (alone_s := self._sources.alone_s()):
             text = f"none of this relay's former peers has been heard for {alone_s:,.0f} s"
             remedy = "check the network; if it is to run alone, set gossip.silence_max_ms = 0"
-            yield Problem("cut-off", text, remedy, failing=False)
+            yield Problem("cut-off" if alone_s < ALONE_S else "alone", text, remedy, failing=False)
 
     def view(self) -> dict[str, Any]:
         """Return the details for an operator."""

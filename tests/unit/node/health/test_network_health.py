@@ -38,7 +38,7 @@ class Network:
     def __init__(self) -> None:
         self.clock = ClockOffset(peers=3, known=True)
         self.quiet_s: float | None = 0.5
-        self.greeted = (3, 0, 3)
+        self.greeted, self.alone_s = (3, 0, 3), 0.0
         self.verdicts: Mapping[tuple[str, VerdictKind, Code], int] = {}
         self.health = NetworkHealth(
             NetworkSources(
@@ -46,6 +46,7 @@ class Network:
                 quiet_s=lambda: self.quiet_s,
                 greeted=lambda: self.greeted,
                 verdicts=lambda: self.verdicts,
+                alone_s=lambda: self.alone_s,
             ),
             clock_warn_ms=5_000,
             silence_max_s=15.0,
@@ -228,3 +229,11 @@ def test_what_is_known_already_is_neither_taken_nor_refused() -> None:
     """Copies are no sign of anything."""
     assert judged({("gossip", IGNORE, Code.DUPLICATE): 7}) == (0, {})
     assert judged({("sync", ACCEPT, Code.OK): 7, ("claims", REJECT, Code.OK): 2}) == (7, {})
+
+
+@pytest.mark.parametrize(("alone_s", "impairs"), [(15, []), (16, [True]), (3600, [False])])
+def test_peers_that_nobody_named_impair_for_an_hour_and_never_fail(network, alone_s, impairs):
+    network.quiet_s, network.alone_s = None, alone_s
+    problems = list(network.health.problems())
+    assert [each.is_trouble for each in problems] == impairs
+    assert not any(each.failing for each in problems)

@@ -607,7 +607,10 @@ def test_a_partners_loss_is_repeated_until_a_member_confirms_it() -> None:
     dying = world.join(1)
     world.group.dispatcher.tell_missed(events)
     assert dying.drain().missed == world.join(1).drain().missed == events
+    world.group.dispatcher.tell_missed([Missed(5, "shipper")])  # it has grown
     world.group.dispatcher.confirm(events)
+    assert (again := world.join(1).drain().missed) == events
+    world.group.dispatcher.confirm(again)
     assert not world.join(1).drain().missed
 
 
