@@ -118,6 +118,19 @@ test("a member is not drawn to a relay whose heads have no message behind them",
   assert.equal(await member.receive(1000), undefined);
 });
 
+test("a member leaves a relay that is behind, although its witness has failed once", async (t) => {
+  const network = new Network();
+  let proofs = 0;
+  const failure = () => Response.json({ code: "gateway.absent" }, { status: 404 });
+  network.onRequest = (url) => (url.includes("/messages?") && !proofs++ ? failure() : undefined);
+  const client = new Client(network.connect([a, b], { timeoutMs: 1500 }));
+  t.after(() => client.close({ flush: false }));
+  const member = await client.join(topicOf(t), "g", { onEvent: () => {} });
+  await put(b, signed(t, keyNumber(1), 1, "elsewhere"));
+
+  assert.equal((await member.receive(60_000))?.text, "elsewhere");
+});
+
 test("a member that polls slowly gets its job", async (t) => {
   const { member } = await joined(t, 1);
   let job;

@@ -25,7 +25,7 @@ from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began, HeadsReported, Receipts
 from luxrelay.client.subscriber import _reader
-from luxrelay.errors import ClientRefusedError
+from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 from .test_core import TOPIC, take, virtual
 from .test_forgetting import ScriptedRelay
@@ -503,3 +503,18 @@ async def test_a_worker_finishes_its_move_when_the_join_ends_its_earlier_stream(
         b.log += Sender().signs()
         assert (await take(worker.reader, 5 * PERIOD_S)).header.seq == 1
     assert names([a]).count("join") == 1
+
+
+@virtual
+async def test_a_worker_asks_again_for_a_proof_that_has_failed():
+    class Failing(MemoryRelay):
+        async def page(self, query):
+            page = await super().page(query)
+            if names([self]).count("page") == 1:
+                raise ClientUnreachableError("no answer", where="memory")
+            return page
+
+    core, _ = await opened(MemoryRelay(pushes_heads=True), b := Failing(pushes_heads=True))
+    async with reading(core, group="workers") as worker:
+        b.log += Sender().signs()
+        assert await take(worker.reader, 6 * PERIOD_S)

@@ -104,11 +104,12 @@ export class Placement implements Reader {
       const unmet = claims.unmet(this.relays.failoverMs);
       const heads = later.includes(witness) ? unmet.map(({ head }) => head) : [];
       const lag = await orNothing(this.#provenLag(from, witness, heads));
+      if (lag === undefined) continue; // the witness would not repeat a head that is dropped
       for (const claim of unmet) if (claim.head !== lag) claims.settle(claim); // that one is tried again
       if (!lag) continue;
       this.#lags.set(from, lag);
       const isAhead = async (to: Gateway): Promise<boolean> =>
-        (await this.#shows(to, lag)) && !(await this.#lacks(to, from));
+        !!(await this.#shows(to, lag)) && !(await this.#lacks(to, from));
       return this.#first(from, later, "it is behind", trouble, isAhead);
     }
     return undefined;
@@ -133,27 +134,28 @@ export class Placement implements Reader {
     return !!lag;
   }
 
-  /** Returns a head that a relay admits it lacks, and whose message the witness shows. */
-  async #provenLag(gateway: Gateway, witness: Gateway, heads: LaneEnd[]): Promise<LaneEnd | undefined> {
+  /** Returns a head that a relay admits it lacks, and whose message the witness shows; undefined if that has failed. */
+  async #provenLag(gateway: Gateway, witness: Gateway, heads: LaneEnd[]): Promise<LaneEnd | false | undefined> {
     const claims = this.claimsOf(witness);
+    let hasFailed = false;
     for (const head of heads.sort((x, y) => y.latestTimestamp - x.latestTimestamp).slice(0, LOOKUPS_MAX)) {
       const { latestSeq, floorSeq } = await gateway.head(head.lane);
       if (Math.max(latestSeq, floorSeq) >= head.latestSeq) continue;
       const proven = await this.#shows(witness, head);
       claims.unproven = proven ? 0 : claims.unproven + 1;
       if (proven) return head;
+      hasFailed ||= proven === undefined;
       if (claims.unproven < UNPROVEN_MAX) continue;
       claims.discard();
       this.witnesses.distrust(this, witness);
       break;
     }
-    return undefined;
+    return hasFailed ? undefined : false;
   }
 
   /** Returns whether a relay gives the verified message of a head; a claim made in advance has another date. */
-  async #shows(gateway: Gateway, { lane, latestSeq, latestTimestamp }: LaneEnd): Promise<boolean> {
+  async #shows(gateway: Gateway, { lane, latestSeq, latestTimestamp }: LaneEnd): Promise<boolean | undefined> {
     const { boundNetwork } = await this.relays.knownLimits(gateway);
-    const header = await orNothing(gateway.header(lane, latestSeq, boundNetwork));
-    return header?.timestamp === latestTimestamp;
+    return orNothing(gateway.header(lane, latestSeq, boundNetwork).then((x) => x?.timestamp === latestTimestamp));
   }
 }

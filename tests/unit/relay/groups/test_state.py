@@ -609,7 +609,8 @@ def test_a_partners_loss_is_repeated_until_a_member_confirms_it() -> None:
     assert dying.drain().missed == world.join(1).drain().missed == events
     world.group.dispatcher.tell_missed([Missed(5, "shipper")])  # it has grown
     world.group.dispatcher.confirm(events)
-    assert (again := world.join(1).drain().missed) == events
+    again = world.join(1).drain().missed
+    assert again == events
     world.group.dispatcher.confirm(again)
     assert not world.join(1).drain().missed
 

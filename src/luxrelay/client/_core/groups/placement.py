@@ -127,7 +127,10 @@ class Placement:
         claims, later = self._claims, range(own + 1, len(self._relays.probes))
         for witness in list(claims.accounts):
             unmet = claims.unmet(witness, self._runtime.now(), self._relays.failover_s)
+            unproven = claims.accounts[witness].unproven
             lag = await self._proven_lag(claims, own, witness, unmet) if witness in later else None
+            if claims.accounts[witness].unproven > unproven:
+                continue  # it may not have answered, and would not repeat a head that is dropped
             for claim in (each for each in unmet if each.end != lag):  # that is tried again
                 claims.drop(witness, claim, self._runtime.now())
             if lag is not None:
@@ -149,7 +152,7 @@ class Placement:
         """Return whether a relay has what ``own`` was found to lack, and all that it has."""
         return (
             await self._is_no_worse(own, other)
-            and await self._shows(other, self._lags[own])
+            and bool(await self._shows(other, self._lags[own]))
             and not await self._lacks(other, own, self._recent_ms())
         )
 
@@ -201,8 +204,8 @@ class Placement:
                     return end
         return None
 
-    async def _shows(self, index: int, end: ReportedHead) -> bool:
+    async def _shows(self, index: int, end: ReportedHead) -> bool | None:
         with suppress(*FAULTS):
             message = await proof_of(self._relays.probes[index], end)
             return message is not None and self._topics.find(message) is not None
-        return False
+        return None
