@@ -80,7 +80,7 @@ def _lines(found: Resolution) -> Iterator[str]:
     yield from (f"held by {x.source} at {utc_text(x.resolved_ms)} UTC" for x in found.holders)
     yield from map(loss_line, found.losses)
     if found.expired:
-        yield "part of the period has since expired at this relay"
+        yield "part of the period is older than the messages that this relay keeps"
 
 
 def loss_line(loss: PossibleLoss) -> str:

@@ -161,7 +161,8 @@ def _warn_of_topics(arguments: argparse.Namespace) -> None:
     for topic in () if arguments.command == "sub" else _topics(arguments):  # its subscriber warns
         from luxrelay.bus._topic_warning import topic_warning  # noqa: PLC0415  slows --help
 
-        if warning := topic_warning(topic):
+        is_pattern = arguments.command == "resolved" and "*" in topic
+        if not is_pattern and (warning := topic_warning(topic)):
             print(f"luxrelay: {printable(warning)}", file=sys.stderr)
 
 

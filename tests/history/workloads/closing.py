@@ -2,7 +2,8 @@
 
 The shipper has the cluster of relays 1 and 2, the carrier has relay 3 and the queue, and the third
 firm lies in its marks. Each honest firm keeps one topic only briefly, so a long cut loses messages
-at the sender and at the receiver. Senders' clocks are off by up to 25 s.
+at the sender and at the receiver. Senders' clocks are off by up to 25 s. With
+``--without deletions`` the relays keep everything, so only a wipe may cause a loss.
 """
 
 from __future__ import annotations
@@ -97,12 +98,14 @@ class Closing(Workload):
         super().__init__(run)
         self.firms, self.relays, self.liar = run.cluster, run.cluster.relays, MockPartner(1)
         self.firms.steward("add", "liar", self.liar.address)
-        queue = {"queue_groups": ["drivers"], "quota_bytes": 2**20}
+        self._deletes = "deletions" not in run.without
+        queue = {"queue_groups": ["drivers"], "quota_bytes": 2**20} if self._deletes else {}
+        brief = {"ttl_ms": 1000 * BRIEF_S} if self._deletes else {}
         for site, relay in enumerate(self.relays):
             relay.carry(ORDERS)
             relay.carry(JOBS, **(queue if site in CARRIER else {}))
             for topic, sites in BRIEF.items():
-                relay.carry(topic, **({"ttl_ms": 1000 * BRIEF_S} if site in sites else {}))
+                relay.carry(topic, **(brief if site in sites else {}))
         self.messages, self.closed = list[Acknowledged](), list[Closed]()
         self._words: dict[bytes, str] = {}
         """By lane, of the brief topics."""
@@ -182,7 +185,7 @@ class Closing(Workload):
                     answers.append((range(start, start + PERIOD_MS), answer))
                 had = self._had(relay, topic) if answers else ()
                 # The carrier's queue deletes its own finished jobs, whether or not they crossed.
-                deletes = topic in BRIEF or topic == JOBS
+                deletes = self._deletes and (topic in BRIEF or topic == JOBS)
                 for period, answer in answers if relay.pid == pid else ():
                     may_lose = deletes or bool(self._wiped_at)
                     self.closed.append(Closed(*key, period, answer, had, may_lose))

@@ -76,7 +76,8 @@ def test_every_interface_names_the_holders_and_refuses_a_bad_question(firms):
             client.resolved(members=["nobody"])
     done = command(shipper, ORDERS, "--since", str(since), "--until", str(until))
     assert (done.returncode, "held by carrier" in done.stdout) == (3, True), done.stderr
-    done = command(shipper, ORDERS, "--since", "yesterday", "--json")
+    done = command(shipper, "/freight/**", "--since", "yesterday", "--json")
+    assert "wildcard" not in done.stderr
     assert (done.returncode, json.loads(done.stdout)["state"]) == (5, "unknown")
 
 
@@ -230,7 +231,7 @@ def test_a_period_closes_although_a_firms_relays_share_different_topics(firms):
 def test_an_own_message_counts_although_another_firm_has_used_its_key_since(firms, new_partner):
     (first, second), (carrier,) = firms.found("shipper", 2), firms.found("carrier")
     port, key = new_partner("port"), new_sender()
-    carrier.set("store", blob_bytes_max=1_000)
+    carrier.set("store", blob_bytes_max=1_000), second.carry(ORDERS)
     firms.start(first, second, carrier)
     wait_for(lambda: all(x.link_to(carrier) == "live" for x in (first, second)), "the links")
     first.end(), carrier.end()
@@ -240,6 +241,7 @@ def test_an_own_message_counts_although_another_firm_has_used_its_key_since(firm
             [Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(ORDERS))]
         )
     port.call(second.address, frame([signed(ORDERS, b"theirs", key, seq=2)]))
+    assert second.payloads(ORDERS) == {payload, b"theirs"}
     firms.start(first)
     period = header.timestamp, header.timestamp + 1
     assert resolved(first, *period, members=[]).complete
