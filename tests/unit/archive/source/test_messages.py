@@ -168,7 +168,7 @@ def test_a_backlog_of_messages_is_read_by_signing_time() -> None:
     """Topic /a was signed last."""
     stream = source(maxRowsPerTrigger="6").streamReader(StructType())
     end = stream.latestOffset(stream.initialOffset(), stream.getDefaultReadLimit())
-    assert end == {A.hex(): 0, B.hex(): 3, C.hex(): 3, "behind": 3, "planned": 6}
+    assert end == {A.hex(): 0, B.hex(): 3, C.hex(): 3, "behind": 3, "planned": 6, "lanes": 0}
 
 
 def test_the_valid_copy_with_a_payload_is_taken(relays: Any) -> None:
