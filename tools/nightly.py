@@ -280,6 +280,12 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-3 'ARGS=--workloads closing --settle 150'",
         "SEEDS=1",
     ),
+    "history-closing-clean": Part(
+        "kills and cuts alone cause no reported loss",
+        "history SEEDS=1-3 'ARGS=--workloads closing --settle 150 --faults kill,cut "
+        "--without deletions'",
+        "SEEDS=1",
+    ),
     "history-archive": Part(
         "the archive has every acknowledged message once after faults and kills; needs Java",
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'",

@@ -40,6 +40,38 @@ _LOOK_S: Final = 0.01, 0.25
 """The first and the longest pause while commits are under way."""
 
 
+def spans_by_source(
+    resolved: ResolvedTime, draft: ResolvedTable, periods: Periods
+) -> Iterator[tuple[MarkSource, list[LostSpan]]]:
+    """Yield for each source the periods of the headers that it may have acknowledged."""
+    spans = [
+        (firms, LostSpan(topic, LossReason.PAYLOAD, oldest, newest + 1))
+        for (topic, firms), (oldest, newest) in periods.items()
+    ]
+    saved = resolved.book.table.rows
+    cluster = [row for x, row in saved.items() if not x.is_member and x != draft.own]
+    # A key may publish at several firms, and what the cluster's rows have passed is not ours.
+    spans += [
+        (None, x)
+        for firms, x in spans
+        if firms and "" in firms and all(x.since_ms < row.at(x.topics) for row in cluster)
+    ]
+    for source in draft.rows.keys() - {draft.own}:
+        if source.is_member:
+            # A partner may pass another's message off as its own, but not one that we had already.
+            row = saved.get(source, draft.rows[source])
+            own = (
+                x
+                for firms, x in spans
+                if firms is None
+                or source.name in firms
+                or (any(firms) and x.until_ms > row.at(x.topics))
+            )
+            yield source, [x for x in own if resolved.crosses(source.name, x.topics)]
+        else:
+            yield source, [x for firms, x in spans if firms is None or "" in firms]
+
+
 class ResolvedKeeper:
     """On the loop."""
 
@@ -110,34 +142,11 @@ class ResolvedKeeper:
             is_linked = all(map(self.time.is_through, cluster))
             survey = partial(self._payloads.survey, draft.taken_ms, is_linked=is_linked)
             awaited, lost = await abandoned_on_cancel(survey)
-            for source, spans in self._by_source(draft, lost):
+            for source, spans in spans_by_source(self.time, draft, lost):
                 self._book.lose(source, spans, draft.taken_ms)
-            for source, spans in self._by_source(draft, awaited):
+            for source, spans in spans_by_source(self.time, draft, awaited):
                 holds[source] = [(each.topics, each.since_ms) for each in spans]
         return holds
-
-    def _by_source(
-        self, draft: ResolvedTable, periods: Periods
-    ) -> Iterator[tuple[MarkSource, list[LostSpan]]]:
-        """Yield for each source the periods of the headers that it may have acknowledged."""
-        spans = [
-            (firms, LostSpan(topic, LossReason.PAYLOAD, oldest, newest + 1))
-            for (topic, firms), (oldest, newest) in periods.items()
-        ]
-        saved = self._book.table.rows
-        cluster = [row for x, row in saved.items() if not x.is_member and x != draft.own]
-        # A key may publish at several firms, and what the cluster's rows have passed is not ours.
-        spans += [
-            (None, x)
-            for firms, x in spans
-            if firms and "" in firms and all(x.since_ms < row.at(x.topics) for row in cluster)
-        ]
-        for source in draft.rows.keys() - {draft.own}:
-            if source.is_member:
-                own = (x for firms, x in spans if firms is None or source.name in firms)
-                yield source, [x for x in own if self.time.crosses(source.name, x.topics)]
-            else:
-                yield source, [x for firms, x in spans if firms is None or "" in firms]
 
     async def _save(self, table: ResolvedTable) -> None:
         saved, values = self._saved, {}

@@ -7,6 +7,7 @@ from tests.unit.store.test_deletions import NOW, TTL_MS, messages, opened
 
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.membership import Firm, PeerMembership
+from luxrelay._relay.resolved.keeper import spans_by_source
 from luxrelay._relay.resolved.payloads import LackingPayloads
 from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.resolved.spans import SPANS_MAX
@@ -204,3 +205,19 @@ def test_can_stop_warns_of_what_either_side_lacks(shipper):
         "north may lack this firm's messages of the last 100 s",
         "this relay may lack messages of south of the last 100 s",
     ]
+
+
+@pytest.mark.parametrize(
+    ("route", "after_ms", "members"),
+    [("south", 200_000, {"north", "south"}), ("south", 50_000, {"south"}), ("", 200_000, set())],
+)
+def test_a_missing_payload_counts_for_each_member_that_may_be_its_author(
+    shipper, route, after_ms, members
+):
+    relay = Shipper(shipper.store, [PEER])
+    relay.now_ms = NOW + 100_000
+    say(relay, *FIRMS[1].peers, relay.now_ms)
+    relay.ask(ORDERS)
+    periods = {(TopicCover.named(ORDERS), frozenset([route])): (NOW + after_ms,) * 2}
+    found = spans_by_source(relay.resolved, relay.resolved.book.table, periods)
+    assert {source.name for source, spans in found if spans and source.is_member} == members
