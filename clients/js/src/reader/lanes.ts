@@ -138,7 +138,7 @@ export class LaneTable {
     const lane = this.get(name, record.topic.name);
     if (seq > lane.seq || record.contested || this.has(record) || covers(lane.gaps, seq)) return false;
     if (!isNewer(lane, timestamp) || this.precedesStart(lane, seq, timestamp)) return false;
-    this.#doubt(name, lane, seq - 1); // the relay may have left out the first messages of the new lane
+    this.doubt(name, lane, seq - 1); // the relay may have left out the first messages of the new lane
     if (record.late) return false;
     const same = Math.min(seq - 1, fetched ? seq : (lane.cursor ?? seq));
     // The stream sends the candidates for one slot one after another.
@@ -146,10 +146,10 @@ export class LaneTable {
     return true;
   }
 
-  /** Has all relays asked for what is newer than the lane, up to a sequence. */
-  #doubt(name: string, lane: Lane, seq: number): void {
-    if (!seq || !dateOf(lane)) return;
-    const { doubt = { seq, timestamp: dateOf(lane) } } = lane;
+  /** Has all relays asked for what is newer than the lane or a date, up to a sequence. */
+  doubt(name: string, lane: Lane, seq: number, timestamp = dateOf(lane)): void {
+    if (!seq || !timestamp) return;
+    const { doubt = { seq, timestamp } } = lane;
     lane.doubt = { ...doubt, seq: Math.max(seq, doubt.seq) };
     lane.doubtedAt = undefined;
     this.unsettled.add(name);
@@ -185,7 +185,7 @@ export class LaneTable {
     );
     const late = isMissing || (!isNext && (fetched || record.late || seq !== lane.seq || lane.cursor !== undefined));
     const isNewest = timestamp > lane.timestamp && (isNext || isMissing) && !contested;
-    if (isNewest && !isContinuedBy(lane, seq, fetched)) this.#doubt(name, lane, endOf(lane));
+    if (isNewest && !isContinuedBy(lane, seq, fetched)) this.doubt(name, lane, endOf(lane));
     if (!(fetched || record.late || contested)) lane.cursor = seq < lane.seq ? seq : undefined;
     const isWanted = this.memory.senders.accepts(record) && isNew;
     const refused = isNew && !isWanted && this.memory.senders.refusal(record);

@@ -288,7 +288,10 @@ export class Reader {
     }
     if (gap.reason === "evicted") lane.evictedTo = last;
     const ranges = union(intersect(lane.gaps, first, last), intersect([[first, last]], lane.seq + 1, last));
-    yield* this.#fill(gap, ranges, this.#others, [answerOfGap(gap)], new Found());
+    const [end, date, found] = [endOf(lane), dateOf(lane), new Found()];
+    yield* this.#fill(gap, ranges, this.#others, [answerOfGap(gap)], found);
+    // A relay that has deleted the lane up to here cannot show that it has begun again below.
+    if (found.count && isDeleted(gap)) table.doubt(name, table.get(name), end, date);
     yield* this.#name(source, name, skipped);
   }
 
@@ -592,6 +595,8 @@ export class Reader {
     // The stream's relay has a vote too: it may be honest and behind, and the witness a liar.
     const relays = [...new Set([witness, ...this.#others, this.source])];
     if (lane.seq && dateOf(lane)) {
+      // The stream cannot show a new beginning that has expired, and this witness may lack it.
+      if (timestamp <= this.#stream.expiredMs) table.doubt(name, lane, endOf(lane));
       // If it has begun again and outgrown the position, the message there shows that.
       const span: Range = seq > lane.seq ? [lane.seq, lane.seq] : [1, seq];
       yield* this.#newer({ lane: name, ranges: [span], sinceMs: dateOf(lane) + 1 }, [witness], found);

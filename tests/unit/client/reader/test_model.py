@@ -21,7 +21,9 @@ def test_history(seed):
     assert not history.broken(), str(history)
 
 
-@pytest.mark.parametrize("seed", [0, 1, 3, 5, 6, 11, 16, 27, 37, 57, 62, 87, 246, 868, 2219, 2542])
+@pytest.mark.parametrize(
+    "seed", [0, 1, 3, 5, 6, 11, 16, 27, 37, 57, 62, 87, 246, 868, 2219, 2542, 8247, 8661]
+)
 def test_history_under_load(seed):
     history = play(LoadedHistory(seed))
     assert not history.broken(), str(history)

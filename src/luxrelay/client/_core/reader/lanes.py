@@ -195,7 +195,7 @@ class LaneTable:
             return False
         if not 0 < lane.date_ms < header.timestamp or self.precedes_start(lane, message):
             return False
-        self._doubt(lane, seq - 1)  # the relay may have left out the first messages of the new lane
+        self.doubt(lane, seq - 1)  # the relay may have left out the first messages of the new lane
         if message.late or message.completes or (lane.is_probed and not fetched):
             return False
         same = seq - 1 if fetched or lane.cursor is None else min(lane.cursor, seq - 1)
@@ -203,10 +203,11 @@ class LaneTable:
         self.set_back(name, same, is_news=seq < lane.seq or lane.cursor is not None)
         return True
 
-    def _doubt(self, lane: Lane, seq: int) -> None:
-        """Have all relays asked for what is newer than the lane, up to a sequence."""
-        if seq and lane.date_ms:
-            last, date_ms = lane.doubt or (0, lane.date_ms)
+    def doubt(self, lane: Lane, seq: int, date_ms: int | None = None) -> None:
+        """Have all relays asked for what is newer than the lane or a date, up to a sequence."""
+        date_ms = lane.date_ms if date_ms is None else date_ms
+        if seq and date_ms:
+            last, date_ms = lane.doubt or (0, date_ms)
             lane.doubt, lane.doubted_at = (max(seq, last), date_ms), None
             self.unsettled[lane.name] = None
             self.emit(self.position(lane.name))
@@ -242,7 +243,7 @@ class LaneTable:
         is_late = is_missing or (not is_next and self._is_late(lane, message, fetched=fetched))
         is_newest = time_ms > lane.newest_ms and (is_next or is_missing) and not message.contested
         if is_newest and not lane.is_continued_by(seq, fetched=fetched):
-            self._doubt(lane, lane.end_seq)
+            self.doubt(lane, lane.end_seq)
         if not (fetched or message.late or message.completes or message.contested):
             if lane.is_probed and is_new and not (is_next or is_missing):
                 self._read_probed_lanes_again()

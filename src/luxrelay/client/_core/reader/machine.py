@@ -238,9 +238,13 @@ class Reader:
         if gap.reason == "evicted":
             lane.evicted_to = last
         ranges = union(within(lane.gaps, first, last), within([(first, last)], lane.seq + 1, last))
+        end_seq, date_ms, found = lane.end_seq, lane.date_ms, Fetched()
         yield from self.search.fill(
-            gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), Fetched()
+            gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), found
         )
+        # A relay that has deleted the lane up to here cannot show that it has begun again below.
+        if found.count and gap.final:
+            table.doubt(table.get(name), end_seq, date_ms)
         yield from self.search.name(source, name, skipped)
 
     def _skipped(self, name: NamespaceId, last: int, parent: NamespaceId | None) -> Steps[Fetched]:
