@@ -100,7 +100,8 @@ async def test_rejected_message_goes_no_further(world: Any) -> None:
 async def test_burst_arrives_whole(world: Any) -> None:
     """Five thousand messages published at once all arrive, in far fewer writes (20-58)."""
     async with trio.open_nursery() as nursery:
-        one = await world.relay(nursery, "one", publish_batch_max=50)
+        # A pause of the machine must not make the peer slow: no store is here to repair from.
+        one = await world.relay(nursery, "one", publish_batch_max=50, slow_after_s=25.0)
         two = await world.relay(nursery, "two", peers=(one.address,))
         await world.meshed(one, two)
         envelopes = [world.envelope(seq) for seq in range(5000)]
