@@ -473,9 +473,9 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
         publish(entry)
         eventually(lambda due=number * COUNT: all(messages(each) == due for each in line))
 
-    assert metric(line[4], "luxrelay_gossip_batches_total") >= 1
+    assert metric(line[5], "luxrelay_gossip_batches_total") >= 1
     assert metric(line[0], "luxrelay_gossip_resigned_total") == 0
-    for beside_a_release in (line[4], line[-1]):
+    for beside_a_release in (line[5], line[-1]):
         assert metric(beside_a_release, "luxrelay_gossip_resigned_total") == COUNT
     for runtime in line:
         assert metric(runtime, "luxrelay_gossip_rejected_total") == 0
