@@ -136,10 +136,12 @@ export class LaneTable {
   restart(record: MessageRecord, fetched: boolean): boolean {
     const { namespaceId: name, seq, timestamp } = record.header;
     const lane = this.get(name, record.topic.name);
-    if (seq > lane.seq || record.contested || this.has(record) || covers(lane.gaps, seq)) return false;
+    if (seq > lane.seq || this.has(record) || covers(lane.gaps, seq)) return false;
+    // A contested message may well be newer, so it calls only a relay's start into question.
+    if (record.contested && lane.seq !== lane.origin.seq) return false;
     if (!isNewer(lane, timestamp) || this.precedesStart(lane, seq, timestamp)) return false;
     this.doubt(name, lane, seq - 1); // the relay may have left out the first messages of the new lane
-    if (record.late) return false;
+    if (record.late || record.contested) return false;
     const same = Math.min(seq - 1, fetched ? seq : (lane.cursor ?? seq));
     // The stream sends the candidates for one slot one after another.
     this.setBack(name, same, seq < lane.seq || lane.cursor !== undefined);

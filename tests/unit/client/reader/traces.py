@@ -40,7 +40,7 @@ SEEDS = (
     *(2437, 2782, 3825, 8512),
 )
 """Histories of one topic that reach many branches of the machine in few steps."""
-LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53, 246, 2219
+LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53, 246, 2219, 9760
 SHIFT_MS = EPOCH_MS - 10**9
 """Is taken off every timestamp, to keep the file short."""
 

@@ -191,12 +191,16 @@ class LaneTable:
         """Set a lane back if a message shows that it has begun again; return whether it has."""
         header, name = message.header, message.header.namespace_id
         lane, seq = self.get(name, message.parent), header.seq
-        if seq > lane.seq or message.contested or header in self.ids or inside(lane.gaps, seq):
+        if seq > lane.seq or header in self.ids or inside(lane.gaps, seq):
+            return False
+        # A contested message may well be newer, so it calls only a relay's start into question.
+        if message.contested and lane.seq != lane.origin[0]:
             return False
         if not 0 < lane.date_ms < header.timestamp or self.precedes_start(lane, message):
             return False
         self.doubt(lane, seq - 1)  # the relay may have left out the first messages of the new lane
-        if message.late or message.completes or (lane.is_probed and not fetched):
+        is_unordered = message.late or message.completes or message.contested
+        if is_unordered or (lane.is_probed and not fetched):
             return False
         same = seq - 1 if fetched or lane.cursor is None else min(lane.cursor, seq - 1)
         # The stream sends the candidates for one slot one after another.
