@@ -35,8 +35,8 @@ PERIOD_S, TURN_S = 5.0, 60.0
 
 
 class Sender:
-    def __init__(self, topic=TOPIC):
-        self.signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
+    def __init__(self, topic=TOPIC, key=None):
+        self.signer = LaneSigner(key or SigningKey.generate(), topic_namespace(topic))
         self.lane = self.signer.namespace_id
 
     def signs(self, count=1, time_ms=None):

@@ -48,6 +48,8 @@ export type Lane = { -readonly [Field in keyof LanePosition]: LanePosition[Field
   wait?: readonly [since: number, last: number] | undefined;
   /** When its doubt was first asked for. */
   doubtedAt?: number | undefined;
+  /** The date of a doubt that has arisen since, and that gets a wait of its own. */
+  nextDoubtMs?: number | undefined;
   /** The message at its end is older than one below it, so it may precede a new beginning. */
   isBackdated?: boolean;
 };
@@ -138,7 +140,7 @@ export class LaneTable {
     const lane = this.get(name, record.topic.name);
     if (seq > lane.seq || this.has(record) || covers(lane.gaps, seq)) return false;
     // A contested message may well be newer, so it calls only a relay's start into question.
-    if (record.contested && lane.seq !== lane.origin.seq) return false;
+    if (record.contested && (lane.seq !== lane.origin.seq || name === record.topic.namespace)) return false;
     if (!isNewer(lane, timestamp) || this.precedesStart(lane, seq, timestamp)) return false;
     this.doubt(name, lane, seq - 1); // the relay may have left out the first messages of the new lane
     if (record.late || record.contested) return false;
@@ -153,7 +155,8 @@ export class LaneTable {
     if (!seq || !timestamp) return;
     const { doubt = { seq, timestamp } } = lane;
     lane.doubt = { ...doubt, seq: Math.max(seq, doubt.seq) };
-    lane.doubtedAt = undefined;
+    // Prolonging the wait instead would fetch ever more while doubts keep arising.
+    if (lane.doubtedAt !== undefined) lane.nextDoubtMs ??= timestamp;
     this.unsettled.add(name);
     this.save(name);
   }

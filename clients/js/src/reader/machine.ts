@@ -291,7 +291,9 @@ export class Reader {
     const [end, date, found] = [endOf(lane), dateOf(lane), new Found()];
     yield* this.#fill(gap, ranges, this.#others, [answerOfGap(gap)], found);
     // A relay that has deleted the lane up to here cannot show that it has begun again below.
-    if (found.count && isDeleted(gap)) table.doubt(name, table.get(name), end, date);
+    // Another may, if it has given a part of the gap or has yet to confirm it.
+    const isOpen = intersect(table.get(name).gaps, first, last).length > 0;
+    if (isDeleted(gap) && (found.count || isOpen)) table.doubt(name, table.get(name), end, date);
     yield* this.#name(source, name, skipped);
   }
 
@@ -434,7 +436,8 @@ export class Reader {
       this.table.reopen(name, holes);
     }
     if (this.table.get(name).doubtedAt !== since || !this.#hasWaited(since)) return;
-    lane.doubt = undefined;
+    lane.doubt = lane.doubt && lane.nextDoubtMs ? { ...lane.doubt, timestamp: lane.nextDoubtMs } : undefined;
+    lane.doubtedAt = lane.nextDoubtMs = undefined;
     this.table.save(name);
   }
 

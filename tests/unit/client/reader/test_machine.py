@@ -9,9 +9,11 @@ from tests.unit.client.test_forgetting import FLEETING, LANE, A, ScriptedRelay, 
 from tests.unit.client.test_witnesses import PERIOD_S, TURN_S, Padding, Sender, cluster, reading
 from tests.unit.client.virtual import MemoryRelay, opened, true_ms
 
+from luxrelay import SigningKey
 from luxrelay._model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
 from luxrelay.client._core.reader import handled, saved
+from luxrelay.errors import ClientUnreachableError
 
 
 @dataclass(eq=False)
@@ -135,6 +137,46 @@ async def test_a_new_beginning_is_still_sought_after_a_restart(tmp_path):
     async with run(ScriptedRelay(log=again), file) as second:
         await trio.sleep(2 * PERIOD_S)
         assert await second.gets() == [1]
+
+
+@dataclass(eq=False)
+class Spare(ScriptedRelay):
+    """It keeps what has expired at the stream's relay, and names no heads."""
+
+    is_away: bool = False
+    largest_page: int = 0
+
+    async def page(self, query):
+        if self.is_away:
+            raise ClientUnreachableError("it is away")
+        page = await super().page(query)
+        messages = [x for x in page.messages if x.header.timestamp >= query.from_ms]
+        self.largest_page = max(self.largest_page, len(messages))
+        return replace(page, messages=messages)
+
+
+@virtual
+async def test_a_new_beginning_is_sought_at_a_spare_relay_that_was_away():
+    a, b = ScriptedRelay(), Spare(is_away=True, claims=lambda _: [])
+    old, new = Sender(key=(key := SigningKey.generate())), Sender(key=key)
+    b.log += new.signs(4, T + 50)
+    async with reading((await opened(a, b))[0]) as reader:
+        a.script += [*old.signs(2, T), Gap(old.lane, 3, 4, "expired")]
+        assert await reader.gets(1) == [1, 2]
+        b.is_away = False
+        assert sorted(await reader.gets(TURN_S)) == [1, 2, 3, 4]
+
+
+@virtual
+async def test_a_reader_that_stays_behind_the_expiry_does_not_fetch_ever_more():
+    a, b, sender, got = ScriptedRelay(), Spare(claims=lambda _: []), Sender(), []
+    async with reading((await opened(a, b))[0]) as reader:
+        for seq in range(1, 31):
+            b.log += sender.signs(1, T + seq)
+            a.script.append(Gap(sender.lane, seq, seq, "expired"))
+            got += await reader.gets(TURN_S / 3)
+    assert got == list(range(1, 31))
+    assert b.largest_page < 10  # three turns of messages
 
 
 @virtual

@@ -37,10 +37,10 @@ from .loads import LoadedHistory
 FILE = Path(__file__).parents[4] / "vectors" / "reader" / "traces.jsonl"
 SEEDS = (
     *(7, 33, 40, 50, 63, 71, 74, 78, 124, 129, 133, 140, 172, 197, 209, 244, 247, 262, 270, 738),
-    *(2437, 2782, 3825, 8512),
+    *(2437, 2782, 3825, 8512, 39883),
 )
 """Histories of one topic that reach many branches of the machine in few steps."""
-LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53, 246, 2219, 9760
+LOADED_SEEDS = 0, 6, 9, 24, 27, 33, 53, 246, 2219
 SHIFT_MS = EPOCH_MS - 10**9
 """Is taken off every timestamp, to keep the file short."""
 

@@ -67,6 +67,8 @@ class Lane(HandledLane):
     """Since when a confirmation is awaited for its gaps, and up to which sequence."""
     doubted_at: float | None = None
     """When its doubt was first asked for."""
+    next_doubt_ms: int = 0
+    """The date of a doubt that has arisen since, and that gets a wait of its own."""
     is_backdated: bool = False
     """The message at `end_seq` is older than one below it, so it may precede a new beginning."""
 
@@ -194,7 +196,7 @@ class LaneTable:
         if seq > lane.seq or header in self.ids or inside(lane.gaps, seq):
             return False
         # A contested message may well be newer, so it calls only a relay's start into question.
-        if message.contested and lane.seq != lane.origin[0]:
+        if message.contested and (lane.seq != lane.origin[0] or name == message.parent):
             return False
         if not 0 < lane.date_ms < header.timestamp or self.precedes_start(lane, message):
             return False
@@ -211,8 +213,11 @@ class LaneTable:
         """Have all relays asked for what is newer than the lane or a date, up to a sequence."""
         date_ms = lane.date_ms if date_ms is None else date_ms
         if seq and date_ms:
+            # Prolonging the wait instead would fetch ever more while doubts keep arising.
+            if lane.doubted_at is not None:
+                lane.next_doubt_ms = lane.next_doubt_ms or date_ms
             last, date_ms = lane.doubt or (0, date_ms)
-            lane.doubt, lane.doubted_at = (max(seq, last), date_ms), None
+            lane.doubt = max(seq, last), date_ms
             self.unsettled[lane.name] = None
             self.emit(self.position(lane.name))
 

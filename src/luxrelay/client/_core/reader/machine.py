@@ -243,7 +243,8 @@ class Reader:
             gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), found
         )
         # A relay that has deleted the lane up to here cannot show that it has begun again below.
-        if found.count and gap.final:
+        # Another may, if it has given a part of the gap or has yet to confirm it.
+        if gap.final and (found.count or within(table.get(name).gaps, first, last)):
             table.doubt(table.get(name), end_seq, date_ms)
         yield from self.search.name(source, name, skipped)
 

@@ -216,8 +216,9 @@ class GapSearch:
             last = seq if table.get(lane.name).end_seq > seq else given[-1][1]
             holes = minus([(found.first, last)], given)
             table.reopen(lane.name, [each for each in holes if each[0] <= found.last + 1])
-        if table.get(lane.name).doubted_at == since and self._has_waited(since):
-            lane.doubt = None
+        if lane.doubt and table.get(lane.name).doubted_at == since and self._has_waited(since):
+            lane.doubt = (lane.doubt[0], lane.next_doubt_ms) if lane.next_doubt_ms else None
+            lane.doubted_at, lane.next_doubt_ms = None, 0
             table.emit(table.position(lane.name))
 
     def _refill_lane(self, name: NamespaceId, lane: Lane, found: Fetched) -> Steps[None]:
