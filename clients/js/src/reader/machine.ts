@@ -505,15 +505,19 @@ export class Reader {
 
   /** Returns whether the application is why the stream has shown nothing. */
   #awaitsApplication({ isWaiting, hasWaited }: Load, { count }: Arrivals): boolean {
-    const [{ now, clockMs }, stream, isBehind] = [this.table, this.#stream, isWaiting || hasWaited];
-    if (isBehind) {
-      this.#behindAt = now;
-      // The relay may delete what it could not send.
-      if (stream.beganExpiredMs) stream.expiredMs = Math.min(stream.beganExpiredMs + now - stream.openedAt, clockMs);
-    }
+    const isBehind = isWaiting || hasWaited;
+    if (isBehind) this.#behindAt = this.table.now;
+    this.#followExpiry();
     if (isBehind && !count) return !hasWaited || ++this.#eventChecks <= EVENT_CHECKS_MAX;
     this.#eventChecks = 0;
     return false;
+  }
+
+  /** While the application is behind, the relay may delete what it could not send. */
+  #followExpiry(): void {
+    const [{ now, clockMs }, stream] = [this.table, this.#stream];
+    if (this.#behindAt !== this.#checkedAt || !stream.beganExpiredMs) return;
+    stream.expiredMs = Math.min(stream.beganExpiredMs + now - stream.openedAt, clockMs);
   }
 
   #isOverdue(claim: Claim, isBusy: boolean): boolean {
@@ -563,6 +567,7 @@ export class Reader {
       const [proof, found] = [yield* this.#proof(witness, claim), new Found(room)];
       if (!proof) return;
       if (proof.header.seq !== claim.head.latestSeq) continue;
+      this.#followExpiry(); // this check, too, may have waited for the application
       yield* this.#fetchUpTo(witness, proof, found);
       if (found.isFull) return;
       this.claims[witness]?.settle(claim);

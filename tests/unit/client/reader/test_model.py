@@ -22,7 +22,8 @@ def test_history(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, 3, 5, 6, 11, 16, 27, 37, 57, 62, 87, 246, 868, 2219, 2542, 8247, 8661, 9760]
+    "seed",
+    [0, 1, 3, 5, 6, 11, 16, 27, 37, 57, 62, 87, 246, 868, 2056, 2219, 2542, 8247, 8661, 9760],
 )
 def test_history_under_load(seed):
     history = play(LoadedHistory(seed))

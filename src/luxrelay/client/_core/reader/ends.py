@@ -145,17 +145,21 @@ class EndCheck:
 
     def _awaits_application(self, load: Load, arrivals: _Arrivals) -> bool:
         """Return whether the application is why the stream has shown nothing."""
-        now, stream = self.table.now, self._search.stream
         if load.is_behind:
-            self._behind_at = now
-            if stream.began.expired_ms:  # the relay may delete what it could not send
-                expired_ms = stream.began.expired_ms + round(1000 * (now - stream.opened_at))
-                stream.expired_ms = min(expired_ms, self.table.clock_ms)
+            self._behind_at = self.table.now
+        self._follow_expiry()
         if arrivals.count or not load.is_behind:
             self._event_checks = 0
             return False
         self._event_checks += load.has_waited
         return not load.has_waited or self._event_checks <= _EVENT_CHECKS_MAX
+
+    def _follow_expiry(self) -> None:
+        """While the application is behind, the relay may delete what it could not send."""
+        table, stream = self.table, self._search.stream
+        if self._behind_at == self.checked_at and stream.began.expired_ms:
+            expired_ms = stream.began.expired_ms + round(1000 * (table.now - stream.opened_at))
+            stream.expired_ms = min(expired_ms, table.clock_ms)
 
     def _defer(self, witness: int, arrivals: _Arrivals) -> None:
         """Let the heads wait that lie behind a backlog, which a fetch would overtake.
@@ -222,6 +226,7 @@ class EndCheck:
                 return
             if proof.header.seq != claim.end.seq:
                 continue
+            self._follow_expiry()  # this check, too, may have waited for the application
             yield from self._fetch_up_to(witness, proof, found := Fetched(room))
             if found.is_full:
                 return
