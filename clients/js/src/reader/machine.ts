@@ -87,6 +87,8 @@ class Found {
   source: { readonly relay: number; first: number; readonly topic: string } | undefined;
   last = 0;
   newestMs = 0;
+  /** Is raised before the first message, so that no position is saved without it. */
+  doubt: readonly [seq: number, timestamp: number] | undefined;
 
   constructor(readonly limit = 0) {}
 
@@ -288,12 +290,14 @@ export class Reader {
     }
     if (gap.reason === "evicted") lane.evictedTo = last;
     const ranges = union(intersect(lane.gaps, first, last), intersect([[first, last]], lane.seq + 1, last));
-    const [end, date, found] = [endOf(lane), dateOf(lane), new Found()];
-    yield* this.#fill(gap, ranges, this.#others, [answerOfGap(gap)], found);
+    const found = new Found();
     // A relay that has deleted the lane up to here cannot show that it has begun again below.
-    // Another may, if it has given a part of the gap or has yet to confirm it.
-    const isOpen = intersect(table.get(name).gaps, first, last).length > 0;
-    if (isDeleted(gap) && (found.count || isOpen)) table.doubt(name, table.get(name), end, date);
+    // Another may, if it gives a part of the gap or has yet to confirm it.
+    if (isDeleted(gap)) found.doubt = [endOf(lane), dateOf(lane)];
+    yield* this.#fill(gap, ranges, this.#others, [answerOfGap(gap)], found);
+    if (found.doubt && intersect(table.get(name).gaps, first, last).length) {
+      table.doubt(name, table.get(name), ...found.doubt);
+    }
     yield* this.#name(source, name, skipped);
   }
 
@@ -391,6 +395,8 @@ export class Reader {
   #takeFetched(relay: number, fetched: MessageRecord, found: Found): void {
     const record = { ...fetched, late: false, contested: false };
     const { namespaceId: name, seq, timestamp } = record.header;
+    if (found.doubt) this.table.doubt(name, this.table.get(name), ...found.doubt);
+    found.doubt = undefined;
     this.table.restart(record, true);
     if (seq > this.table.get(name).seq + 1 || !this.table.take(record, true, true)) return;
     found.source ??= { relay, first: seq, topic: record.topic.name };

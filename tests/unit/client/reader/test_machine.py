@@ -168,6 +168,16 @@ async def test_a_new_beginning_is_sought_at_a_spare_relay_that_was_away():
 
 
 @virtual
+async def test_a_doubt_is_saved_before_the_messages_that_raise_it():
+    a, b, sender = ScriptedRelay(), Spare(claims=lambda _: []), Sender()
+    b.log += [*sender.signs(1, T), *sender.signs(3, T + 50)]
+    async with reading((await opened(a, b))[0]) as reader:
+        a.script += [b.log[0], Gap(sender.lane, 2, 4, "expired")]
+        assert [(await take(reader.reader)).header.seq for _ in range(3)] == [1, 2, 3]
+        assert reader.reader.position.lanes[sender.lane].doubt == (1, T)
+
+
+@virtual
 async def test_a_reader_that_stays_behind_the_expiry_does_not_fetch_ever_more():
     a, b, sender, got = ScriptedRelay(), Spare(claims=lambda _: []), Sender(), []
     async with reading((await opened(a, b))[0]) as reader:

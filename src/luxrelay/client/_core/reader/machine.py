@@ -238,14 +238,14 @@ class Reader:
         if gap.reason == "evicted":
             lane.evicted_to = last
         ranges = union(within(lane.gaps, first, last), within([(first, last)], lane.seq + 1, last))
-        end_seq, date_ms, found = lane.end_seq, lane.date_ms, Fetched()
+        # A relay that has deleted the lane up to here cannot show that it has begun again below.
+        # Another may, if it gives a part of the gap or has yet to confirm it.
+        found = Fetched(doubt=(lane.end_seq, lane.date_ms) if gap.final else None)
         yield from self.search.fill(
             gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), found
         )
-        # A relay that has deleted the lane up to here cannot show that it has begun again below.
-        # Another may, if it has given a part of the gap or has yet to confirm it.
-        if gap.final and (found.count or within(table.get(name).gaps, first, last)):
-            table.doubt(table.get(name), end_seq, date_ms)
+        if found.doubt and within(table.get(name).gaps, first, last):
+            table.doubt(table.get(name), *found.doubt)
         yield from self.search.name(source, name, skipped)
 
     def _skipped(self, name: NamespaceId, last: int, parent: NamespaceId | None) -> Steps[Fetched]:

@@ -62,6 +62,8 @@ class Fetched:
     first: int = 0
     last: int = 0
     newest_ms: int = 0
+    doubt: tuple[int, int] | None = None
+    """Is raised before the first message, so that no position is saved without it."""
 
     @property
     def is_full(self) -> bool:
@@ -173,6 +175,9 @@ class GapSearch:
         """Deliver a message that a relay was asked for, unless it has a hole below it."""
         table, header = self.table, message.header
         message = replace(message, late=False, completes=False, contested=False)
+        if found.doubt:
+            table.doubt(table.get(header.namespace_id), *found.doubt)
+            found.doubt = None
         table.restart(message, fetched=True)
         has_hole = header.seq > table.get(header.namespace_id).seq + 1
         if not has_hole and table.take(message, fetched=True, is_old=True):
