@@ -469,7 +469,7 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
     for runtime, peers in zip(line, (1, *[2] * 8, 1), strict=True):
         eventually(lambda at=runtime, peers=peers: status(at)["mesh"].get(topic) == peers)
 
-    for number, entry in enumerate((line[0], line[-1], line[5]), 1):
+    for number, entry in enumerate((line[0], line[-1], line[6]), 1):
         publish(entry)
         eventually(lambda due=number * COUNT: all(messages(each) == due for each in line))
 
