@@ -101,7 +101,13 @@ class Relay:
         self.delivered: list[bytes] = []
         self.judged = 0
         self.router = GossipRouter(
-            replace(GossipParams.small(), exempt_loopback=not strict),
+            replace(
+                GossipParams.small(),
+                exempt_loopback=not strict,
+                # The small limits would drop messages before the driver pauses its reading.
+                pending_max=GossipParams().pending_max,
+                pending_peer_max=GossipParams().pending_peer_max,
+            ),
             rng=random.Random(7),
             own_id=host.peer_id,
             diversity=DiversityParams() if strict else None,

@@ -99,17 +99,23 @@ async def test_rejected_message_goes_no_further(world: Any) -> None:
 @pytest.mark.slow
 async def test_burst_arrives_whole(world: Any) -> None:
     """Five thousand messages published at once all arrive, in far fewer writes (20-58)."""
+
+    async def slower_than_the_link(batch: list[Validate]) -> list[VerdictKind]:
+        await trio.sleep(0.05)
+        return [VerdictKind.ACCEPT] * len(batch)
+
     async with trio.open_nursery() as nursery:
         # A pause of the machine must not make the peer slow: no store is here to repair from.
         one = await world.relay(nursery, "one", publish_batch_max=50, slow_after_s=25.0)
-        two = await world.relay(nursery, "two", peers=(one.address,))
+        two = await world.relay(nursery, "two", peers=(one.address,), validate=slower_than_the_link)
         await world.meshed(one, two)
         envelopes = [world.envelope(seq) for seq in range(5000)]
 
         await publish(one, *envelopes)
 
-        await world.until(lambda: len(two.delivered) == 5000)
+        await world.until(lambda: len(two.delivered) == 5000 or two.router.stats().busy)
         stats = two.driver.stats()
+        assert stats.router.busy == 0
         assert set(two.delivered) == set(envelopes)
         assert stats.driver.inbox_overflows == 0
         assert stats.peers[one.host.peer_id].frames_in < 1000
