@@ -102,10 +102,14 @@ def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
 def _cells(row: dict[str, Any]) -> list[str]:
     peer, colon, figure = row["against"].rpartition(": ")
     if RATIO_ONLY.search(row["name"]):
-        return ["", peer or figure, _rounded(row["ratio"])]
+        return ["", peer or figure, _rounded(row["ratio"]) + _range(row.get("ratio_spread"))]
     against = f"{peer}{colon}{_all_rounded(figure)}" if colon else figure
-    spread = f" ({' to '.join(map(_rounded, row['spread']))})" if "spread" in row else ""
+    spread = _range(row.get("spread"))
     return [f"{_rounded(row['value'])} {row['unit']}{spread}", against, _rounded(row["ratio"])]
+
+
+def _range(ends: list[float] | None) -> str:
+    return f" ({' to '.join(map(_rounded, ends))})" if ends else ""
 
 
 def _all_rounded(text: str) -> str:

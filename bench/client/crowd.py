@@ -35,7 +35,7 @@ import psutil
 
 from bench.support.peers_nats import nats_server
 from bench.support.relays import RelayProcess, default_relay
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, spread
 from luxrelay import LaneSigner, RelayClient, SigningKey, Subscriber, connect
 from luxrelay.bus import topic_namespace
 
@@ -347,6 +347,7 @@ def main() -> None:
     ):
         their_cost, cost = median_round((each[theirs], each[ours]) for each in rounds)
         row = {"part": "crowd", "name": name, "value": cost, "unit": unit}
+        row |= spread(each[ours] for each in rounds)
         ratio = their_cost / cost if cost else None
         against = f"{peer}: {their_cost:,.1f}"
         print(json.dumps({**row, "against": against, "ratio": ratio, "aim": aim}), flush=True)

@@ -30,7 +30,7 @@ from pathlib import Path
 from statistics import median_low
 from typing import Any
 
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, spread
 from bench.support.systems import (
     SMALL,
     WAIT_S,
@@ -209,6 +209,7 @@ def main() -> None:
             "against": against,
             "ratio": ratio,
             "aim": AIMS[name][fast],
+            **spread(ours[name] for ours, _ in rounds),
         }
         print(json.dumps(row), flush=True)
 

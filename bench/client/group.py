@@ -26,7 +26,7 @@ import nats
 
 from bench.support.peers_nats import nats_server, publish_all, with_stream
 from bench.support.relays import default_relay
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, spread
 from luxrelay import Client, Publisher, connect
 
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
@@ -146,6 +146,7 @@ def main() -> None:
             "against": f"nats-py and JetStream, three pull consumers: {peer:,.0f}/s",
             "ratio": value / peer,
             "aim": aim,
+            **spread(ours for ours, _ in rounds),
         }
         print(json.dumps(row), flush=True)
 

@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection
 from statistics import quantiles
 from typing import Any, NamedTuple
 
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, spread
 from bench.support.systems import SMALL, WAIT_S, WIDTH, Figure, Ours, System, timed
 from luxrelay import AsyncClient, LaneSigner, SigningKey
 from luxrelay.bus import topic_namespace
@@ -82,6 +82,7 @@ def latency_rows(name: str, rounds: Sequence[Sequence[Latency]]) -> list[Row]:
         against = "" if other is None else f"nats-py and JetStream, synced: {other:,.2f}"
         unit, ratio = f"ms at {ours.rate:,.0f}/s", other and other / value
         row = {"value": value, "unit": unit, "against": against, "ratio": ratio}
+        row |= spread(getattr(each[0], field) for each in rounds)
         rows.append({"name": f"{name}, {label}", **row})
     return rows
 
@@ -163,7 +164,7 @@ def most_rows(name: str, rounds: Sequence[Sequence[Figure]]) -> list[Row]:
     found = _middle(rounds, lambda figure: figure.rate)
     cpu_us = f"client {found.client_us:,.0f}, relays {found.servers_us:,.0f}"
     row = {"value": found.rate, "unit": "messages/s", "against": "", "ratio": None}
-    return [{"name": name, **row, "cpu_us": cpu_us}]
+    return [{"name": name, **row, "cpu_us": cpu_us, **spread(each[0].rate for each in rounds)}]
 
 
 class Overload(NamedTuple):
@@ -242,6 +243,7 @@ def overload_rows(name: str, rounds: Sequence[Sequence[Overload]]) -> list[Row]:
     against = f"its best: {found.best:,.0f}/s"
     against += f"; {found.starved} clients got no receipt" if found.starved else ""
     row = {"value": found.at_twice, "unit": "messages/s", "against": against}
+    row |= spread(each[0].at_twice for each in rounds)
     return [{"name": name, **row, "ratio": found.at_twice / found.best, "aim": 0.7}]
 
 

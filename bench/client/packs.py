@@ -21,7 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
@@ -34,7 +34,7 @@ from unittest.mock import patch
 from bench.client.defaults import FETCH_MAX
 from bench.client.packs_client import RECORD_BYTES, SAMPLES, records
 from bench.client.release import RELEASE, ROOT, unpack_release
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, median_rows, spread
 from bench.support.systems import WAIT_S, JetStream, Ours, our_servers, parse_options, their_servers
 from luxrelay.bus._ed25519 import SWITCH
 from luxrelay.bus._pack import PACK_BYTES_MAX
@@ -155,6 +155,14 @@ def compared(name: str, pair: tuple[float, float], peer: str, aim: float | None 
     }
 
 
+def median_compared(
+    name: str, pairs: list[tuple[float, float]], peer: str, aim: float | None = None
+) -> Row:
+    """Return the row of the round whose ratio is the median, with the spread of rate and ratio."""
+    ratios = spread((ours / theirs for ours, theirs in pairs), "ratio_spread")
+    return compared(name, median_round(pairs), peer, aim) | spread(x for x, _ in pairs) | ratios
+
+
 def rates(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
     """Each of `STEPS` beside JetStream, with new servers in each round."""
     found = []
@@ -169,11 +177,12 @@ def rates(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
         {name: median_low(each[name] for each in side) for name in STEPS}
         for side in zip(*found, strict=True)
     )
+    spreads = {name: spread(each[name] for each, _ in found) for name in STEPS}
     for name, (plain, aim) in AGAINST_PLAIN.items():
-        yield compared(name, (ours[name], theirs[plain]), PEER, aim)
+        yield compared(name, (ours[name], theirs[plain]), PEER, aim) | spreads[name]
     for name, step in STEPS.items():
         label = f"{name} on both sides" if step.pack else name
-        yield compared(label, (ours[name], theirs[name]), PEER)
+        yield compared(label, (ours[name], theirs[name]), PEER) | spreads[name]
 
 
 def release(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
@@ -212,10 +221,10 @@ def speedups(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
     found = [{x: measure(n, x) for x in ("01" if n % 2 else "10")} for n in range(rounds)]
     for name in STEPS:
         pairs = [(each["1"][name], each["0"][name]) for each in found]
-        yield compared(f"{name}, with speedups", median_round(pairs), "without")
+        yield median_compared(f"{name}, with speedups", pairs, "without")
 
 
-def disk(folder: Path, _: int, scale: float) -> Iterator[Row]:
+def disk(folder: Path, scale: float) -> Iterator[Row]:
     """The files of one stopped server, divided by its records."""
     steps = {"packed": STEPS["send, packed"], "plain": Step("send", "bulk", 2 * PLAIN)}
     for name, step in steps.items():
@@ -241,7 +250,7 @@ def _bytes_in(folder: Path) -> int:
     return sum(each.stat().st_size for each in folder.rglob("*") if each.is_file())
 
 
-def memory(folder: Path, _: int, scale: float) -> Iterator[Row]:
+def memory(folder: Path, scale: float) -> Iterator[Row]:
     """A writer and a reader at once; the most memory in the last fifth, beside the second."""
     steps = [Step(role, "large", LONG, pack=True) for role in ("send", "read")]
     with our_servers(folder, replicated=True) as relays, ThreadPoolExecutor() as threads:
@@ -259,7 +268,15 @@ def memory(folder: Path, _: int, scale: float) -> Iterator[Row]:
         }
 
 
-SHAPES = {each.__name__: each for each in (rates, speedups, release, disk, memory)}
+def repeated(
+    once: Callable[[Path, float], Iterator[Row]], folder: Path, rounds: int, scale: float
+) -> list[Row]:
+    """Return the median rows of a measure that needs new servers in each round."""
+    return median_rows(once(folder / str(number), scale) for number in range(rounds))
+
+
+SHAPES = {each.__name__: each for each in (rates, speedups, release)}
+SHAPES |= {each.__name__: partial(repeated, each) for each in (disk, memory)}
 
 
 def main() -> None:

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.client.loads import LOADS
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, spread
 from bench.support.systems import (
     SMALL,
     WIDTH,
@@ -179,6 +179,7 @@ def result(name: str, rounds: Sequence[Sequence[Figure]]) -> dict[str, Any]:
         "ratio": ratio,
         "aim": shape.aim,
         "cpu_us": cpu(ours, "relays" if shape.replicated else "relay"),
+        **spread(each[0].rate for each in rounds),
     }
 
 

@@ -28,6 +28,7 @@ from statistics import median_low
 from bench.client.packs import two_digits
 from bench.client.packs_client import records
 from bench.support.relays import RelayProcess
+from bench.support.rounds import spread
 from bench.support.systems import WAIT_S, free_port, parse_options, servers_cpu_s, start_ready
 from luxrelay import Client
 from luxrelay.node.folder import read_runtime
@@ -79,7 +80,7 @@ def _stored(relay: RelayProcess) -> float:
     return float(re.findall(r"(?m)^relay_store_messages (\S+)$", text)[0])
 
 
-def spread(client: Client, relays: list[RelayProcess], count: int) -> tuple[float, float]:
+def send_to_all(client: Client, relays: list[RelayProcess], count: int) -> tuple[float, float]:
     """Return the records a second, and a relay's milliseconds of CPU for 1,000 of them."""
     pids = [each.process.pid for each in relays]
     cpu_s, began = servers_cpu_s(pids), time.perf_counter()
@@ -96,16 +97,16 @@ def spread(client: Client, relays: list[RelayProcess], count: int) -> tuple[floa
     return count / took_s, 1e6 * (servers_cpu_s(pids) - cpu_s) / count / len(relays)
 
 
-def measure(size: int, rounds: int, count: int, *, firms: bool) -> list[float]:
-    """Return the medians of `spread`."""
+def measure(size: int, rounds: int, count: int, *, firms: bool) -> list[tuple[float, ...]]:
+    """Return the rates of the rounds, and their CPU times."""
     with tempfile.TemporaryDirectory() as home:
         os.environ["XDG_STATE_HOME"], folder = str(Path(home, "state")), Path(home, "relays")
         with network(folder, size, firms=firms) as relays:
             gateway = read_runtime(relays[0].folder / "data").gateway
             with Client(gateway, (folder / "app.token").read_text().strip(), pack=True) as client:
-                spread(client, relays, count // 10)  # so that every link is open
-                found = [spread(client, relays, count) for _ in range(rounds)]
-    return [median_low(each) for each in zip(*found, strict=True)]
+                send_to_all(client, relays, count // 10)  # so that every link is open
+                found = [send_to_all(client, relays, count) for _ in range(rounds)]
+    return list(zip(*found, strict=True))
 
 
 def main() -> None:
@@ -113,9 +114,10 @@ def main() -> None:
     options = parse_options("packs between firms, beside a cluster", SIZES)
     count = math.ceil(options.scale * RECORDS)
     for name in options.shapes:
-        (rate, cpu_ms), (their_rate, their_ms) = (
+        firms, cluster = (
             measure(SIZES[name], options.rounds, count, firms=each) for each in (True, False)
         )
+        rate, cpu_ms, their_rate, their_ms = map(median_low, firms + cluster)
         rows = (
             (
                 f"packs to {name} firms",
@@ -129,9 +131,10 @@ def main() -> None:
                 *(cpu_ms, "ms", f"{their_ms:.1f}", their_ms / cpu_ms),
             ),
         )
-        for label, value, unit, theirs, ratio in rows:
+        for (label, value, unit, theirs, ratio), rounds in zip(rows, firms, strict=True):
             row = {"part": "consortium", "name": label, "value": two_digits(value), "unit": unit}
             row |= {"against": f"a cluster of {name}: {theirs}", "ratio": two_digits(ratio)}
+            row |= spread(rounds)
             print(json.dumps(row | {"aim": AIMS.get(name) if unit != "ms" else None}), flush=True)
 
 

@@ -22,7 +22,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -32,6 +32,7 @@ import psutil
 from deltalake import DeltaTable
 
 from bench.support.relays import TOPIC, default_relay
+from bench.support.rounds import spread
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
@@ -148,9 +149,18 @@ def standing(side: Side) -> tuple[list[float], list[float]]:
     return [after - before for before, after in pairwise(totals)], latencies
 
 
-def say(name: str, unit: str, ours: float, theirs: float, aim: float | None = None) -> None:
-    """Print one result."""
+def say(
+    name: str,
+    unit: str,
+    summary: Callable[[Sequence[float]], float],
+    sides: Sequence[Sequence[float]],
+    aim: float | None = 1 / 1.5,
+) -> None:
+    """Print one result, with the spread between `ROUNDS` consecutive parts of our samples."""
+    ours, theirs = map(summary, sides)
+    size = len(sides[0]) // ROUNDS
     row = {"part": "archive", "name": name, "value": ours, "unit": unit}
+    row |= spread(summary(sides[0][n * size : (n + 1) * size]) for n in range(ROUNDS))
     against = f"a plain streaming append: {theirs:.1f}"
     print(json.dumps(row | {"against": against, "ratio": theirs / ours, "aim": aim}), flush=True)
 
@@ -183,15 +193,13 @@ def main() -> None:
             Side(plain, [*job, "once"], [*job, "standing"], drop_file),
         )
         rounds = [[cold(side) for side in sides] for _ in range(1 + ROUNDS)]
-        ours, theirs = map(min, zip(*rounds[1:], strict=True))  # the first has made the tables
-        say("one message, cold", "s CPU", ours, theirs, 1 / 1.5)
-        (our_cpu, our_times), (their_cpu, their_times) = map(standing, sides)
-        for word, summary in (("median", statistics.median), ("mean", statistics.mean)):
-            say(
-                f"one message, warm, {word}", "s CPU", summary(our_cpu), summary(their_cpu), 1 / 1.5
-            )
-        for word, summary, aim in (("median", statistics.median, 1 / 1.5), ("worst", max, None)):
-            say(f"publish to query, {word}", "s", summary(our_times), summary(their_times), aim)
+        starts = list(zip(*rounds[1:], strict=True))  # the first has made the tables
+        say("one message, cold", "s CPU", min, starts)
+        cpu, times = zip(*map(standing, sides), strict=True)
+        say("one message, warm, median", "s CPU", statistics.median, cpu)
+        say("one message, warm, mean", "s CPU", statistics.mean, cpu)
+        say("publish to query, median", "s", statistics.median, times)
+        say("publish to query, worst", "s", max, times, aim=None)
 
 
 if __name__ == "__main__":

@@ -29,9 +29,9 @@ from typing import Any
 import psutil
 import pyarrow.parquet as pq
 
-from bench.client.packs import Row, Step, compared, run, two_digits
+from bench.client.packs import Row, Step, median_compared, run, two_digits
 from bench.spark.spark_daemons import standalone, starter
-from bench.support.rounds import median_round
+from bench.support.rounds import median_round, spread
 from bench.support.systems import SMALL, Ours, our_servers, parse_options
 from luxrelay import Client
 from luxrelay.archive import ArchiveSession
@@ -88,12 +88,12 @@ class Job:
         shutil.rmtree(table)
         return self.count(step) / seconds
 
-    def beside(self, step: Step, other: Callable[[Step], Any]) -> tuple[float, float]:
-        """Return the median pair of our rate and another's, after a round that warms the JVM."""
+    def beside(self, step: Step, other: Callable[[Step], Any]) -> list[tuple[float, float]]:
+        """Return pairs of our rate and another's, after a round that warms the JVM."""
         pairs = [
             (self.rate(step, self.rows), self.rate(step, other)) for _ in range(self.rounds + 1)
         ]
-        return median_round(pairs[1:])
+        return pairs[1:]
 
     @contextmanager
     def session(self, master: str = "local[2]", *options: tuple[str, str]) -> Iterator[None]:
@@ -147,20 +147,20 @@ def local(job: Job) -> Iterator[Row]:
     run(job.relays, PLAIN, job.scale)
     with job.session():
         job.plain_rows(PACKED)
-        yield compared("packed", job.beside(PACKED, job.plain_rows), APPEND, aim=0.8)
+        yield median_compared("packed", job.beside(PACKED, job.plain_rows), APPEND, aim=0.8)
         for name, step in (("packed", PACKED), ("plain", PLAIN)):
-            pair = job.beside(step, partial(job.rows, listed=1))
-            yield compared(f"{name}, three relays listed", pair, "one listed", aim=1)
+            pairs = job.beside(step, partial(job.rows, listed=1))
+            yield median_compared(f"{name}, three relays listed", pairs, "one listed", aim=1)
         read, append = (partial(job.rate, PACKED, rows) for rows in (job.rows, job.plain_rows))
-        ours, theirs = median_round(
-            (receipt_ms(job, read), receipt_ms(job, append)) for _ in range(job.rounds)
-        )
+        waits = [(receipt_ms(job, read), receipt_ms(job, append)) for _ in range(job.rounds)]
+        ours, theirs = median_round(waits)
         yield {
             "name": "a receipt meanwhile, 99th percentile",
             "value": two_digits(ours),
             "unit": "ms",
             "against": f"during {APPEND}: {two_digits(theirs):,.0f} ms",
             "ratio": two_digits(theirs / ours),
+            **spread(x for x, _ in waits),
         }
 
 
@@ -176,7 +176,7 @@ def growth(job: Job) -> Iterator[Row]:
             with peak_memory(job) as long_peak:
                 rates.append((job.rate(LONG, job.rows), short))
             peaks.append((long_peak[0], short_peak[0]))
-    yield compared("ten times the records", median_round(rates), "a tenth", aim=1)
+    yield median_compared("ten times the records", rates, "a tenth", aim=1)
     # Of the first round: a JVM keeps the heap that an earlier long read has made it take.
     long_mib, short_mib = peaks[0]
     yield {
@@ -186,6 +186,7 @@ def growth(job: Job) -> Iterator[Row]:
         "against": f"a tenth: {short_mib:,.0f} MiB",
         "ratio": two_digits(short_mib / long_mib),
         "aim": 1,
+        **spread(x for x, _ in peaks),
     }
 
 
@@ -195,8 +196,8 @@ def cluster(job: Job) -> Iterator[Row]:
         master, _ = standalone(starter(stack, job.folder), "1g")
         with job.session(master, ("spark.executor.memory", "1g"), ("spark.executor.cores", "1")):
             job.plain_rows(PACKED)
-            pair = job.beside(PACKED, job.plain_rows)
-    yield compared("packed, standalone cluster", pair, APPEND, aim=0.8)
+            pairs = job.beside(PACKED, job.plain_rows)
+    yield median_compared("packed, standalone cluster", pairs, APPEND, aim=0.8)
 
 
 SHAPES = {each.__name__: each for each in (local, growth, cluster)}

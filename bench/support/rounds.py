@@ -25,6 +25,12 @@ def median_round(
     return ordered[(len(ordered) - 1) // 2]
 
 
+def spread(values: Iterable[float | None], field: str = "spread") -> Row:
+    """Return the field of a row with the lowest and highest round; one round has none."""
+    known = [each for each in values if each is not None]
+    return {field: [min(known), max(known)]} if len(known) > 1 else {}
+
+
 def median_rows(runs: Iterable[Iterable[Row]]) -> list[Row]:
     """Return each row from the run with its median ratio or value, with the range of its values."""
     by_name: dict[str, list[Row]] = {}
@@ -33,9 +39,7 @@ def median_rows(runs: Iterable[Iterable[Row]]) -> list[Row]:
     found = []
     for rows in by_name.values():
         rows.sort(key=lambda row: row["ratio"] or row["value"] or 0)
-        values = [row["value"] for row in rows if row["value"] is not None]
-        spread = {"spread": [min(values), max(values)]} if len(values) > 1 else {}
-        found.append(rows[(len(rows) - 1) // 2] | spread)
+        found.append(rows[(len(rows) - 1) // 2] | spread(row["value"] for row in rows))
     return found
 
 
