@@ -219,7 +219,8 @@ export class ReaderDriver implements Witnessed {
       if (!fetch.isPatient) return undefined;
       if (error instanceof RemoteError) inbox.put({ type: "rejected", relay: gateway.http.url, error });
       // A refusal may be about this lane alone.
-      else if (!(error instanceof RefusedError) || error.status >= 500) this.#failed.add(gateway);
+      else if (!(error instanceof RefusedError) || error.status >= 500 || [401, 408, 429].includes(error.status))
+        this.#failed.add(gateway);
       await relays.pause(error instanceof RefusedError ? error.retryAfterMs : 0);
       return undefined;
     }

@@ -50,6 +50,8 @@ export type Lane = { -readonly [Field in keyof LanePosition]: LanePosition[Field
   doubtedAt?: number | undefined;
   /** The date of a doubt that has arisen since, and that gets a wait of its own. */
   nextDoubtMs?: number | undefined;
+  /** Of its doubt, what has had no message since. A saved doubt may have grown over read ones. */
+  unread?: readonly Range[];
   /** The message at its end is older than one below it, so it may precede a new beginning. */
   isBackdated?: boolean;
 };
@@ -154,9 +156,10 @@ export class LaneTable {
   doubt(name: string, lane: Lane, seq: number, timestamp = dateOf(lane)): void {
     if (!seq || !timestamp) return;
     const { doubt = { seq, timestamp } } = lane;
-    lane.doubt = { ...doubt, seq: Math.max(seq, doubt.seq) };
+    if (!lane.doubt) lane.unread = [[1, seq]];
+    lane.doubt = { seq: Math.max(seq, doubt.seq), timestamp: Math.min(timestamp, doubt.timestamp) };
     // Prolonging the wait instead would fetch ever more while doubts keep arising.
-    if (lane.doubtedAt !== undefined) lane.nextDoubtMs ??= timestamp;
+    if (lane.doubtedAt !== undefined) lane.nextDoubtMs = Math.min(lane.nextDoubtMs ?? timestamp, timestamp);
     this.unsettled.add(name);
     this.save(name);
   }
@@ -222,6 +225,10 @@ export class LaneTable {
     this.memory.ids.add(header);
     // In a topic's own namespace several keys write, and their timestamps have no order.
     if (seq > endOf(lane)) lane.isBackdated = timestamp < lane.timestamp && !lane.isShared;
+    if (lane.doubt && timestamp > lane.doubt.timestamp) {
+      // After a new first message, the whole doubt is about another lane than was read.
+      lane.unread = subtract(seq === 1 ? [[1, lane.doubt.seq]] : unreadOf(lane), seq).slice(0, GAPS_MAX);
+    }
     lane.timestamp = Math.min(Math.max(lane.timestamp, timestamp), Number.MAX_SAFE_INTEGER);
     if (seq > lane.seq) this.#moveTo(name, lane, seq);
     else if (lane.gaps.length) {
@@ -253,6 +260,7 @@ export class LaneTable {
   /** Judges by its sequence a message that is too old for the remembered ids to tell. */
   #wasRead(lane: Lane, { header: { seq, timestamp }, late, contested }: MessageRecord): boolean {
     if (contested || (timestamp > this.memory.ids.forgottenMs && dateOf(lane))) return false;
+    if (lane.doubt && timestamp > lane.doubt.timestamp && covers(unreadOf(lane), seq)) return false;
     const { repeats = NOTHING } = lane;
     if (seq <= repeats.seq && timestamp <= repeats.timestamp) return true;
     const isCandidate = late || (seq === lane.seq && (lane.movedAt !== undefined || !!lane.isShared));
@@ -349,6 +357,10 @@ export class LaneTable {
     this.lanes.delete(name);
     this.memory.retired.add(name, lane);
   }
+}
+
+export function unreadOf(lane: Lane): readonly Range[] {
+  return lane.unread ?? [[1, 1]];
 }
 
 /** Returns the sequence behind which the next stream begins, and the timestamp to name with it, or 0. */

@@ -9,12 +9,12 @@
 
 import { type Claim, Claims } from "../claims.js";
 import { type Gap, isDeleted } from "../events.js";
-import { intersect, minus, type Range, union } from "../ranges.js";
+import { covers, intersect, minus, type Range, union } from "../ranges.js";
 import type { MessageRecord } from "../records.js";
 import { BYTES_PER_MS_MIN } from "../uplink.js";
 import type { Fetch, Input, Mark, Progress, Starts, Steps, Subscribed } from "./actions.js";
 import { Arrivals } from "./arrivals.js";
-import { CLOCKS_APART_MS, endOf, type Lane, type LaneTable } from "./lanes.js";
+import { CLOCKS_APART_MS, endOf, type Lane, type LaneTable, unreadOf } from "./lanes.js";
 import { dateOf } from "./retired.js";
 import { type Answer, answerOfGap, type Answers, judge, type Verdict } from "./verdicts.js";
 
@@ -87,7 +87,7 @@ class Found {
   source: { readonly relay: number; first: number; readonly topic: string } | undefined;
   last = 0;
   newestMs = 0;
-  /** Is raised before the first message, so that no position is saved without it. */
+  /** Is raised before the first message or open gap, so that no position is saved without it. */
   doubt: readonly [seq: number, timestamp: number] | undefined;
 
   constructor(readonly limit = 0) {}
@@ -295,9 +295,6 @@ export class Reader {
     // Another may, if it gives a part of the gap or has yet to confirm it.
     if (isDeleted(gap)) found.doubt = [endOf(lane), dateOf(lane)];
     yield* this.#fill(gap, ranges, this.#others, [answerOfGap(gap)], found);
-    if (found.doubt && intersect(table.get(name).gaps, first, last).length) {
-      table.doubt(name, table.get(name), ...found.doubt);
-    }
     yield* this.#name(source, name, skipped);
   }
 
@@ -330,6 +327,7 @@ export class Reader {
     const storedOnly = !!table.get(gap.lane).isFresh && retired.forgottenMs > 0;
     yield* this.#search({ lane: gap.lane, ranges, storedOnly }, relays, found, (first, last, answers) => {
       for (const verdict of judge({ ...gap, first, last }, [...given, ...answers])) {
+        if (!verdict.isConfirmed) this.#raiseDoubt(gap.lane, found);
         table.settle(verdict, this.#isExcused(gap, verdict, given, answers));
       }
     });
@@ -395,14 +393,18 @@ export class Reader {
   #takeFetched(relay: number, fetched: MessageRecord, found: Found): void {
     const record = { ...fetched, late: false, contested: false };
     const { namespaceId: name, seq, timestamp } = record.header;
-    if (found.doubt) this.table.doubt(name, this.table.get(name), ...found.doubt);
-    found.doubt = undefined;
+    this.#raiseDoubt(name, found);
     this.table.restart(record, true);
     if (seq > this.table.get(name).seq + 1 || !this.table.take(record, true, true)) return;
     found.source ??= { relay, first: seq, topic: record.topic.name };
     found.source.first = Math.min(found.source.first, seq);
     [found.last, found.newestMs] = [Math.max(found.last, seq), Math.max(found.newestMs, timestamp)];
     found.count++;
+  }
+
+  #raiseDoubt(name: string, found: Found): void {
+    if (found.doubt) this.table.doubt(name, this.table.get(name), ...found.doubt);
+    found.doubt = undefined;
   }
 
   /** Delivers what any relay has of a range that was signed again; returns those sequences. */
@@ -433,9 +435,15 @@ export class Reader {
     const since = (lane.doubtedAt ??= this.table.now);
     const fetch = { lane: name, ranges: [[1, seq] as const], sinceMs: timestamp + 1, isPatient: true };
     const found = new Found();
+    const unread = minus(unreadOf(lane), lane.gaps);
     // The stream's relay too: the doubt may have arisen at another.
     const given = yield* this.#newer(fetch, [...this.#others, this.source], found);
     if (found.source) {
+      const held = found.source.first - 1;
+      if (held && held + 1 === given[0]?.[0] && covers(unread, held + 1)) {
+        // No relay shows where it has begun again, so more may be gone below.
+        this.table.reportBeyond({ type: "beyond", lane: name, held, position: seq, anew: true });
+      }
       // What follows a new message was not read either, and exists if a newer one is above it.
       const last = endOf(this.table.get(name)) > seq ? seq : (given.at(-1)?.[1] ?? 0);
       const holes = minus([[found.source.first, last]], given).filter(([first]) => first <= found.last + 1);
@@ -494,8 +502,7 @@ export class Reader {
       yield* this.#fetchHeads(witness, overdue.length ? overdue : yield* this.#admitted(unmet), stream.relay);
       if (this.source !== stream.relay || (isBusy && !stream.isOpen)) return;
       const slow = isBusy ? unmet.filter(isOwed).reverse() : [];
-      const away = slow.filter((claim) => this.#staysAway(claim, arrivals.oldestMs));
-      yield* this.#fetchHeads(witness, away);
+      yield* this.#fetchHeads(witness, this.#due(witness, slow, arrivals.oldestMs));
       for (const claim of slow.filter(isOwed))
         if (!longest || claim.since < longest[1].since) longest = [witness, claim];
     }
@@ -543,6 +550,17 @@ export class Reader {
     return nowMs > 0 && nowMs + Math.max(0, since + this.settings.periodMs - openedAt) <= completeMs;
   }
 
+  /** Yields the heads to fetch beside a busy stream, each once the one before is fetched. */
+  *#due(witness: number, claims: readonly Claim[], oldestMs: number): Iterable<Claim> {
+    for (const claim of claims) {
+      if (!this.#staysAway(claim, oldestMs)) continue;
+      yield claim;
+      // The head that has taken its place may have waited long enough, too.
+      const later = this.claims[witness]?.lanes.get(claim.head.lane);
+      if (later && this.#periods(later.since) >= 1 && this.#staysAway(later, oldestMs)) yield later;
+    }
+  }
+
   /** A stream that brings older messages may be in a backlog, so the lane has to stand for a turn. */
   #staysAway({ head, since, behindSince, deferredAt = -Infinity }: Claim, oldestMs: number): boolean {
     if (this.table.now - deferredAt < TURN_PERIODS * this.settings.periodMs) return false;
@@ -563,7 +581,7 @@ export class Reader {
   }
 
   /** Fetches lanes up to the heads that a witness can show; in part, unless a relay is accused. */
-  *#fetchHeads(witness: number, claims: readonly Claim[], accused?: number): Steps {
+  *#fetchHeads(witness: number, claims: Iterable<Claim>, accused?: number): Steps {
     const { table } = this;
     const until = table.now + this.settings.periodMs;
     let room = accused === undefined ? BUSY_MESSAGES_MAX : 0;

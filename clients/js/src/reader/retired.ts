@@ -34,11 +34,11 @@ export class RetiredLanes {
     return this.#ends.get(name.slice(-KEY_DIGITS));
   }
 
-  /** Remembers the end of a lane. Without one, or with an open gap, it is read from its beginning when it is next met. */
+  /** Remembers the end of a lane. Without one, or with an open gap or a doubt, it is read from its beginning when it is next met. */
   add(name: string, lane?: LanePosition): void {
     const key = name.slice(-KEY_DIGITS);
     this.#ends.delete(key);
-    if (lane?.seq && !lane.gaps.length) this.#ends.set(key, [lane.seq, dateOf(lane), lane.origin.seq]);
+    if (lane?.seq && !lane.gaps.length && !lane.doubt) this.#ends.set(key, [lane.seq, dateOf(lane), lane.origin.seq]);
     if (this.#ends.size <= this.countMax) return;
     const [[oldest, [, dateMs]] = ["", [0, 0]]] = this.#ends;
     this.#ends.delete(oldest);

@@ -167,6 +167,37 @@ async def test_a_new_beginning_is_sought_at_a_spare_relay_that_was_away():
         assert sorted(await reader.gets(TURN_S)) == [1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("first", [1, 2])
+@virtual
+async def test_a_new_beginning_is_delivered_once_although_its_time_has_no_ids(monkeypatch, first):
+    monkeypatch.setattr(handled, "RECENT_MIN", 1)
+    a, b = ScriptedRelay(), Spare(claims=lambda _: [])
+    old, new = Sender(key=(key := SigningKey.generate())), Sender(key=key)
+    b.log += new.signs(9, T + 50)[first - 1 :]
+    async with reading((await opened(a, b))[0]) as reader:
+        a.script += [*old.signs(4, T), Gap(old.lane, 5, 9, "expired")]
+        assert await reader.gets(2 * TURN_S) == [*range(1, 10), *range(first, 5)]
+    assert [each.held for each in reader.of(Beyond) if each.anew] == [1] * (first - 1)
+
+
+@virtual
+async def test_a_saved_doubt_finds_messages_whose_time_has_no_ids(monkeypatch, tmp_path):
+    monkeypatch.setattr(handled, "RECENT_MIN", 1)
+    async with run(Spare(), file := tmp_path / "position") as first:
+        await first.gets(*(message(seq, T) for seq in (1, 2, 3)))
+        await first.gets(*(message(seq, T + 50) for seq in range(3, 9)))
+    (relay := Spare()).log += [message(seq, T + 50) for seq in range(1, 9)]
+    relay.has(message(8, T + 50))
+    async with run(relay, file) as second:
+        await trio.sleep(2 * TURN_S)
+        assert await second.gets() == [1, 2]
+
+
+def test_a_lane_that_the_limit_retires_with_a_doubt_is_read_again():
+    (retired := saved.RetiredLanes()).add(saved.HandledLane(LANE, seq=4, doubt=(2, T)))
+    assert retired.get(LANE) is None
+
+
 @virtual
 async def test_a_doubt_is_saved_before_the_messages_that_raise_it():
     a, b, sender = ScriptedRelay(), Spare(claims=lambda _: []), Sender()

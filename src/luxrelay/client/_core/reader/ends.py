@@ -16,9 +16,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -135,7 +134,7 @@ class EndCheck:
             if self._search.stream.relay != stream.relay or (is_busy and not stream.is_open):
                 return
             slow = [x for x in reversed(unmet) if is_busy and self.table.owes(x.end)]
-            yield from self._fetch_heads(witness, filter(partial(self._stays_away, arrivals), slow))
+            yield from self._fetch_heads(witness, self._due(witness, slow, arrivals))
             waiting += [(witness, each) for each in slow if self.table.owes(each.end)]
         if not waiting:
             self._patience = TURN_PERIODS
@@ -192,6 +191,18 @@ class EndCheck:
         stream = self._search.stream
         due_s = max(0.0, claim.since + self._period_s - stream.opened_at)
         return stream.began.now_ms > 0 and stream.began.now_ms + 1000 * due_s <= stream.complete_ms
+
+    def _due(
+        self, witness: int, claims: Iterable[HeadClaim], arrivals: _Arrivals
+    ) -> Iterator[HeadClaim]:
+        """Yield the heads to fetch beside a busy stream, each once the one before is fetched."""
+        for claim in claims:
+            if self._stays_away(arrivals, claim):
+                yield claim
+                # The head that has taken its place may have waited long enough, too.
+                later = self.claims.accounts[witness].claims.get(claim.end.lane)
+                if later and self._periods(later.since) >= 1 and self._stays_away(arrivals, later):
+                    yield later
 
     def _stays_away(self, arrivals: _Arrivals, claim: HeadClaim) -> bool:
         if self.table.now - claim.deferred_at < TURN_PERIODS * self._period_s:

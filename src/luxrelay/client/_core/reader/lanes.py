@@ -28,7 +28,7 @@ from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
-from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within, without
 from luxrelay.client._core.reader.actions import Item, Passed
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
 from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
@@ -69,6 +69,8 @@ class Lane(HandledLane):
     """When its doubt was first asked for."""
     next_doubt_ms: int = 0
     """The date of a doubt that has arisen since, and that gets a wait of its own."""
+    unread: SeqRanges = ((1, 1),)
+    """Of its doubt, what has had no message since. A saved doubt may have grown over read ones."""
     is_backdated: bool = False
     """The message at `end_seq` is older than one below it, so it may precede a new beginning."""
 
@@ -215,9 +217,11 @@ class LaneTable:
         if seq and date_ms:
             # Prolonging the wait instead would fetch ever more while doubts keep arising.
             if lane.doubted_at is not None:
-                lane.next_doubt_ms = lane.next_doubt_ms or date_ms
-            last, date_ms = lane.doubt or (0, date_ms)
-            lane.doubt = max(seq, last), date_ms
+                lane.next_doubt_ms = min(lane.next_doubt_ms or date_ms, date_ms)
+            if not lane.doubt:
+                lane.unread = [(1, seq)]
+            last, oldest_ms = lane.doubt or (0, date_ms)
+            lane.doubt = max(seq, last), min(date_ms, oldest_ms)
             self.unsettled[lane.name] = None
             self.emit(self.position(lane.name))
 
@@ -292,6 +296,10 @@ class LaneTable:
         if is_next or seq > lane.end_seq:
             # In a topic's own namespace several keys write, and their timestamps have no order.
             lane.is_backdated = header.timestamp < lane.newest_ms and name != message.parent
+        if lane.doubt and header.timestamp > lane.doubt[1]:
+            # After a new first message, the whole doubt is about another lane than was read.
+            unread = [(1, lane.doubt[0])] if seq == 1 else lane.unread
+            lane.unread = without(unread, seq)[:GAPS_MAX]
         lane.advance(seq, header.timestamp)
         if is_next:
             self.lanes.move_to_end(name)
@@ -328,6 +336,8 @@ class LaneTable:
         """Judge by its sequence a message that is too old for the remembered ids to tell."""
         seq, time_ms = message.header.seq, message.header.timestamp
         if message.contested or (time_ms > self.ids.forgotten_ms and lane.date_ms):
+            return False
+        if lane.doubt and time_ms > lane.doubt[1] and inside(lane.unread, seq):
             return False
         if seq <= lane.repeats[0] and time_ms <= lane.repeats[1]:
             return True

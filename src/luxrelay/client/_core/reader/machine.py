@@ -244,8 +244,6 @@ class Reader:
         yield from self.search.fill(
             gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), found
         )
-        if found.doubt and within(table.get(name).gaps, first, last):
-            table.doubt(table.get(name), *found.doubt)
         yield from self.search.name(source, name, skipped)
 
     def _skipped(self, name: NamespaceId, last: int, parent: NamespaceId | None) -> Steps[Fetched]:

@@ -90,9 +90,9 @@ class RetiredLanes:
         return self._ends.get(lane[-_KEY_BYTES:])
 
     def add(self, lane: HandledLane) -> None:
-        """Remember the end of a lane; one with an open gap is read again instead."""
+        """Remember the end of a lane; one with an open gap or a doubt is read again instead."""
         self.discard(lane.name)
-        if lane.seq and not lane.gaps:
+        if lane.seq and not (lane.gaps or lane.doubt):
             self._ends[lane.name[-_KEY_BYTES:]] = lane.seq, lane.date_ms, lane.origin[0]
         if len(self._ends) > RETIRED_MAX:
             _, (_, date_ms, _) = self._ends.popitem(last=False)

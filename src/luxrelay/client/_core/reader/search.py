@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from luxrelay._model.events import Withheld
+from luxrelay._model.events import Beyond, Withheld
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import SeqRanges, minus, union, within
+from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
 from luxrelay.client._core.reader.actions import FetchRanges, Leave, Steps
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, Lane, LaneTable
 from luxrelay.client._core.reader.verdicts import GapVerdict, RangeAnswer, judge
@@ -63,7 +63,7 @@ class Fetched:
     last: int = 0
     newest_ms: int = 0
     doubt: tuple[int, int] | None = None
-    """Is raised before the first message, so that no position is saved without it."""
+    """Is raised before the first message or open gap, so that no position is saved without it."""
 
     @property
     def is_full(self) -> bool:
@@ -100,6 +100,8 @@ class GapSearch:
 
         def lacking(first: int, last: int, answers: _Answers) -> None:
             for verdict in judge(replace(gap, first=first, last=last), (*given, *answers)):
+                if not verdict.is_confirmed:
+                    self._raise_doubt(name, found)
                 table.settle(verdict, is_excused=self._is_excused(gap, verdict, given, answers))
 
         # An archive would bring all the past of a lane that was forgotten.
@@ -175,9 +177,7 @@ class GapSearch:
         """Deliver a message that a relay was asked for, unless it has a hole below it."""
         table, header = self.table, message.header
         message = replace(message, late=False, completes=False, contested=False)
-        if found.doubt:
-            table.doubt(table.get(header.namespace_id), *found.doubt)
-            found.doubt = None
+        self._raise_doubt(header.namespace_id, found)
         table.restart(message, fetched=True)
         has_hole = header.seq > table.get(header.namespace_id).seq + 1
         if not has_hole and table.take(message, fetched=True, is_old=True):
@@ -186,6 +186,11 @@ class GapSearch:
             found.first, found.last = min(found.first, header.seq), max(found.last, header.seq)
             found.count += 1
             found.newest_ms = max(found.newest_ms, header.timestamp)
+
+    def _raise_doubt(self, name: NamespaceId, found: Fetched) -> None:
+        if found.doubt:
+            self.table.doubt(self.table.get(name), *found.doubt)
+            found.doubt = None
 
     def newer(self, fetch: FetchRanges, relays: Sequence[int], found: Fetched) -> Steps[SeqRanges]:
         """Deliver what any relay has of a range that was signed again; return those sequences."""
@@ -214,9 +219,13 @@ class GapSearch:
         table = self.table
         since = lane.doubted_at = lane.doubted_at or table.now
         fetch = FetchRanges(0, lane.name, [(1, seq)], 0, date_ms + 1, True, False)
+        unread = minus(lane.unread, lane.gaps)
         # The stream's relay too: the doubt may have arisen at another.
         given = yield from self.newer(fetch, [*self.others, self.stream.relay], found := Fetched())
         if found.count:
+            if 1 < found.first == given[0][0] and inside(unread, found.first):
+                # No relay shows where it has begun again, so more may be gone below.
+                table.report_beyond(Beyond(lane.name, found.first - 1, seq, anew=True))
             # What follows a new message was not read either, and exists if a newer one is above it.
             last = seq if table.get(lane.name).end_seq > seq else given[-1][1]
             holes = minus([(found.first, last)], given)
