@@ -54,6 +54,9 @@ ARCHIVE_VERSION_TESTS := tests/integration/archive/test_archive_versions.py
 CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/manual/test_docs_commands.py
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
 FAULT_TESTS := tests/chaos $(addprefix tests/integration/archive/test_archive_,faults.py restart.py mixed.py checkpoint.py)
+RELEASE_TESTS := $(addprefix tests/integration/archive/test_,archive_of_releases.py earlier_releases.py archive_account.py)
+GUIDE_TESTS := $(addprefix tests/integration/,manual/test_spark_guides.py manual/test_spark_tutorial.py cli/test_demo.py node/test_story.py) \
+	$(addprefix tests/integration/archive/test_archive_,people.py register.py submit.py service.py)
 SIGNATURE_TESTS := tests/unit/bus/test_verify_headers.py tests/property/test_ed25519_backends.py tests/property/test_signatures.py \
   tests/unit/bus/test_wycheproof.py tests/unit/relay/commit/test_ingress.py tests/unit/relay/history/test_archive_fallback.py \
   tests/unit/archive/rows/test_decode.py tests/unit/client/test_batch_checks.py
@@ -246,9 +249,17 @@ archive-upkeep: setup s3  ## the archive's compaction, retention, erasure and fi
 archive-faults: setup s3  ## the archive with killed drivers, and relays that fail or restart
 	$(LONG) $(FAULT_TESTS)
 
+.PHONY: archive-releases
+archive-releases: setup s3  ## archives of earlier releases, and lanes that begin again
+	$(LONG) $(RELEASE_TESTS)
+
+.PHONY: archive-guides
+archive-guides: setup s3  ## the Spark tutorial and guides, the demonstration, and the archive as a service
+	$(LONG) $(GUIDE_TESTS)
+
 .PHONY: archive-whole
 archive-whole: setup s3  ## 20,000 messages against an independent check, and every other long test with Spark
-	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS))
+	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(RELEASE_TESTS) $(GUIDE_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS))
 
 .PHONY: spark-versions
 spark-versions: $(STAMPS)/packages $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2 4.3)  ## source and sink in a plain session of PySpark 4.0 to 4.3, with kills and restarts
@@ -268,7 +279,7 @@ model-source: $(STAMPS)/packages  ## 1,000 histories of a Spark stream beside a 
 	LUXRELAY_SOURCE_HISTORIES=$(HISTORIES) $(PYTEST) -n $(JOBS) tests/integration/archive/test_source_histories.py
 
 .PHONY: archive long
-archive: archive-whole archive-upkeep archive-faults cluster spark-versions archive-versions  ## all six: the long tests with Spark
+archive: archive-whole archive-releases archive-guides archive-upkeep archive-faults cluster spark-versions archive-versions  ## all the long tests with Spark
 long: archive integration-long
 
 .PHONY: operations

@@ -334,6 +334,8 @@ PARTS: dict[str, Part] = {
         "archive-whole",
         "LUXRELAY_ARCHIVE_MESSAGES=4000",
     ),
+    "archive-releases": Part("the archives of earlier releases open whole", "archive-releases"),
+    "archive-guides": Part("the Spark tutorial and guides work as written", "archive-guides"),
     "archive-upkeep": Part("compaction, retention, erasure and finality work", "archive-upkeep"),
     "archive-faults": Part(
         "the archive survives killed drivers and failing relays",
