@@ -132,6 +132,11 @@ class PeerMembership:
             return False
         return all(self._includes(to, member) for _, to in self._limit_index.match(name))
 
+    def is_limited_to_others(self, name: str) -> bool:
+        """Return whether a topic stays in this firm only because a limit leaves the firm out."""
+        is_closed = any(self.own_firm not in to for _, to in self._limit_index.match(name))
+        return is_closed and not name.endswith(DEAD_LETTERS) and bool(self._index.match(name))
+
     def may_have(self, peer: bytes, name: str) -> bool:
         """Return whether a peer may be sent anything of a topic now."""
         if not self.closed or peer in self.cluster:

@@ -65,6 +65,18 @@ def test_a_member_outside_a_limit_obtains_only_its_entry_and_cannot_write(firms,
     wait_for(lambda: secret in south.payloads(), "the stored past")
 
 
+def test_a_firm_is_warned_of_its_write_to_a_topic_of_other_members(firms):
+    (shipper,), (south,) = firms.found("shipper"), firms.found("south", share=(ORDERS, NEWS))
+    firms.steward("limit", NORTH, "--to", "shipper")
+    start(firms, shipper, south)
+    publish(shipper, ORDERS, b"allowed")
+    for topic in (NEWS, "/south/1/own", ORDERS):
+        publish(south, topic, b"own")
+    wait_for(lambda: ORDERS in warning(south, "roster-limit"), "the warning")
+    assert f"the topic {ORDERS} stay in this firm" in warning(south, "roster-limit")
+    assert not warning(shipper, "roster-limit")
+
+
 @pytest.mark.long
 def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
     (shipper,) = firms.found("shipper", share=(ORDERS, NEWS, alone := "/freight/drafts"))

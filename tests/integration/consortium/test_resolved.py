@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import signal
+import time
 
 import pytest
 from forked import run_command
@@ -170,6 +172,25 @@ def test_a_payload_that_the_receiver_does_not_keep_is_a_loss(firms):
     assert ("shipper", ORDERS, "refused") in reasons(resolved(carrier, since, until))
     assert (first.peer_id, ORDERS, "payload") in reasons(resolved(second, since, until))
     assert resolved(first, since, until).complete
+
+
+@pytest.mark.long
+def test_a_frozen_relay_is_away_and_an_idle_one_of_the_last_release_is_live(firms):
+    def links():
+        return {x["member"]: x["link"] for x in shipper.get("/v1/status")["consortium"]["relays"]}
+
+    (shipper,), (frozen,), (old,) = map(firms.found, ("shipper", "frozen", "old"))
+    old.source = source_of("625272d3")
+    firms.start(shipper, frozen, old)
+    linked = {"shipper": "self", "frozen": "live", "old": "live"}
+    wait_for(lambda: links() == linked, "the links")
+    frozen.send_signal(signal.SIGSTOP)
+    try:
+        time.sleep(16)  # three missed pings take 45 s or more
+        assert links() == linked | {"frozen": "away"}
+    finally:
+        frozen.send_signal(signal.SIGCONT)
+    wait_for(lambda: links() == linked, "the link's return")
 
 
 @pytest.mark.long

@@ -47,6 +47,18 @@ def roster_problems(
         yield _warning("roster-conflict", text, _MERGE)
 
 
+def limited_topic_problems(topics: Collection[str]) -> Iterator[Problem]:
+    """Report the topics that have messages here, and that the roster limits to other members."""
+    if topics:
+        more = f" and {len(topics) - 1:,} more" if len(topics) > 1 else ""
+        text = (
+            f"the messages of the topic {min(topics)}{more} stay in this firm, because the roster "
+            "limits such topics to other members"
+        )
+        remedy = "publish under another name, or ask the steward to add this firm to the limit"
+        yield _warning("roster-limit", text, remedy)
+
+
 def peer_problems(
     roster: RosterBranches,
     statements: Mapping[str, RosterStatement],

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from luxrelay._cluster.consortium.branches import RosterBranches
-from luxrelay._cluster.consortium.problems import peer_problems, roster_problems
+from luxrelay._cluster.consortium.problems import (
+    limited_topic_problems,
+    peer_problems,
+    roster_problems,
+)
 from luxrelay._cluster.consortium.versions import RosterVersions
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._cluster.link.table import State
@@ -20,6 +25,8 @@ from luxrelay.net.addresses import peer_id_from_text, peer_text
 ABSENT_S: Final = 30.0
 """How long a member may have no link before health warns; a restart takes less."""
 BEHIND_S: Final = 60.0
+_SCAN_S: Final = 10.0
+"""Between two calls of ``limited_topics``, which visits every lane."""
 SELF: Final = "self"
 _LINKED: Final = frozenset({SELF, State.LIVE, State.COMPARING})
 _LABELS: Final = ("member", "peer")
@@ -82,11 +89,14 @@ class MemberTable:
         own: bytes,
         cluster: Collection[bytes],
         share: Sequence[str],
+        limited_topics: Callable[[], Collection[str]],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.versions, self._links = versions, links
         self._own, self._cluster = peer_text(own), [peer_text(each) for each in cluster]
         self._share, self._clock = share, clock
+        self._limited_topics = limited_topics
+        self._scanned: tuple[float, list[Problem]] = -math.inf, []
         self._absent_since: dict[str, float] = {}
         self._known: tuple[RosterBranches, dict[str, PeerId], list[Problem]] | None = None
         self._known_of_peers: tuple[object, list[Problem]] | None = None
@@ -147,6 +157,7 @@ class MemberTable:
             text = f"{fault.where}: {fault.what}" if fault.where else fault.what
             yield Problem("roster-file", text, fault.hint, failing=False)
         yield from self._of_peers()
+        yield from self._of_topics()
         if foreign := sorted({x.member for x in rows if x.version == 0}):
             text = f"the roster of {', '.join(foreign)} is of another steward, or unreadable"
             remedy = "compare the stewards in `luxrelay consortium status`, and the releases"
@@ -173,6 +184,11 @@ class MemberTable:
             found = list(peer_problems(self.versions.current, by_text, self._cluster, withheld))
             known = self._known_of_peers = changed, found
         return known[1]
+
+    def _of_topics(self) -> list[Problem]:
+        if (now := self._clock()) - self._scanned[0] >= _SCAN_S:
+            self._scanned = now, list(limited_topic_problems(self._limited_topics()))
+        return self._scanned[1]
 
     def _absent(self, rows: Sequence[MemberRow]) -> list[str]:
         now, earlier = self._clock(), self._absent_since

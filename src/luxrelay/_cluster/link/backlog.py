@@ -85,6 +85,8 @@ class PeerBacklog:
         self.attached = False
         """Whether a stream takes from it."""
         self.names_cursor = b""
+        self.mark_sent_at = math.inf
+        """When the mark that the peer has yet to answer was sent; infinite if there is none."""
         self.displaced_mark = 0
         self.owed = OwedMessages(name_of)
         """Has each message from before it is queued until it is answered."""

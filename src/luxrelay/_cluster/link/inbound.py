@@ -159,7 +159,7 @@ class LinkReader:
                     commits.append(frame[1])
                 else:
                     await calls.send(frame)
-            self._link.part_at = -math.inf
+            self._link.part_at, self._link.heard_at = -math.inf, time.monotonic()
             if commits:
                 self._parts.metrics.hops += 1
                 work = partial(self._peer.measured, partial(receiver.commit, commits))

@@ -41,6 +41,8 @@ _ATTEMPT_S: Final = 0.5
 _OPENING_S: Final = 2.0
 """How long a connected peer's link may take to open before others fetch what it would bring."""
 _LOOK_S: Final = 0.05
+_SILENT_S: Final = 12.0
+"""How long a silent peer may leave a mark unanswered and still be shown as live."""
 _OBSTACLES: Final = {
     State.REFUSED: ("does not list this relay", "add this relay to that one's gossip.peers"),
     State.UNSUPPORTED: ("is of an earlier release", "upgrade it"),
@@ -188,8 +190,17 @@ class PeerLinks:
                 yield Problem("behind-peers", text, remedy, failing=not loaded())
 
     def state(self, peer: bytes) -> State:
-        """Return how far the subscription at a peer of the cluster, or a partner, has come."""
-        return self.table.link(peer).state
+        """Return how far the subscription at a peer of the cluster, or a partner, has come.
+
+        A live peer that neither answers a mark nor sends anything counts as away. The absence of
+        its own marks would prove nothing: 0.5.0 sends none, nor does a relay whose store fails.
+        """
+        link, backlog = self.table.link(peer), self.table.backlogs.get(PeerId(peer))
+        if link.state is State.LIVE and backlog is not None:
+            silent_since = max(backlog.mark_sent_at, link.heard_at, link.part_at)
+            if time.monotonic() - silent_since >= _SILENT_S:
+                return State.AWAY
+        return link.state
 
     def lag(self, peer: bytes) -> tuple[int, float] | None:
         """Return how many messages wait for a peer, and the age of the oldest in seconds.

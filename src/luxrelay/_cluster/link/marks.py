@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -55,7 +56,11 @@ class MarkSender:
             await self._exchange([_fitted(self._peer.measured(self._mark))])
 
     async def _exchange(self, fields: Sequence[bytes]) -> MarkPosition:
-        answer = await self._calls.call(Kind.MARK, fields)
+        self._backlog.mark_sent_at = time.monotonic()
+        try:
+            answer = await self._calls.call(Kind.MARK, fields)
+        finally:
+            self._backlog.mark_sent_at = math.inf
         position = _decoded(self._peer, codec.decode_position, answer)
         if self._peer.member and len(position.floors) > 1:
             raise wire.malformed()

@@ -51,6 +51,8 @@ class InboundLink:
     """When the last such frame was answered."""
     part_at: float = -math.inf
     """When a part of the next frame last came."""
+    heard_at: float = -math.inf
+    """When a whole frame last came."""
     lacking: int = 0
     """Messages that the last comparison found, and that could not be stored yet."""
     brought: int = 0

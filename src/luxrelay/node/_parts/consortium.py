@@ -11,10 +11,19 @@ def consortium_of(base: BaseParts, links: PeerLinks) -> MemberTable | None:
     """Return the table of members, with the exchange of versions; None without a roster."""
     if base.roster is None:
         return None
+    membership = base.membership
+
+    def limited_topics() -> list[str]:
+        if not (membership.own_firm and membership.closed_to(membership.own_firm)):
+            return []
+        names = map(base.names.name_of, base.store.topics_with_messages())
+        return [name for name in names if name and membership.is_limited_to_others(name)]
+
     return MemberTable(
         base.roster,
         links,
         own=base.host.peer_id,
-        cluster=base.membership.cluster,
+        cluster=membership.cluster,
         share=base.config.consortium.share,
+        limited_topics=limited_topics,
     )
