@@ -2,15 +2,17 @@
 # Usage: check_machine.sh PYTHON [build]
 # Names everything that `make demo` and `make test` need and this machine lacks, before minutes of
 # installing. With `build`, that includes what it takes to make the environment.
-python=$1 debian='' fedora=''
+python=$1 debian='' fedora='' afterwards=''
 lacks() {
     echo "This machine lacks $1."
     debian="$debian $2" fedora="$fedora $3"
 }
 
 major=$("${JAVA_HOME:+$JAVA_HOME/bin/}java" -version 2>&1 | sed -n 's/.*version "\([0-9]*\).*/\1/p')
-[ "${major:-0}" -ge 17 ] ||
-    lacks "Java 17 or later${JAVA_HOME:+ in JAVA_HOME}, for Spark" default-jre-headless java-21-openjdk-headless
+case $major in
+    17 | 21 | 25) ;; # what the PySpark of constraints.txt supports
+    *) lacks "Java 17, 21 or 25${JAVA_HOME:+ in JAVA_HOME}, for Spark" default-jre-headless java-21-openjdk-headless ;;
+esac
 
 if [ "$2" = build ]; then
     # libp2p needs fastecdsa, which has no wheel for Linux.
@@ -19,12 +21,19 @@ if [ "$2" = build ]; then
     elif ! echo '#include <gmp.h>' | ${CC:-cc} $CPPFLAGS $CFLAGS -E - >/dev/null 2>&1; then
         lacks "the headers of libgmp, for libp2p" libgmp-dev gmp-devel
     fi
-    "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3-venv python3
-    [ -e "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))' 2>/dev/null)/Python.h" ] ||
-        lacks "the headers of Python, for libp2p" python3-dev python3-devel
+    if "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2>/dev/null; then
+        "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3-venv python3
+        [ -e "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))' 2>/dev/null)/Python.h" ] ||
+            lacks "the headers of Python, for libp2p" python3-dev python3-devel
+    else
+        # Each release of Debian or Ubuntu packages only one version of Python.
+        lacks "Python 3.11 to 3.13 as $python" pipx pipx
+        afterwards='pipx run uv python install 3.12 && make PYTHON="$(pipx run uv python find 3.12)" ...'
+    fi
 fi
 
 [ -z "$debian" ] && exit
 echo "On Debian or Ubuntu:  sudo apt-get install$debian"
 echo "On Fedora:            sudo dnf install$fedora"
+[ -z "$afterwards" ] || echo "Then:                 $afterwards"
 exit 1
