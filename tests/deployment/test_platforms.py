@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import shutil
 import sys
 import time
 from collections import defaultdict
@@ -11,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from tests.interop.test_old_node import source_of
 
-from .container import ROOT, output_of
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
@@ -71,7 +72,7 @@ def longest_pause_s(times: dict[str, list[float]]) -> float:
 )
 def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, platform, heading):
     """From the last release; every relay gets a new address."""
-    output_of("sh", "-ec", f"git archive {RELEASE} src | tar -x -C '{tmp_path}'", cwd=ROOT)
+    shutil.copytree(source_of(RELEASE), tmp_path / "src")
     shell.sandbox.start(platform.namespace)
     shell.sandbox.set_environment(
         platform.image, Path(sys.prefix), {"PYTHONPATH": f"{tmp_path}/src"}

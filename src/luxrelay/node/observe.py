@@ -85,7 +85,7 @@ class ObserverConfig:
     known_hosts: Sequence[str] = ()
     """Addresses that pay as one with a token."""
     pace: Callable[[], float] = lambda: 1.0
-    """How many times as long this machine takes as the one on which prices were measured."""
+    """Returns the factor for CPU prices: 2.0 on a machine half as fast as the reference machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
