@@ -59,7 +59,7 @@ UNBOUNDED = {"stranger_ms_per_s": 0, "known_ms_per_s": 0}
 JWT_SECRET = "a secret that only this test knows"  # noqa: S105
 
 
-class Stand:
+class AttackedNodes:
     """The node under attack, a second node, honest clients, and the log.
 
     Args:
@@ -184,10 +184,10 @@ class Stand:
 @pytest.fixture
 def stand(
     request: pytest.FixtureRequest, new_node: Callable[[str], Any], eventually: Callable[..., Any]
-) -> Iterator[Stand]:
+) -> Iterator[AttackedNodes]:
     """A node under attack, with the bounds of the parameter."""
     kind = getattr(request, "param", "raised")
-    made = Stand(new_node, eventually, strict=kind == "strict", user=kind == "user")
+    made = AttackedNodes(new_node, eventually, strict=kind == "strict", user=kind == "user")
     yield made
     made.honest.close()
 
@@ -222,7 +222,7 @@ def corpus(door: str, token: str) -> list[Sequence]:
 class Besieged:
     """One run: warm-up, half, whole; then everything is as before."""
 
-    def __init__(self, stand: Stand, door: str, count: int, *, full: bool) -> None:
+    def __init__(self, stand: AttackedNodes, door: str, count: int, *, full: bool) -> None:
         self.stand, self.door, self.count, self.full = stand, door, count, full
 
     def run(self, crew: Crew, frames: int = 0) -> None:
@@ -339,7 +339,7 @@ class Besieged:
             print(f"  the last {len(recent)} sequences are in {path}")
 
 
-def again(stand: Stand, door: str) -> None:
+def again(stand: AttackedNodes, door: str) -> None:
     """Play what once did harm."""
     old = corpus(door, stand.token)
     opening = OPENINGS.get(door, WebAttack(SEED, stand.token, stand.messages).handshake())
@@ -353,7 +353,7 @@ def again(stand: Stand, door: str) -> None:
 )
 @pytest.mark.parametrize("door", ["http", "websocket", "grpc"])
 def test_sequences_of_bytes_leave_the_node_serving(
-    request: pytest.FixtureRequest, stand: Stand, door: str
+    request: pytest.FixtureRequest, stand: AttackedNodes, door: str
 ) -> None:
     """Whatever bytes come in whatever order, honest clients are served and nothing is kept."""
     strict = "strict" in request.node.callspec.params.values()
@@ -367,7 +367,7 @@ def test_sequences_of_bytes_leave_the_node_serving(
 
 
 @pytest.mark.parametrize("door", ["gossip", "reconcile"])
-def test_lying_peers_leave_the_node_serving(stand: Stand, door: str) -> None:
+def test_lying_peers_leave_the_node_serving(stand: AttackedNodes, door: str) -> None:
     """Peers that lie, stall, reset and send the least cost a node their connection alone."""
     # 50,000 frames over 1,000 handshakes at each of the two in the full form.
     handshakes = max(20, SEQUENCES // 100)

@@ -100,7 +100,7 @@ class Answer:
         return json.loads(self.body)
 
 
-class Stand:
+class RunningGateway:
     """A running gateway and what tests ask of it."""
 
     def __init__(
@@ -423,12 +423,14 @@ def _no_net() -> NetStats:
 
 
 @pytest.fixture
-def stand_with(tmp_path: Path) -> Iterator[Callable[..., Stand]]:
+def stand_with(tmp_path: Path) -> Iterator[Callable[..., RunningGateway]]:
     """A maker of gateways whose configuration differs from a generous one."""
-    stands: list[Stand] = []
+    stands: list[RunningGateway] = []
 
-    def make(meter: SharedMeter | None = None, **changes: Any) -> Stand:
-        stand = Stand(tmp_path / f"stand{len(stands)}", replace(GENEROUS, **changes), meter)
+    def make(meter: SharedMeter | None = None, **changes: Any) -> RunningGateway:
+        stand = RunningGateway(
+            tmp_path / f"stand{len(stands)}", replace(GENEROUS, **changes), meter
+        )
         stands.append(stand)
         return stand
 
@@ -438,15 +440,15 @@ def stand_with(tmp_path: Path) -> Iterator[Callable[..., Stand]]:
 
 
 @pytest.fixture
-def stand(stand_with: Callable[..., Stand]) -> Stand:
+def stand(stand_with: Callable[..., RunningGateway]) -> RunningGateway:
     """A gateway that bounds nothing a test meets."""
     return stand_with()
 
 
 @pytest.fixture(scope="module")
-def standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+def standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningGateway]:
     """One gateway for the tests of a module that only ask it things."""
-    stand = Stand(tmp_path_factory.mktemp("standing"), GENEROUS)
+    stand = RunningGateway(tmp_path_factory.mktemp("standing"), GENEROUS)
     yield stand
     stand.stop()
 

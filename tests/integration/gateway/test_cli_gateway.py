@@ -19,14 +19,14 @@ from ports import held_port  # in tests/support
 from luxrelay.cli.channel import PART_BYTES, _FilePart, _IncomingFiles, bar
 from luxrelay.cli.main import main
 
-from .conftest import TOPIC, Stand, now_ms
+from .conftest import TOPIC, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 def speak(
-    stand: Stand,
+    stand: RunningGateway,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -40,7 +40,7 @@ def speak(
 
 
 def test_subscribe_prints_and_goes_on_from_its_place(
-    stand: Stand, speak: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    stand: RunningGateway, speak: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A second call with the same place prints only what came since."""
     signer = stand.store_line(3)
@@ -62,7 +62,7 @@ def test_subscribe_prints_and_goes_on_from_its_place(
 
 
 def test_subscribe_says_that_it_waits(
-    stand: Stand, speak: list[str], monkeypatch: pytest.MonkeyPatch
+    stand: RunningGateway, speak: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody there: said at once and once, and the wait goes on; the node comes, and so do they."""
     stand.store_line(1)
@@ -123,7 +123,7 @@ def test_subscribe_names_what_is_wrong(
 
 
 def test_a_file_and_a_line_arrive(
-    stand: Stand, speak: list[str], tmp_path: Path, eventually: Callable[..., Any]
+    stand: RunningGateway, speak: list[str], tmp_path: Path, eventually: Callable[..., Any]
 ) -> None:
     """What `channel send` and `channel chat` send is what another's chat keeps and prints."""
     content = os.urandom(2 * PART_BYTES + 777)

@@ -42,7 +42,7 @@ from luxrelay.errors import (
 from luxrelay.store import RelayStoreConfig
 from luxrelay.sync import WireMessage
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer
 
 DEAD = f"{TOPIC}/dead-letters"
@@ -68,7 +68,9 @@ class Relay:
         self.signer = LaneSigner(SigningKey.generate(), PARENT)
 
     def start(self) -> None:
-        self.stand = Stand(self.folder, self._config, named=[DEAD, PRIVATE], store=self._store)
+        self.stand = RunningGateway(
+            self.folder, self._config, named=[DEAD, PRIVATE], store=self._store
+        )
 
     def publish(self, *payloads: bytes) -> list[Outgoing]:
         signed = [self.signer.sign(each, now_ms()) for each in payloads]
@@ -472,7 +474,7 @@ def test_a_damaged_state_repeats_and_a_newer_one_stops_the_start(relay: Relay) -
     path.write_bytes(whole.replace(b'"version": 1', b'"version": 2'))
     shutil.copytree(relay.folder, relay.folder.with_name("copy"))
     with pytest.raises(NodeError, match="format version 2"):
-        Stand(relay.folder.with_name("copy"), GENEROUS)
+        RunningGateway(relay.folder.with_name("copy"), GENEROUS)
     path.write_bytes(whole[:40])
     relay.start()
     assert handle(relay.member(), 2) == orders(2)

@@ -14,7 +14,7 @@ from luxrelay.errors import SyncRemoteError
 from luxrelay.store import RelayStore
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
 
-from .conftest import GENEROUS, TOPIC, TTL_MS, Stand, now_ms
+from .conftest import GENEROUS, TOPIC, TTL_MS, RunningGateway, now_ms
 
 A, B, OTHER = "/fleet/1/a", "/fleet/1/b", "/shop/1/\x1b[2J<b>"
 
@@ -22,7 +22,7 @@ A, B, OTHER = "/fleet/1/a", "/fleet/1/b", "/shop/1/\x1b[2J<b>"
 @pytest.fixture
 def relay(tmp_path):
     config = replace(GENEROUS, grpc_listen="127.0.0.1:0")
-    stand = Stand(tmp_path / "relay", config, unnamed=[A, B, OTHER])
+    stand = RunningGateway(tmp_path / "relay", config, unnamed=[A, B, OTHER])
     yield stand
     stand.stop()
 

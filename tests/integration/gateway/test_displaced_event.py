@@ -27,7 +27,7 @@ from luxrelay.client.session import Place
 from luxrelay.sync import RelaySyncClient, WireMessage
 from luxrelay.sync.following import Followed, SubscribeWanted
 
-from .conftest import PARENT, TOPIC, Stand, now_ms
+from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 
 Events = Generator[Any, None, None]
 
@@ -35,7 +35,7 @@ Events = Generator[Any, None, None]
 class Rivals:
     """Two messages that one sender signed with the same sequence."""
 
-    def __init__(self, stand: Stand) -> None:
+    def __init__(self, stand: RunningGateway) -> None:
         self.stand = stand
         self.key, signed_at = SigningKey.generate(), now_ms()
         both = [LaneSigner(self.key, PARENT).sign(blob, signed_at) for blob in (b"a", b"b")]
@@ -49,13 +49,13 @@ class Rivals:
         self.stand.ingest.history(PARENT, [WireMessage(message.header, message.blob)])
 
 
-def websocket(stand: Stand, positions: Any = None, **more: Any) -> Events:
+def websocket(stand: RunningGateway, positions: Any = None, **more: Any) -> Events:
     with stand.client() as client:
         place = Place(positions or {})
         yield from subscribe(client, Subscribe(namespaces=[PARENT], **more), place=place)
 
 
-def grpc(stand: Stand, positions: Any = None, **more: Any) -> Events:
+def grpc(stand: RunningGateway, positions: Any = None, **more: Any) -> Events:
     wanted = SubscribeWanted(namespaces=[PARENT], positions=positions or {}, **more)
     with RelaySyncClient(stand.grpc) as client:
         yield from client.subscribe(wanted)
@@ -78,7 +78,9 @@ def payload(event: Any) -> bytes | None:
     return event.blob if isinstance(event, Message) else None
 
 
-def displaced_so_far(stand: Stand, events: Iterator[Any], key: SigningKey) -> list[Displaced]:
+def displaced_so_far(
+    stand: RunningGateway, events: Iterator[Any], key: SigningKey
+) -> list[Displaced]:
     """Publish and read two messages in turn; return the events of this kind among them."""
     signer, found = LaneSigner(key, PARENT), []
     for blob in (b"first", b"second"):
@@ -88,7 +90,7 @@ def displaced_so_far(stand: Stand, events: Iterator[Any], key: SigningKey) -> li
 
 
 @pytest.fixture
-def stand(stand_with: Callable[..., Stand]) -> Stand:
+def stand(stand_with: Callable[..., RunningGateway]) -> RunningGateway:
     return stand_with(grpc_listen="127.0.0.1:0")
 
 
@@ -97,7 +99,7 @@ TRANSPORTS = pytest.mark.parametrize("transport", [websocket, grpc])
 
 @TRANSPORTS
 def test_a_subscriber_that_has_the_loser_gets_the_event_and_the_winner(
-    stand: Stand, transport: Callable[..., Events]
+    stand: RunningGateway, transport: Callable[..., Events]
 ) -> None:
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)
@@ -111,7 +113,7 @@ def test_a_subscriber_that_has_the_loser_gets_the_event_and_the_winner(
 
 @TRANSPORTS
 def test_a_subscriber_that_was_away_gets_it_when_it_resumes(
-    stand: Stand, transport: Callable[..., Events]
+    stand: RunningGateway, transport: Callable[..., Events]
 ) -> None:
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)
@@ -122,7 +124,7 @@ def test_a_subscriber_that_was_away_gets_it_when_it_resumes(
 
 @TRANSPORTS
 def test_a_subscriber_that_cannot_have_the_loser_gets_no_event(
-    stand: Stand, transport: Callable[..., Events]
+    stand: RunningGateway, transport: Callable[..., Events]
 ) -> None:
     """One subscriber wants another sender only, and one starts after the displacement."""
     rivals, other = Rivals(stand), SigningKey.generate()
@@ -137,7 +139,7 @@ def test_a_subscriber_that_cannot_have_the_loser_gets_no_event(
 
 @TRANSPORTS
 def test_a_client_that_does_not_ask_gets_no_event(
-    stand: Stand, transport: Callable[..., Events]
+    stand: RunningGateway, transport: Callable[..., Events]
 ) -> None:
     """Clients of earlier releases do not know the event, neither live nor after a resume."""
     rivals = Rivals(stand)
@@ -150,7 +152,7 @@ def test_a_client_that_does_not_ask_gets_no_event(
         assert displaced_so_far(stand, events, SigningKey.generate()) == []
 
 
-def test_subscriber_passes_it_to_on_event_before_the_winner(stand: Stand) -> None:
+def test_subscriber_passes_it_to_on_event_before_the_winner(stand: RunningGateway) -> None:
     rivals, events = Rivals(stand), []
     rivals.bring(rivals.loser)
     relay = connect(f"http://{stand.address}", stand.token("read"))
@@ -163,7 +165,7 @@ def test_subscriber_passes_it_to_on_event_before_the_winner(stand: Stand) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["sub", TOPIC], ["subscribe", "--topic", TOPIC]])
-def test_the_commands_report_it(stand: Stand, command: list[str]) -> None:
+def test_the_commands_report_it(stand: RunningGateway, command: list[str]) -> None:
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)
     line = [sys.executable, "-m", "luxrelay", *command, "--gateway", stand.address, "--count", "2"]
@@ -178,7 +180,7 @@ def test_the_commands_report_it(stand: Stand, command: list[str]) -> None:
     assert f"{rivals.lane.hex()[:12]} was displaced" in errors
 
 
-def test_an_event_stream_has_it_as_json(stand: Stand) -> None:
+def test_an_event_stream_has_it_as_json(stand: RunningGateway) -> None:
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)
     path = f"/v1/events?namespace={PARENT.hex()}&follow=false&displaced=true"

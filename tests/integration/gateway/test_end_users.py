@@ -25,10 +25,10 @@ from luxrelay.errors import GatewayError
 from luxrelay.sync import RelaySyncClient
 
 from . import conftest
-from .conftest import PARENT, TOPIC, Stand
+from .conftest import PARENT, TOPIC, RunningGateway
 from .end_users import BrowserSocket, Issuer
 
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 SUBSCRIBE = f"/v1/stream?namespace={PARENT.hex()}&after=latest"
 
 
@@ -37,7 +37,7 @@ def issuer(tmp_path: Path) -> Issuer:
     return Issuer(tmp_path)
 
 
-def status(stand: Stand, token: str) -> int:
+def status(stand: RunningGateway, token: str) -> int:
     return stand.fetch("/v1/namespaces", Authorization=f"Bearer {token}").status
 
 

@@ -18,13 +18,13 @@ from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
 
-from .conftest import PARENT, TOPIC, Stand, now_ms
+from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("curl"), reason="no curl")]
 PATH = f"/v1/events?topic={TOPIC}"
 CUT_OFF = 18
 """curl's exit code for a body without its end."""
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 Events = list[dict[str, Any]]
 
 

@@ -29,13 +29,13 @@ from luxrelay.client import (
 from luxrelay.sync import PublishItem
 from luxrelay.sync.report import ClaimedTail
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 WISHES = ("held", "none", "held", "later", "none", "held")
 
 
-def live(stack: ExitStack, stand: Stand, blobs: str) -> Iterator[Event]:
+def live(stack: ExitStack, stand: RunningGateway, blobs: str) -> Iterator[Event]:
     """Return a subscription that has been told everything so far."""
     wanted = Subscribe(namespaces=[PARENT], blobs=blobs)
     client = stack.enter_context(stand.client())
@@ -48,7 +48,7 @@ def live(stack: ExitStack, stand: Stand, blobs: str) -> Iterator[Event]:
     "size", [10, 5_000, 60_000], ids=["small", "of the database", "more than a page holds"]
 )
 def test_subscribers_at_one_place_share_a_read_and_keep_their_wishes(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch, size: int
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """A message in each of many lanes."""
     signers = [LaneSigner(SigningKey.generate(), PARENT) for _ in range(70)]
@@ -73,7 +73,7 @@ def test_subscribers_at_one_place_share_a_read_and_keep_their_wishes(
         assert (len(signers) <= len(asked) < 3 * len(signers), from_memory) == (True, 0)
 
 
-def test_memory_and_database_take_turns_in_one_lane(stand: Stand) -> None:
+def test_memory_and_database_take_turns_in_one_lane(stand: RunningGateway) -> None:
     """More than a page, with large blobs between; over WebSocket and as events."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     count = stand.config.subscription_page + 40
@@ -99,7 +99,7 @@ def seqs(events: Iterator[Event], count: int) -> list[int]:
     return [-each.header.seq if each.late else each.header.seq for each in told]
 
 
-def test_a_rival_of_what_memory_gave_is_told_late(stand: Stand) -> None:
+def test_a_rival_of_what_memory_gave_is_told_late(stand: RunningGateway) -> None:
     """Also when its note stands in one run with new messages."""
     ann, ben = SigningKey.generate(), SigningKey.generate()
     plain = MsgHeader.decode(LaneSigner(ann, PARENT).sign(b"x", now_ms()).header)
@@ -124,7 +124,7 @@ def test_a_rival_of_what_memory_gave_is_told_late(stand: Stand) -> None:
 
 
 def test_a_newcomer_is_given_no_run_of_before_it_came(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., Any]
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., Any]
 ) -> None:
     """While nobody follows, nothing is noted, and no turn passes."""
     monkeypatch.setattr(live_runs, "SHARED_MS", 3_600_000)
@@ -137,7 +137,7 @@ def test_a_newcomer_is_given_no_run_of_before_it_came(
         stand.publish([signer.sign(b"x", now_ms())])
 
 
-def test_live_is_told_behind_every_lane_of_a_replay(stand: Stand) -> None:
+def test_live_is_told_behind_every_lane_of_a_replay(stand: RunningGateway) -> None:
     """Lanes that found no room in a turn are read in the next, and not forgotten."""
     signers = [LaneSigner(SigningKey.generate(), PARENT) for _ in range(64)]
     with stand.client("publish", "read") as client:
@@ -150,7 +150,7 @@ def test_live_is_told_behind_every_lane_of_a_replay(stand: Stand) -> None:
     assert {last.positions[signer.namespace_id] for signer in signers} == {9}
 
 
-def test_an_end_is_told_although_its_note_was_dropped(stand: Stand) -> None:
+def test_an_end_is_told_although_its_note_was_dropped(stand: RunningGateway) -> None:
     """Reading every lane again does not find it: it stands in no store."""
     lane = LaneSigner(SigningKey.generate(), PARENT).namespace_id
     with ExitStack() as stack:
@@ -160,7 +160,7 @@ def test_an_end_is_told_although_its_note_was_dropped(stand: Stand) -> None:
         assert (next(events), stand.feed.overflows) == (Waiting(lane, 1, 3), 1)
 
 
-def test_who_has_everything_is_written_to_at_once(stand: Stand) -> None:
+def test_who_has_everything_is_written_to_at_once(stand: RunningGateway) -> None:
     """Message by message; not who wants less, and a rival that follows is still told late."""
     ann, ben = SigningKey.generate(), SigningKey.generate()
     plain = MsgHeader.decode(LaneSigner(ann, PARENT).sign(b"x", now_ms()).header)
@@ -188,7 +188,7 @@ def test_who_has_everything_is_written_to_at_once(stand: Stand) -> None:
 
 @pytest.mark.parametrize("taken", [0, 7])
 def test_what_a_socket_does_not_take_at_once_follows_in_order(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch, taken: int
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     """The rest of a frame, and of an answer, is sent without a further message."""
     send_now = PaidReads.send_now
@@ -202,7 +202,9 @@ def test_what_a_socket_does_not_take_at_once_follows_in_order(
     assert stand.service.stats().streams.at_once
 
 
-def test_who_owes_is_not_written_to_at_once(stand: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_owes_is_not_written_to_at_once(
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It waits in its task until it may cost more, and loses nothing (P33)."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     with ExitStack() as stack:
@@ -217,7 +219,7 @@ def test_who_owes_is_not_written_to_at_once(stand: Stand, monkeypatch: pytest.Mo
 
 
 def test_a_fault_in_the_feeds_turn_does_not_end_the_loop(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The subscriber's own task reads again."""
     signer, newest = LaneSigner(SigningKey.generate(), PARENT), stand.store.newest

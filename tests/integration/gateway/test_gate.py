@@ -12,10 +12,10 @@ import pytest
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.node.observe import Observer, ObserverConfig, Views
 
-from .conftest import Stand
+from .conftest import RunningGateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 SOURCES = Path(__file__).resolve().parents[3] / "src" / "luxrelay"
 UPGRADE = (
     b"Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
@@ -63,7 +63,7 @@ class Listener:
         return received
 
 
-def described(stand: Stand, *, admin: bool) -> Listener:
+def described(stand: RunningGateway, *, admin: bool) -> Listener:
     """Return a listener of the gateway with the routes that its own description lists."""
     paths = stand.fetch("/openapi.json", admin=admin).json["paths"]
     routes = [

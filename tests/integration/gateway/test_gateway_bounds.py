@@ -23,17 +23,17 @@ from luxrelay.client import (
 )
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 HOSTILE_REQUESTS = int(os.environ.get("LUXRELAY_HOSTILE_REQUESTS", "500"))
 JSON = "application/json"
 PING = b"\x81\x8f\x00\x00\x00\x00" + b'{"type":"ping"}'
 """A text frame, masked with zeros."""
 
 
-def connect(stand: Stand, *, admin: bool = False) -> socket.socket:
+def connect(stand: RunningGateway, *, admin: bool = False) -> socket.socket:
     """Return a plain connection."""
     host, _, port = (stand.admin_address if admin else stand.address).rpartition(":")
     return socket.create_connection((host, int(port)), timeout=20)
@@ -50,7 +50,7 @@ def ended(stream: socket.socket) -> bytes:
     return received
 
 
-def socket_of(stand: Stand, token: str = "") -> socket.socket:
+def socket_of(stand: RunningGateway, token: str = "") -> socket.socket:
     """Return a connection that has become a WebSocket."""
     stream = connect(stand)
     bearer = f"Authorization: Bearer {token}\r\n" if token else ""
@@ -95,7 +95,7 @@ def test_the_head_is_bounded(stand_with: Maker) -> None:
     assert answer.startswith(b"HTTP/1.1 431 ")
 
 
-def test_too_many_headers_or_parameters(standing: Stand) -> None:
+def test_too_many_headers_or_parameters(standing: RunningGateway) -> None:
     """More than a hundred headers, or 64 parameters, are no request of ours."""
     headers = b"".join(b"x-%d: 1\r\n" % n for n in range(101))
     many = "&".join(f"a{n}=1" for n in range(65))
@@ -361,7 +361,7 @@ def test_work_is_bounded(stand_with: Maker, eventually: Callable[..., Any]) -> N
     assert stand.service.stats().busy == 4
 
 
-def test_tokens_open_what_their_scopes_say(standing: Stand) -> None:
+def test_tokens_open_what_their_scopes_say(standing: RunningGateway) -> None:
     """Reading is open on loopback; publishing and admin calls need their scopes."""
     reader = f"Bearer {standing.token('read')}"
     admin = f"Bearer {standing.token('admin')}"
@@ -393,7 +393,9 @@ def test_nobody_reads_without_a_token_where_that_is_said(stand_with: Maker) -> N
     assert stand.fetch("/v1/status", Authorization=f"Bearer {stand.token('read')}").status == 200
 
 
-def test_admin_makes_lists_and_revokes_tokens(stand: Stand, eventually: Callable[..., Any]) -> None:
+def test_admin_makes_lists_and_revokes_tokens(
+    stand: RunningGateway, eventually: Callable[..., Any]
+) -> None:
     """A token made over the admin listener works, is listed without its secret, and ends."""
     admin = {"Authorization": f"Bearer {stand.token('admin')}", "admin": True}
     body = json.dumps({"name": "phone", "scopes": ["read", "publish"], "days": 1}).encode()
@@ -418,7 +420,7 @@ def test_admin_makes_lists_and_revokes_tokens(stand: Stand, eventually: Callable
     assert "/v1/peers" in gone.json["hint"]
 
 
-def test_a_path_of_the_other_port_is_told_where_it_is(stand: Stand) -> None:
+def test_a_path_of_the_other_port_is_told_where_it_is(stand: RunningGateway) -> None:
     """Admin calls at the public port, and the other way round: the hint names the key."""
     admin = {"Authorization": f"Bearer {stand.token('admin')}"}
     found = [
@@ -439,7 +441,7 @@ def test_a_path_of_the_other_port_is_told_where_it_is(stand: Stand) -> None:
     assert not any("expired" in hint for hint in hints)
 
 
-def test_admin_bans_and_lifts(stand: Stand) -> None:
+def test_admin_bans_and_lifts(stand: RunningGateway) -> None:
     """A ban is made, listed and lifted; what is no peer id or no time is named."""
     peer = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"
     admin = {"Authorization": f"Bearer {stand.token('admin')}", "admin": True}
@@ -517,7 +519,7 @@ def test_a_name_that_leads_here_is_not_enough(stand_with: Maker) -> None:
     assert stand.fetch("/v1/status", Host="relay.example.org", Authorization=token).status == 200
 
 
-def test_wrong_methods_and_paths(standing: Stand) -> None:
+def test_wrong_methods_and_paths(standing: RunningGateway) -> None:
     """Another method is 405 with what is allowed, another path 404."""
     wrong = standing.fetch("/v1/messages", method="PUT", body=b"")
 
@@ -545,7 +547,7 @@ def test_tls(stand_with: Maker, certificate: tuple[str, str]) -> None:
 
 
 @pytest.mark.parametrize("admin", [False, True], ids=["public", "admin"])
-def test_hostile_requests_leave_it_serving(stand: Stand, *, admin: bool) -> None:
+def test_hostile_requests_leave_it_serving(stand: RunningGateway, *, admin: bool) -> None:
     """Whatever bytes come, to HTTP or inside a WebSocket, the next request is served."""
     rng = random.Random(20_261_128)
     token = stand.token("read", "publish", "admin")

@@ -31,17 +31,17 @@ from luxrelay.errors import SyncRemoteError
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 PEER = "12D3KooWGjMCwRmPn6Jm9zHRuVwDCFuBe3gcHNpcDpKHg6P8m7dS"
 WAIT: dict[str, Any] = {"timeout": 20}
 HOSTILE = int(os.environ.get("LUXRELAY_HOSTILE_REQUESTS", "200"))
 
 
 @contextmanager
-def channel(stand: Stand, *, admin: bool = False) -> Iterator[grpc.Channel]:
+def channel(stand: RunningGateway, *, admin: bool = False) -> Iterator[grpc.Channel]:
     """A connection to one of the listeners."""
     with grpc.insecure_channel(stand.grpc_admin if admin else stand.grpc) as opened:
         yield opened
@@ -61,20 +61,22 @@ def refused(call: Callable[[], Any]) -> grpc.StatusCode:
 
 
 @pytest.fixture
-def opened(stand_with: Maker) -> Stand:
+def opened(stand_with: Maker) -> RunningGateway:
     """A gateway that answers over gRPC too."""
     return stand_with(grpc_listen="127.0.0.1:0", grpc_admin_listen="127.0.0.1:0")
 
 
 @pytest.fixture(scope="module")
-def standing_grpc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+def standing_grpc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningGateway]:
     """One gateway for tests that only ask it things."""
-    stand = Stand(tmp_path_factory.mktemp("grpc"), replace(GENEROUS, grpc_listen="127.0.0.1:0"))
+    stand = RunningGateway(
+        tmp_path_factory.mktemp("grpc"), replace(GENEROUS, grpc_listen="127.0.0.1:0")
+    )
     yield stand
     stand.stop()
 
 
-def test_both_doors_tell_the_same(opened: Stand) -> None:
+def test_both_doors_tell_the_same(opened: RunningGateway) -> None:
     """Peers, policies, status, limits, gaps and searches over gRPC are those of HTTP."""
     signer = opened.store_line(3)
     opened.store_line(2, key=SigningKey.generate(), first=4)
@@ -115,7 +117,7 @@ def test_both_doors_tell_the_same(opened: Stand) -> None:
     assert len({each.header for each in (*first.messages, *rest.messages)}) == 6
 
 
-def test_publish_subscribe_and_read(opened: Stand) -> None:
+def test_publish_subscribe_and_read(opened: RunningGateway) -> None:
     """A token with both scopes publishes, follows and reads ranges, each message once."""
     text = opened.token("read", "publish")
     signer = LaneSigner(SigningKey.generate(), PARENT)
@@ -246,7 +248,7 @@ def test_a_method_that_is_not_listed_needs_admin() -> None:
     assert scope_of("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo") == "read"
 
 
-def test_admin_calls(opened: Stand) -> None:
+def test_admin_calls(opened: RunningGateway) -> None:
     """Bans and tokens over gRPC are those of HTTP, refusals included."""
     ruler = shown(opened.token("admin"))
     bearer = {"Authorization": ruler["metadata"][0][1]}
@@ -312,7 +314,7 @@ def test_rates_are_those_of_http(stand_with: Maker) -> None:
 
 
 def test_a_revoked_token_ends_its_subscription(
-    opened: Stand, monkeypatch: pytest.MonkeyPatch
+    opened: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stream ends by itself, at the next beat at the latest."""
     monkeypatch.setattr("luxrelay._api.grpc.subscriptions.BEAT_S", 0.2)
@@ -352,7 +354,7 @@ def test_tls_on_both_listeners(stand_with: Maker, certificate: tuple[str, str]) 
     assert codes == {grpc.StatusCode.UNAVAILABLE}
 
 
-def test_hostile_bytes_leave_it_serving(opened: Stand) -> None:
+def test_hostile_bytes_leave_it_serving(opened: RunningGateway) -> None:
     """Whatever bytes come to either listener, the next call is answered."""
     rng = random.Random(20_261_128)
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -379,7 +381,7 @@ def test_hostile_bytes_leave_it_serving(opened: Stand) -> None:
 @pytest.mark.parametrize(
     "call", ["ListPeers", "ListPolicies", "SearchMessages", "ListGaps", "ReadBlob", "DescribeNode"]
 )
-def test_hostile_requests_have_an_answer(standing_grpc: Stand, call: str) -> None:
+def test_hostile_requests_have_an_answer(standing_grpc: RunningGateway, call: str) -> None:
     """Any bytes as a request get an answer or a status that says whose fault it is."""
     rng = random.Random(call)
     good = {

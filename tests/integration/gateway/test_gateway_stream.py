@@ -41,7 +41,7 @@ from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.client.exchange import Exchanges
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 QUICK = Retry(first_s=0.01, most_s=0.05)
@@ -62,7 +62,7 @@ def seqs(events: Iterable[Event]) -> list[int]:
     return [event.header.seq for event in events if isinstance(event, Message)]
 
 
-def test_replay_becomes_live_without_loss_or_repetition(stand: Stand) -> None:
+def test_replay_becomes_live_without_loss_or_repetition(stand: RunningGateway) -> None:
     """While messages pour in, a subscriber from the beginning gets each once, in order."""
     writers = 4
     signers = [LaneSigner(SigningKey.generate(), PARENT) for _ in range(writers)]
@@ -93,7 +93,7 @@ def test_replay_becomes_live_without_loss_or_repetition(stand: Stand) -> None:
     assert not any(isinstance(event, Gap | Dropped) for event in found)
 
 
-def test_subscribe_from_a_sequence_and_from_the_latest(stand: Stand) -> None:
+def test_subscribe_from_a_sequence_and_from_the_latest(stand: RunningGateway) -> None:
     """``after`` leaves out what came up to it; ``latest`` begins with what comes now."""
     signer = stand.store_line(20)
     with stand.client() as client:
@@ -114,7 +114,7 @@ def test_subscribe_from_a_sequence_and_from_the_latest(stand: Stand) -> None:
     ]
 
 
-def test_a_gap_is_waited_for_then_told_and_filled_late(stand: Stand) -> None:
+def test_a_gap_is_waited_for_then_told_and_filled_late(stand: RunningGateway) -> None:
     """What is missing is waited for; then the gap is told, and what fills it comes late."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     one, two, three, four = (signer.sign(b"x", now_ms()) for _ in range(4))
@@ -137,7 +137,7 @@ def test_a_gap_is_waited_for_then_told_and_filled_late(stand: Stand) -> None:
         assert seqs([next(hasty)]) == [4]
 
 
-def test_what_has_expired_is_told_as_a_gap(stand: Stand) -> None:
+def test_what_has_expired_is_told_as_a_gap(stand: RunningGateway) -> None:
     """A subscriber that was away for too long is told what it missed."""
     signer = stand.store_line(5)
     stand.store.skip_to(signer.namespace_id, PARENT, 9)
@@ -151,7 +151,7 @@ def test_what_has_expired_is_told_as_a_gap(stand: Stand) -> None:
     assert Gap(signer.namespace_id, 6, 9, "expired") in events
 
 
-def test_a_lost_connection_is_resumed_without_loss_or_repetition(stand: Stand) -> None:
+def test_a_lost_connection_is_resumed_without_loss_or_repetition(stand: RunningGateway) -> None:
     """Whenever the connection breaks, the subscription goes on behind its last message."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     place, found = Place(), []
@@ -190,7 +190,7 @@ class _Breaking:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_the_asynchronous_client_on_both_loops(stand: Stand, backend: str) -> None:
+def test_the_asynchronous_client_on_both_loops(stand: RunningGateway, backend: str) -> None:
     """Publishing, reading and subscribing work on asyncio and on trio."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     token = stand.token("publish", "read")
@@ -227,7 +227,7 @@ def test_the_asynchronous_client_on_both_loops(stand: Stand, backend: str) -> No
     assert told == list(range(1, 16))
 
 
-def test_publish_over_a_websocket(stand: Stand) -> None:
+def test_publish_over_a_websocket(stand: RunningGateway) -> None:
     """Receipts come in order, also when messages are sent ahead of them."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     with stand.client("publish") as client, PublishStream(client) as stream:
@@ -241,7 +241,11 @@ def test_publish_over_a_websocket(stand: Stand) -> None:
 
 
 def speak(
-    stand: Stand, token: str, messages: list[str | bytes], count: int, path: str = "/v1/stream"
+    stand: RunningGateway,
+    token: str,
+    messages: list[str | bytes],
+    count: int,
+    path: str = "/v1/stream",
 ) -> list[dict[str, Any]]:
     """Return the first JSON messages of the node to a client that sends these."""
     said: list[dict[str, Any]] = []
@@ -281,7 +285,7 @@ def speak(
     ],
 )
 def test_a_wrong_message_is_told_and_the_session_goes_on(
-    standing: Stand, message: str | bytes, where: str
+    standing: RunningGateway, message: str | bytes, where: str
 ) -> None:
     """What a session cannot use is answered with a problem; the next message is served."""
     token = standing.token("publish", "read")
@@ -313,7 +317,7 @@ def test_a_wrong_message_is_told_and_the_session_goes_on(
     ],
 )
 def test_a_wrong_subscription_is_refused_at_once(
-    standing: Stand, subscription: dict[str, Any], where: str
+    standing: RunningGateway, subscription: dict[str, Any], where: str
 ) -> None:
     """The start is checked before anything is read; the problem says what is wrong."""
     message = json.dumps({"type": "subscribe", **subscription})
@@ -324,7 +328,7 @@ def test_a_wrong_subscription_is_refused_at_once(
     assert "4400" in said[1]["detail"]
 
 
-def test_a_json_subscription_by_the_address_alone(stand: Stand) -> None:
+def test_a_json_subscription_by_the_address_alone(stand: RunningGateway) -> None:
     """A client that can only open an address subscribes with it and gets JSON."""
     signer = stand.store_line(2)
     path = f"/v1/stream?namespace={PARENT.hex()}&after=1"
@@ -338,7 +342,7 @@ def test_a_json_subscription_by_the_address_alone(stand: Stand) -> None:
     assert live["type"] == "live"
 
 
-def test_a_session_may_not_do_more_than_its_token(standing: Stand) -> None:
+def test_a_session_may_not_do_more_than_its_token(standing: RunningGateway) -> None:
     """Publishing without the scope is refused, and so is reading."""
     reader, publisher = standing.token("read"), standing.token("publish")
     publish = '{"type":"publish","messages":[{"header":"00"}]}'
@@ -354,7 +358,7 @@ def test_a_session_may_not_do_more_than_its_token(standing: Stand) -> None:
         speak(standing, "lrt_00000000_" + "A" * 43, [], 1)
 
 
-def test_a_revoked_token_ends_its_subscription(stand: Stand) -> None:
+def test_a_revoked_token_ends_its_subscription(stand: RunningGateway) -> None:
     """An open WebSocket ends when its token does, and others go on."""
     text, token = stand.tokens.new("reader", ["read"], now_ms())
     signer = LaneSigner(SigningKey.generate(), PARENT)
@@ -372,7 +376,7 @@ def test_a_revoked_token_ends_its_subscription(stand: Stand) -> None:
         assert seqs(until(others, 1)) == [2]
 
 
-def test_a_token_that_expires_ends_its_subscription(stand: Stand) -> None:
+def test_a_token_that_expires_ends_its_subscription(stand: RunningGateway) -> None:
     """The node closes the WebSocket with a code of its own; the clock decides, not the file."""
     text, _ = stand.tokens.new("reader", ["read"], now_ms() - 86_400_000 + 3_000, days=1)
     with RelayClient(stand.address, token=text, timeout_s=20) as client:
@@ -383,7 +387,7 @@ def test_a_token_that_expires_ends_its_subscription(stand: Stand) -> None:
 
 
 def test_a_lane_that_begins_while_subscribed_is_sent_is_told(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is stored after the heads were read and before the first page is told."""
     message = LaneSigner(SigningKey.generate(), PARENT).sign(b"just now", now_ms())
@@ -402,7 +406,7 @@ def test_a_lane_that_begins_while_subscribed_is_sent_is_told(
     assert blobs == [b"just now"]
 
 
-def holed(stand: Stand, count: int) -> list[Any]:
+def holed(stand: RunningGateway, count: int) -> list[Any]:
     """Store the first and last of so many messages; return those between."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     line = [signer.sign(b"x", now_ms()) for _ in range(count)]
@@ -410,7 +414,7 @@ def holed(stand: Stand, count: int) -> list[Any]:
     return line[1:-1]
 
 
-def test_everything_that_comes_into_a_told_gap_is_told(stand: Stand) -> None:
+def test_everything_that_comes_into_a_told_gap_is_told(stand: RunningGateway) -> None:
     """600 messages that come late, in one go and backwards: each is told once, marked."""
     between = holed(stand, 602)
     with stand.client() as client:
@@ -425,7 +429,7 @@ def test_everything_that_comes_into_a_told_gap_is_told(stand: Stand) -> None:
     assert not any(isinstance(each, Dropped) for each in late)
 
 
-def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
+def test_a_client_that_was_away_reads_the_told_gaps_again(stand: RunningGateway) -> None:
     """What came into a gap while nobody followed is late; a gap that stands is asked again."""
     between = holed(stand, 302)
     place, wanted = Place(), Subscribe(namespaces=[PARENT], gap_wait_ms=0)
@@ -445,7 +449,7 @@ def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
     assert place.gaps.ranges == {}
 
 
-def test_an_asynchronous_client_reads_the_told_gaps_again(stand: Stand) -> None:
+def test_an_asynchronous_client_reads_the_told_gaps_again(stand: RunningGateway) -> None:
     """The same by asyncio, of the senders that are wanted only, and without payloads."""
     between = holed(stand, 22)
     sender = MsgHeader.decode(between[0].header).sender_address

@@ -26,11 +26,11 @@ from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
 
-from .conftest import PARENT, TTL_MS, Stand, now_ms
+from .conftest import PARENT, TTL_MS, RunningGateway, now_ms
 from .test_gateway_grpc import WAIT, refused, shown
 
 pytestmark = pytest.mark.slow
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 OPEN = {"grpc_listen": "127.0.0.1:0", "grpc_admin_listen": "127.0.0.1:0"}
 HEADS = "/lux.relay.v1.RelaySync/GetNamespaceHead"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
@@ -79,7 +79,7 @@ def silent() -> Iterator[Silent]:
 
 
 @pytest.fixture
-def port_with(stand: Stand) -> Iterator[Callable[..., str]]:
+def port_with(stand: RunningGateway) -> Iterator[Callable[..., str]]:
     """A maker of sync ports; returns the address."""
     servers: list[RelaySyncServer] = []
 
@@ -168,7 +168,7 @@ def test_a_call_that_ends_without_its_request_is_told(stand_with: Maker) -> None
     ],
 )
 def test_requests_that_cannot_be_read_leave_no_call_behind(
-    stand: Stand, eventually: Callable[..., Any], method: str
+    stand: RunningGateway, eventually: Callable[..., Any], method: str
 ) -> None:
     """Each ends once, and counts no longer among those that run."""
     config = SyncServerConfig(port=0, calls_max=4)

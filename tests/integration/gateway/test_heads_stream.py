@@ -8,7 +8,7 @@ import pytest
 
 from luxrelay.bus import topic_namespace
 
-from .conftest import GENEROUS, TOPIC, Stand
+from .conftest import GENEROUS, TOPIC, RunningGateway
 from .end_users import BrowserSocket
 from .test_multiplexing import Client, signed
 
@@ -18,7 +18,7 @@ WITNESS = "luxrelay.witness"
 
 @pytest.fixture
 def relay(tmp_path):
-    stand = Stand(tmp_path / "relay", replace(GENEROUS, subscribers_max=3), unnamed=[A, B])
+    stand = RunningGateway(tmp_path / "relay", replace(GENEROUS, subscribers_max=3), unnamed=[A, B])
     yield stand
     stand.stop()
 
@@ -126,7 +126,7 @@ def test_a_cursor_from_before_a_restart_hides_no_change(tmp_path, monkeypatch):
     cursor = ""
     for lanes in (1, 2):
         monkeypatch.setattr("luxrelay.store._head_log._IDS", count(1))  # as in a new process
-        stand = Stand(tmp_path, GENEROUS, unnamed=[A])
+        stand = RunningGateway(tmp_path, GENEROUS, unnamed=[A])
         try:
             with closing(Client(stand.address, stand.token("read", "publish"))) as client:
                 publish(client, A)

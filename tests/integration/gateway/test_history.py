@@ -17,7 +17,7 @@ from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 from luxrelay.store import IncomingMessage, PutOutcome
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 
 PATIENCE_S = 120
 OTHER = "/chat/1/other"
@@ -73,7 +73,7 @@ def stands(tmp_path):
         def start(name, **changes):
             (tmp_path / name).mkdir()
             config = replace(GENEROUS, anonymous="anybody", **changes)
-            made = Stand(tmp_path / name, config, named=[OTHER])
+            made = RunningGateway(tmp_path / name, config, named=[OTHER])
             stack.callback(made.stop)
             return made
 

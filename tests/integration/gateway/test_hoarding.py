@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from .conftest import PARENT, Stand
+from .conftest import PARENT, RunningGateway
 from .test_skin_trials import HOST, UPGRADE, all_of, connect, frame, websocket
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 NS = PARENT.hex()
 KIB = 1024
 
 
-def subscribed(stand: Stand) -> socket.socket:
+def subscribed(stand: RunningGateway) -> socket.socket:
     """Return a WebSocket without token that has a subscription, and so no deadline of a guest."""
     stream = websocket(stand, path=f"/v1/stream?namespace={NS}&after=latest")
     received = b""
@@ -156,12 +156,12 @@ def test_answers_that_nobody_takes_are_bounded_and_hoarders_lose_first(
     assert eventually(lambda: unread.held == 0)
 
 
-def asked(stand: Stand) -> int:
+def asked(stand: RunningGateway) -> int:
     """Return how many pages were answered."""
     return stand.service.stats().public.answers.get(200, 0)
 
 
-def small_window(stand: Stand, source: str) -> socket.socket:
+def small_window(stand: RunningGateway, source: str) -> socket.socket:
     """Return a connection whose system takes little for it."""
     host, _, port = stand.address.rpartition(":")
     stream = socket.socket()
@@ -192,7 +192,7 @@ def test_dashboards_without_token_keep_no_token_holder_out(
         assert eventually(lambda: stand.dashboard.watchers <= 32)
 
 
-def watching(stand: Stand, source: str, *headers: bytes) -> socket.socket:
+def watching(stand: RunningGateway, source: str, *headers: bytes) -> socket.socket:
     """Return a dashboard's WebSocket, open or refused with 503 for one without token."""
     stream = connect(stand, source)
     request = b"GET /dashboard/live HTTP/1.1\r\n" + HOST + UPGRADE + b"".join(headers)

@@ -13,14 +13,14 @@ import pytest
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
 
-from .conftest import PARENT, TOPIC, Stand, now_ms
+from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "examples" / "http"
 
 
-def run(stand: Stand, command: list[str], *arguments: str, timeout_s: float = 120) -> str:
+def run(stand: RunningGateway, command: list[str], *arguments: str, timeout_s: float = 120) -> str:
     """Run an example and return what it printed."""
     done = subprocess.run(
         [*command, TOPIC, *arguments],
@@ -47,7 +47,7 @@ def tool(name: str) -> str:
     return found
 
 
-def test_python(stand: Stand) -> None:
+def test_python(stand: RunningGateway) -> None:
     """The Python example publishes and follows."""
     stand.store_line(1)
 
@@ -59,7 +59,7 @@ def test_python(stand: Stand) -> None:
     ]
 
 
-def test_javascript(stand: Stand) -> None:
+def test_javascript(stand: RunningGateway) -> None:
     """The JavaScript example signs by itself, publishes and follows."""
     node = tool("node")
     flag = ["--experimental-websocket"] if _major(node) < 22 else []
@@ -74,7 +74,7 @@ def _major(node: str) -> int:
     return int(version.lstrip("v").partition(".")[0])
 
 
-def test_go(stand: Stand, tmp_path: Path) -> None:
+def test_go(stand: RunningGateway, tmp_path: Path) -> None:
     """The Go example signs by itself, publishes and reads back."""
     go = tool("go")
     program = tmp_path / "example"
@@ -88,7 +88,7 @@ def test_go(stand: Stand, tmp_path: Path) -> None:
     assert run(stand, [str(program)]) == "stored true\n1 hello from Go\n"
 
 
-def test_curl(stand: Stand, tmp_path: Path) -> None:
+def test_curl(stand: RunningGateway, tmp_path: Path) -> None:
     """The shell example publishes bytes and reads."""
     tool("curl")
     signer = LaneSigner(SigningKey.generate(), PARENT)

@@ -12,14 +12,16 @@ from luxrelay._relay.fitness.assessment import Problem
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Subscribe, subscribe
 
-from .conftest import GENEROUS, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
 
 PATIENCE_S = 60
 
 
 @pytest.fixture
 def pair(tmp_path):
-    stands = [Stand(tmp_path / name, replace(GENEROUS, anonymous="loopback")) for name in "ab"]
+    stands = [
+        RunningGateway(tmp_path / name, replace(GENEROUS, anonymous="loopback")) for name in "ab"
+    ]
     yield stands
     for each in stands:
         each.stop()

@@ -15,7 +15,7 @@ from luxrelay.client import Client, PublisherConfig, connect
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import ArchiveArgumentError, ClientRefusedError, PublishError
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway
 
 pytestmark = pytest.mark.slow
 FILE = Path("app.token")
@@ -25,7 +25,7 @@ FILE = Path("app.token")
 def relay(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    stand = Stand(tmp_path, replace(GENEROUS, anonymous="nobody"))
+    stand = RunningGateway(tmp_path, replace(GENEROUS, anonymous="nobody"))
     yield stand
     stand.stop()
 

@@ -27,15 +27,17 @@ from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Subscrib
 from luxrelay.errors import ClientRefusedError
 from luxrelay.sync import PublishItem
 
-from .conftest import PARENT, TTL_MS, Stand, now_ms
+from .conftest import PARENT, TTL_MS, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 Lines = Iterator[dict[str, Any]]
 LATEST = f"namespace={PARENT.hex()}&after=latest"
 
 
-def websocket(stack: ExitStack, stand: Stand, *scopes: str, **wishes: Any) -> Iterator[Event]:
+def websocket(
+    stack: ExitStack, stand: RunningGateway, *scopes: str, **wishes: Any
+) -> Iterator[Event]:
     """Return a subscription that has received `Live`."""
     wanted = Subscribe(**{"namespaces": [PARENT], "after": "latest", **wishes})
     client = stack.enter_context(stand.client(*scopes))
@@ -44,7 +46,7 @@ def websocket(stack: ExitStack, stand: Stand, *scopes: str, **wishes: Any) -> It
     return events
 
 
-def event_stream(stack: ExitStack, stand: Stand, query: str = LATEST) -> Lines:
+def event_stream(stack: ExitStack, stand: RunningGateway, query: str = LATEST) -> Lines:
     """Return the events of a stream from its beginning, without pings."""
     connection = HTTPConnection(stand.address, timeout=60)
     if certificate := stand.config.tls_certificate:
@@ -56,14 +58,14 @@ def event_stream(stack: ExitStack, stand: Stand, query: str = LATEST) -> Lines:
     return (each for each in map(json.loads, body) if each["type"] != "ping")
 
 
-def live_stream(stack: ExitStack, stand: Stand, query: str = LATEST) -> Lines:
+def live_stream(stack: ExitStack, stand: RunningGateway, query: str = LATEST) -> Lines:
     """Return a stream that has received ``live``."""
     lines = event_stream(stack, stand, query)
     next(each for each in lines if each["type"] == "live")
     return lines
 
 
-def subscribers(stand: Stand) -> list[Any]:
+def subscribers(stand: RunningGateway) -> list[Any]:
     """Return the relay's subscribers, once all of them sleep."""
 
     async def asleep() -> list[Any]:
@@ -98,7 +100,7 @@ def new_senders(count: int) -> list[LaneSigner]:
 
 @pytest.mark.parametrize(("size", "queries"), [(10, 0), (5_000, 1)], ids=["memory", "disk"])
 def test_a_commit_is_read_once_and_encoded_once_for_each_format(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch, size: int, queries: int
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch, size: int, queries: int
 ) -> None:
     """A new sender's first message too; no subscriber's task wakes."""
     with ExitStack() as stack:
@@ -126,7 +128,7 @@ def test_a_commit_is_read_once_and_encoded_once_for_each_format(
 
 
 def test_many_senders_cost_a_subscription_neither_memory_nor_reads(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether it replayed them, received them live or came later."""
     monkeypatch.setattr("luxrelay._relay.subscriptions.lane_table.CURRENT_S", 3_600.0)
@@ -182,7 +184,9 @@ def test_over_tls_the_encoding_is_shared_too(
         assert counts["moved"] == 2
 
 
-def test_subscribers_that_filter_share_encodings_only_of_the_same_form(stand: Stand) -> None:
+def test_subscribers_that_filter_share_encodings_only_of_the_same_form(
+    stand: RunningGateway,
+) -> None:
     """Both read for themselves, in the same turn."""
     key = SigningKey.generate()
     sender = MsgHeader.decode(LaneSigner(key, PARENT).sign(b"x", now_ms()).header).sender_address
@@ -193,7 +197,7 @@ def test_subscribers_that_filter_share_encodings_only_of_the_same_form(stand: St
         assert [next(each).blob for each in streams] == [b"message 1", None]
 
 
-def test_a_lane_beside_its_parent_is_sent_once(stand: Stand) -> None:
+def test_a_lane_beside_its_parent_is_sent_once(stand: RunningGateway) -> None:
     """Two live feeds have its messages."""
     sender = stand.store_line(1)
     with ExitStack() as stack:
@@ -205,7 +209,7 @@ def test_a_lane_beside_its_parent_is_sent_once(stand: Stand) -> None:
             assert [next(each).header.seq for each in (both, alone)] == [seq, seq]
 
 
-def test_an_event_stream_of_http_1_0_has_no_chunks(stand: Stand) -> None:
+def test_an_event_stream_of_http_1_0_has_no_chunks(stand: RunningGateway) -> None:
     """Although it shares the feed with one that has."""
     host, _, port = stand.address.rpartition(":")
     with ExitStack() as stack:
@@ -219,7 +223,7 @@ def test_an_event_stream_of_http_1_0_has_no_chunks(stand: Stand) -> None:
         assert json.loads(next(lines)) == next(chunked)
 
 
-def test_idle_connections_have_no_frequent_timers(stand: Stand) -> None:
+def test_idle_connections_have_no_frequent_timers(stand: RunningGateway) -> None:
     """One task pings them all; progress wakes an idle one a few times in a time to live."""
 
     def deadlines() -> int:
@@ -314,7 +318,7 @@ def test_no_order_of_commits_and_stalls_loses_or_repeats_a_message(
             assert reader.result(60) == {x: list(range(1, n + 1)) for x, n in counts.items()}
 
 
-def test_a_rival_of_a_message_before_the_subscription_is_not_sent(stand: Stand) -> None:
+def test_a_rival_of_a_message_before_the_subscription_is_not_sent(stand: RunningGateway) -> None:
     """The live feed remembers that slot, but for an earlier subscriber."""
     ann, ben = SigningKey.generate(), SigningKey.generate()
     plain = MsgHeader.decode(LaneSigner(ann, PARENT).sign(b"x", now_ms()).header)

@@ -29,13 +29,13 @@ from luxrelay.errors import ClientUnreachableError, MessagingError
 from luxrelay.node.messaging import WAITING_MAX, MessagingParts, NodeMessaging, _UnreadNotices
 from luxrelay.store import NamespaceQuery
 
-from .conftest import PARENT, TOPIC, Stand, now_ms
+from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 BATCH_BYTES_MAX = PublisherConfig().batch_bytes_max
 
 
-def local(stand: Stand) -> NodeMessaging:
+def local(stand: RunningGateway) -> NodeMessaging:
     """Return messaging inside the stand's process."""
     return NodeMessaging(
         MessagingParts(
@@ -82,7 +82,7 @@ async def keeps_its_promise(one: Messaging, other: Messaging) -> None:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_remote_messaging_keeps_its_promise(stand: Stand, backend: str) -> None:
+def test_remote_messaging_keeps_its_promise(stand: RunningGateway, backend: str) -> None:
     """Through a gateway, on both loops."""
     token = stand.token("read", "publish")
 
@@ -94,12 +94,12 @@ def test_remote_messaging_keeps_its_promise(stand: Stand, backend: str) -> None:
     anyio.run(use, backend=backend)
 
 
-def test_node_messaging_keeps_its_promise(stand: Stand) -> None:
+def test_node_messaging_keeps_its_promise(stand: RunningGateway) -> None:
     """Inside the node's process."""
     trio.from_thread.run(keeps_its_promise, local(stand), local(stand), trio_token=stand._token)
 
 
-def test_remote_messaging_says_whether_trying_again_helps(stand: Stand) -> None:
+def test_remote_messaging_says_whether_trying_again_helps(stand: RunningGateway) -> None:
     """A missing scope never helps itself; an unknown namespace is refused; a node may come back."""
     reader = stand.token("read")
 
@@ -116,7 +116,7 @@ def test_remote_messaging_says_whether_trying_again_helps(stand: Stand) -> None:
     assert anyio.run(code, "127.0.0.1:1", both, TOPIC) == "channel.messaging"
 
 
-def test_notes_of_a_node_subscriber_are_bounded(stand: Stand) -> None:
+def test_notes_of_a_node_subscriber_are_bounded(stand: RunningGateway) -> None:
     """A subscriber that does not read has notes dropped, and counted, not kept."""
 
     async def overflow() -> int:
@@ -159,7 +159,7 @@ async def converse(messaging: Messaging, own: Party, other: Party) -> None:
             await anyio.to_thread.run_sync(other.heard.wait, 60)
 
 
-def test_a_reliable_channel_from_a_gateway_into_a_node(stand: Stand) -> None:
+def test_a_reliable_channel_from_a_gateway_into_a_node(stand: RunningGateway) -> None:
     """A large payload goes one way and an answer the other, over both adapters."""
     token = stand.token("read", "publish")
     large, answer = bytes(range(256)) * 1200, b"got it"
@@ -178,14 +178,14 @@ def test_a_reliable_channel_from_a_gateway_into_a_node(stand: Stand) -> None:
     assert bob.heard.is_set()
 
 
-def lane_payloads(stand: Stand, key: SigningKey) -> list[tuple[int, bytes]]:
+def lane_payloads(stand: RunningGateway, key: SigningKey) -> list[tuple[int, bytes]]:
     """Return sequences and payloads of a key's lane as the stand's store has them."""
     query = NamespaceQuery(namespace_id=lane(PARENT, key.public_field), limit=1_000)
     page = stand.store.query(query, now_ms())
     return [(message.seq, message.blob or b"") for message in page.messages]
 
 
-def test_payloads_that_wait_go_together_and_in_order(stand: Stand) -> None:
+def test_payloads_that_wait_go_together_and_in_order(stand: RunningGateway) -> None:
     """Forty sends at once need a few calls, and their sequences are those of the sends."""
     token, key = stand.token("read", "publish"), SigningKey.generate()
     payloads = [b"%d" % number for number in range(40)]
@@ -207,7 +207,7 @@ def test_payloads_that_wait_go_together_and_in_order(stand: Stand) -> None:
     assert stand.service.stats().public.requests - before <= 3 + 4  # limits, policy, head; batches
 
 
-def test_one_call_is_bounded_in_bytes(stand: Stand) -> None:
+def test_one_call_is_bounded_in_bytes(stand: RunningGateway) -> None:
     """Large payloads that wait are spread over calls."""
     token, key = stand.token("read", "publish"), SigningKey.generate()
     size = 48 * 1024
@@ -229,7 +229,7 @@ def test_one_call_is_bounded_in_bytes(stand: Stand) -> None:
     assert stand.service.stats().public.requests - before >= 3 + count * size // BATCH_BYTES_MAX
 
 
-def test_a_send_that_is_cancelled_leaves_the_others(stand: Stand) -> None:
+def test_a_send_that_is_cancelled_leaves_the_others(stand: RunningGateway) -> None:
     """Whoever waits behind a call that is given up goes with the next one."""
     token, key = stand.token("read", "publish"), SigningKey.generate()
     sent: list[bytes] = []
@@ -257,7 +257,7 @@ def test_a_send_that_is_cancelled_leaves_the_others(stand: Stand) -> None:
     assert set(sent) <= {payload for _, payload in lane_payloads(stand, key)}
 
 
-def test_a_slot_that_was_taken_meanwhile_is_signed_again(stand: Stand) -> None:
+def test_a_slot_that_was_taken_meanwhile_is_signed_again(stand: RunningGateway) -> None:
     """The key was used elsewhere since the last call: all goes behind what it wrote there."""
     token, key = stand.token("read", "publish"), SigningKey.generate()
 
@@ -304,7 +304,9 @@ def test_a_send_that_is_repeated_after_a_lost_answer_is_stored_once(stand, monke
 
 @pytest.mark.trial
 @pytest.mark.parametrize("segment_bytes", [16 * 1024, 102_400])
-def test_a_channel_over_one_gateway_tells_its_sender(stand: Stand, segment_bytes: int) -> None:
+def test_a_channel_over_one_gateway_tells_its_sender(
+    stand: RunningGateway, segment_bytes: int
+) -> None:
     """With small segments and with the default ones a line and its `sent` arrive."""
     token = stand.token("read", "publish")
     segments = SegmentationConfig(segment_size_bytes=segment_bytes)
@@ -334,7 +336,7 @@ def test_a_channel_over_one_gateway_tells_its_sender(stand: Stand, segment_bytes
     assert [type(event) for event in told[1:]] == [MessageDispatched, MessageSent]
 
 
-def test_a_topic_that_the_node_does_not_carry_is_refused(stand: Stand) -> None:
+def test_a_topic_that_the_node_does_not_carry_is_refused(stand: RunningGateway) -> None:
     """In the node's process the channel does not open, and what to do is said."""
 
     async def refused() -> None:
@@ -345,7 +347,7 @@ def test_a_topic_that_the_node_does_not_carry_is_refused(stand: Stand) -> None:
     trio.from_thread.run(refused, trio_token=stand._token)
 
 
-def test_a_node_that_stops_ends_what_it_lent(stand: Stand) -> None:
+def test_a_node_that_stops_ends_what_it_lent(stand: RunningGateway) -> None:
     """A channel in its process breaks, and says that the layer below has closed."""
 
     async def ends() -> None:

@@ -26,7 +26,7 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, tally
 from luxrelay.client import LaneSigner
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer
 
 OTHER = "/chat/1/other"
@@ -314,7 +314,7 @@ def test_a_member_settles_beside_a_subscription_and_its_close_frees_its_jobs(sta
 
 def test_a_token_for_a_prefix_names_topics_in_frames(tmp_path, issuer, dial):
     config = replace(GENEROUS, **issuer.settings)
-    stand = Stand(tmp_path / "relay", config, unnamed=["/mine/1/a"])
+    stand = RunningGateway(tmp_path / "relay", config, unnamed=["/mine/1/a"])
     try:
         client = dial(stand, issuer.token(topics=[], topic_prefixes=["/mine/"]))
         assert client.subscribe(1, "/mine/1/a") is None

@@ -11,10 +11,10 @@ import pytest
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 ASK = b"GET /v1/limits HTTP/1.1\r\nHost: 127.0.0.1\r\n"
 SOCKET = (
     b"GET /v1/stream HTTP/1.1\r\nHost: 127.0.0.1\r\nUpgrade: websocket\r\n"
@@ -25,7 +25,9 @@ PING = b"\x81\x8f\x00\x00\x00\x00" + b'{"type":"ping"}'
 SMALL = {"connections_max": 64, "connections_per_address_max": 16, "newcomers_max": 32}
 
 
-def connect(stand: Stand, source: str = "127.0.0.1", *, admin: bool = False) -> socket.socket:
+def connect(
+    stand: RunningGateway, source: str = "127.0.0.1", *, admin: bool = False
+) -> socket.socket:
     """Return a plain connection from an address of this machine."""
     host, _, port = (stand.admin_address if admin else stand.address).rpartition(":")
     return socket.create_connection((host, int(port)), timeout=60, source_address=(source, 0))

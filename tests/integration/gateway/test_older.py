@@ -44,7 +44,7 @@ from luxrelay.store import NamespaceQuery
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig, WireMessage
 from luxrelay.sync.following import Followed, FollowedLive, SubscribeWanted
 
-from .conftest import PARENT, TOPIC, Stand, now_ms
+from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ FOLLOW = {"grpc_listen": "127.0.0.1:0", "subscription_page": 2}
 class Old:
     """A lane whose beginning only an archive has, and a stand in front of both."""
 
-    stand: Stand
+    stand: RunningGateway
     signer: LaneSigner
     server: RelaySyncServer
     archived: list[Outgoing]
@@ -68,7 +68,7 @@ class Old:
 
 
 @pytest.fixture
-def old(stand_with: Callable[..., Stand], tmp_path: Path) -> Iterator[Old]:
+def old(stand_with: Callable[..., RunningGateway], tmp_path: Path) -> Iterator[Old]:
     """Sequences 1 to 7 in the archive, 6 to 9 in the store."""
     key, now = SigningKey.generate(), now_ms()
     signer = LaneSigner(key, PARENT)
@@ -241,7 +241,7 @@ class Stuck:
 
 
 def test_an_archive_that_is_stuck_holds_up_nobody_else(
-    stand_with: Callable[..., Stand], tmp_path: Path
+    stand_with: Callable[..., RunningGateway], tmp_path: Path
 ) -> None:
     """With every place taken over HTTP and gRPC, whoever needs no archive is answered.
 
@@ -366,7 +366,7 @@ def test_descending_pages_go_on_into_the_archive(old: Old, limit: int) -> None:
 
 
 def test_what_lies_between_archive_and_store_is_a_gap(
-    old: Old, stand_with: Callable[..., Stand]
+    old: Old, stand_with: Callable[..., RunningGateway]
 ) -> None:
     """A store that never had the lane knows of none."""
     stand = stand_with(archive=old.stand.config.archive, **FOLLOW)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import Stand
+from .conftest import RunningGateway
 
 pytestmark = pytest.mark.slow
 EXAMPLES = int(os.environ.get("LUXRELAY_API_EXAMPLES", "3"))
@@ -32,7 +32,7 @@ def references(value: object) -> set[str]:
 
 
 @pytest.mark.parametrize("admin", [False, True], ids=["public", "admin"])
-def test_the_document_is_whole(standing: Stand, *, admin: bool) -> None:
+def test_the_document_is_whole(standing: RunningGateway, *, admin: bool) -> None:
     """Every operation has an id of its own, answers, and schemas that are there."""
     document = standing.fetch("/openapi.json", admin=admin).json
     operations = [operation for path in document["paths"].values() for operation in path.values()]
@@ -44,7 +44,9 @@ def test_the_document_is_whole(standing: Stand, *, admin: bool) -> None:
 
 @pytest.mark.parametrize("admin", [False, True], ids=["public", "admin"])
 @pytest.mark.long
-def test_what_is_answered_is_what_is_written(stand: Stand, tmp_path: Path, *, admin: bool) -> None:
+def test_what_is_answered_is_what_is_written(
+    stand: RunningGateway, tmp_path: Path, *, admin: bool
+) -> None:
     """Schemathesis finds no 5xx, no undocumented answer and no body of another form."""
     stand.store_line(5)
     token = stand.token("read", "publish", "admin")

@@ -33,7 +33,7 @@ from luxrelay.sync.following import (
 )
 from luxrelay.sync.rpc import subscription_frames as frames
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import served
 
 pytestmark = pytest.mark.slow
@@ -60,13 +60,13 @@ def writer() -> Writer:
     return Writer()
 
 
-def bring(stand: Stand, *messages: Outgoing) -> None:
+def bring(stand: RunningGateway, *messages: Outgoing) -> None:
     """Store messages as history, which takes timestamps that go back."""
     verdicts = stand.ingest.history(PARENT, [WireMessage(m.header, m.blob) for m in messages])
     assert all(verdict.accepted for verdict in verdicts), verdicts
 
 
-def ws(stand: Stand, lane: NamespaceId, **more: Any) -> Iterator[Shown]:
+def ws(stand: RunningGateway, lane: NamespaceId, **more: Any) -> Iterator[Shown]:
     """Yield what an ordered view tells over WebSocket."""
     wanted = Subscribe(namespaces=[lane], lanes=False, ordered=True, gap_wait_ms=0, **more)
     with stand.client() as client:
@@ -82,7 +82,7 @@ def ws(stand: Stand, lane: NamespaceId, **more: Any) -> Iterator[Shown]:
                     yield reason, first, last
 
 
-def grpc(stand: Stand, lane: NamespaceId) -> Iterator[Shown]:
+def grpc(stand: RunningGateway, lane: NamespaceId) -> Iterator[Shown]:
     """Yield the same over gRPC."""
     wanted = SubscribeWanted(namespaces=[lane], lanes=False, ordered=True, gap_wait_ms=0)
     with served(stand) as client, closing(client.subscribe(wanted)) as events:
@@ -100,7 +100,7 @@ DOORS = pytest.mark.parametrize("door", [ws, grpc], ids=["WebSocket", "gRPC"])
 
 
 @DOORS
-def test_no_hole_is_passed(stand: Stand, writer: Writer, door: Any) -> None:
+def test_no_hole_is_passed(stand: RunningGateway, writer: Writer, door: Any) -> None:
     """The view waits for what is missing, and goes on in order when it comes (11-14, 11-47)."""
     stand.publish([writer.message(1), writer.message(4)])
     told = door(stand, writer.lane)
@@ -112,7 +112,9 @@ def test_no_hole_is_passed(stand: Stand, writer: Writer, door: Any) -> None:
 
 
 @DOORS
-def test_a_timestamp_that_goes_back_ends_the_order(stand: Stand, writer: Writer, door: Any) -> None:
+def test_a_timestamp_that_goes_back_ends_the_order(
+    stand: RunningGateway, writer: Writer, door: Any
+) -> None:
     """It is told with its code, and nothing behind it: a validator would not have taken it."""
     bring(stand, writer.message(1, ms=0), writer.message(2, ms=-5), writer.message(3, ms=1))
     told = door(stand, writer.lane)
@@ -126,7 +128,7 @@ def test_a_timestamp_that_goes_back_ends_the_order(stand: Stand, writer: Writer,
 
 
 def test_a_view_that_begins_in_the_middle_knows_the_time_before(
-    stand: Stand, writer: Writer
+    stand: RunningGateway, writer: Writer
 ) -> None:
     """The first message is compared with the one at the position, which is not told."""
     bring(stand, writer.message(1, ms=0), writer.message(2, ms=-5))
@@ -136,7 +138,7 @@ def test_a_view_that_begins_in_the_middle_knows_the_time_before(
     told.close()
 
 
-def test_a_policy_that_is_not_in_force_is_refused(stand: Stand, writer: Writer) -> None:
+def test_a_policy_that_is_not_in_force_is_refused(stand: RunningGateway, writer: Writer) -> None:
     """What the store holds from before a change of its configuration is judged by today's."""
     stand.publish([writer.message(1)])
     before, stand.validator._policies = stand.validator._policies, {PARENT: frozenset({b"\1" * 32})}
@@ -149,7 +151,7 @@ def test_a_policy_that_is_not_in_force_is_refused(stand: Stand, writer: Writer) 
 
 
 def test_the_command_shows_it(
-    stand: Stand, writer: Writer, capsys: pytest.CaptureFixture[str]
+    stand: RunningGateway, writer: Writer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`luxrelay subscribe --ordered --json`: messages, and what is refused, a line each."""
     bring(stand, writer.message(1, ms=0), writer.message(2, ms=-5))
@@ -170,7 +172,7 @@ def test_the_command_shows_it(
     ids=lambda asked: next(iter(asked)),
 )
 def test_a_node_that_does_not_know_it_is_found_out(
-    stand: Stand, writer: Writer, asked: dict[str, Any]
+    stand: RunningGateway, writer: Writer, asked: dict[str, Any]
 ) -> None:
     """An older node passes over what it does not know, and does not say that it knows it."""
     stand.publish([writer.message(1)])

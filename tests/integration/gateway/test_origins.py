@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 import pytest
 
-from .conftest import Stand
+from .conftest import RunningGateway
 
 
 def test_an_origin_with_every_port_and_the_log_of_the_others(
-    stand_with: Callable[..., Stand], caplog: pytest.LogCaptureFixture
+    stand_with: Callable[..., RunningGateway], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each refused origin is logged once, escaped, and all of them up to a limit."""
     stand = stand_with(cors_origins=("http://localhost:*", "http://[::1]:*"))

@@ -14,7 +14,7 @@ from luxrelay.client import LaneSigner, Live, RelayClient, Subscribe, subscribe
 from luxrelay.store import NamespaceQuery
 
 from . import conftest
-from .conftest import PARENT, TOPIC, TTL_MS, Stand
+from .conftest import PARENT, TOPIC, TTL_MS, RunningGateway
 from .test_multiplexing import Client
 
 OTHER = "/shop/1/orders"
@@ -31,7 +31,7 @@ class Room:
         self.ahead_ms, self.clients, self.subscribers = 0, [], []
         monkeypatch.setattr(conftest, "now_ms", self.now_ms)
         config = replace(conftest.GENEROUS, gap_wait_ms=1, **changes)
-        self.stand = Stand(folder, config, named=[OTHER])
+        self.stand = RunningGateway(folder, config, named=[OTHER])
         self.store = self.stand.store
         monkeypatch.setattr(self.store, "believes", lambda *_: True)
         monkeypatch.setattr(horizon, "INTERVAL_S", (0.01, 0.01))

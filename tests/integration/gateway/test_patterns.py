@@ -23,7 +23,7 @@ from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError
 from luxrelay.sync import PublishItem, WireMessage
 
-from .conftest import GENEROUS, TTL_MS, Stand, now_ms
+from .conftest import GENEROUS, TTL_MS, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer
 from .test_multiplexing import Client
 
@@ -37,7 +37,7 @@ class Fleet:
 
     def __init__(self, folder, **changes):
         config = replace(GENEROUS, gap_wait_ms=1, **changes)
-        self.stand = Stand(folder, config, unnamed=[*DEVICES, SHOP])
+        self.stand = RunningGateway(folder, config, unnamed=[*DEVICES, SHOP])
         self.names = self.stand.relay.parts.names
         self._key, self.signers, self.clients = SigningKey.generate(), {}, []
 

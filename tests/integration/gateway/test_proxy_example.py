@@ -14,12 +14,12 @@ import pytest
 from luxrelay.client import RelayClient
 from luxrelay.errors import ClientRefusedError
 
-from .conftest import Stand
+from .conftest import RunningGateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
 PAGE: Final = (Path(__file__).resolve().parents[3] / "docs/how-to/tls-and-proxies.md").read_text()
 NAME: Final = "relay.example.org"
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 
 
 def block(kind: str) -> str:
@@ -58,7 +58,7 @@ def caddy(head: dict[str, str], client: str) -> dict[str, str]:
     return found
 
 
-def asked(stand: Stand, head: dict[str, str], path: str = "/v1/limits") -> bytes:
+def asked(stand: RunningGateway, head: dict[str, str], path: str = "/v1/limits") -> bytes:
     """Return the answer to a request with these headers, on a connection of its own."""
     lines = "".join(f"{name}: {value}\r\n" for name, value in head.items())
     return stand.raw(f"GET {path} HTTP/1.1\r\n{lines}\r\n".encode())

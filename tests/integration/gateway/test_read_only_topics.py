@@ -9,7 +9,7 @@ from luxrelay import Client, Group
 from luxrelay._relay.access.tokens import TOKENS_FILE
 from luxrelay.errors import ClientRefusedError, GatewayError, PublishError
 
-from .conftest import GENEROUS, TOPIC, Stand
+from .conftest import GENEROUS, TOPIC, RunningGateway
 from .end_users import Issuer
 
 NEWS, WAIT_S = "/news/1/today", 60
@@ -23,7 +23,7 @@ def issuer(tmp_path):
 
 @pytest.fixture
 def stand(tmp_path, issuer):
-    made = Stand(tmp_path / "relay", replace(GENEROUS, **issuer.settings), named=[NEWS])
+    made = RunningGateway(tmp_path / "relay", replace(GENEROUS, **issuer.settings), named=[NEWS])
     yield made
     made.stop()
 

@@ -18,7 +18,7 @@ from luxrelay.sync import (
 )
 from luxrelay.sync.following import Followed
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import ALL, served
 from .test_subscribe_grpc import until as until_followed
 
@@ -35,7 +35,9 @@ def pair() -> tuple[Outgoing, Outgoing]:
 
 
 @pytest.mark.trial
-def test_http_refuses_it_and_says_how_far(stand: Stand, pair: tuple[Outgoing, Outgoing]) -> None:
+def test_http_refuses_it_and_says_how_far(
+    stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
+) -> None:
     """The receipt has the code; the reason how far back, behind which sequence (11-16, 11-47)."""
     with stand.client("read", "publish") as client:
         (taken,) = client.publish(pair[:1])
@@ -48,7 +50,9 @@ def test_http_refuses_it_and_says_how_far(stand: Stand, pair: tuple[Outgoing, Ou
 
 
 @pytest.mark.trial
-def test_grpc_refuses_it_and_says_how_far(stand: Stand, pair: tuple[Outgoing, Outgoing]) -> None:
+def test_grpc_refuses_it_and_says_how_far(
+    stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
+) -> None:
     """As over HTTP."""
     server = RelaySyncServer(
         stand.store, SyncServerConfig(port=0), clock_ms=now_ms, publisher=stand.client_ingest
@@ -68,7 +72,7 @@ def test_grpc_refuses_it_and_says_how_far(stand: Stand, pair: tuple[Outgoing, Ou
 
 @pytest.mark.trial
 def test_history_that_goes_back_is_told_at_every_door(
-    stand: Stand, pair: tuple[Outgoing, Outgoing]
+    stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
 ) -> None:
     """By namespace, time, sender and id; as JSON, as bytes, over WebSocket and over gRPC."""
     stand.ingest.history(PARENT, [WireMessage(each.header, each.blob) for each in pair])
@@ -103,7 +107,7 @@ def test_history_that_goes_back_is_told_at_every_door(
 
 
 def test_a_late_message_is_told_with_its_mark(
-    stand: Stand, pair: tuple[Outgoing, Outgoing]
+    stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
 ) -> None:
     """It comes into a gap that was told, and is behind the one before it."""
     key, now = SigningKey.generate(), now_ms()

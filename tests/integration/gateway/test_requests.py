@@ -44,7 +44,7 @@ from luxrelay.errors import (
     RequestTimeoutError,
 )
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 
 REPLIES = f"{TOPIC}/replies"
 ALONE = "/alone/1/service"
@@ -63,7 +63,7 @@ class Service:
         self.relay = self.connect()
 
     def start(self) -> None:
-        self.stand = Stand(self._folder, self._config, named=[REPLIES, ALONE])
+        self.stand = RunningGateway(self._folder, self._config, named=[REPLIES, ALONE])
 
     def connect(self, **limits: Any) -> Connection:
         token = self.stand.token("read", "publish", **limits)

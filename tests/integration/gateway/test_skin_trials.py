@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from .conftest import PARENT, Stand
+from .conftest import PARENT, RunningGateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 HOST = b"Host: 127.0.0.1\r\n"
 UPGRADE = (
     b"Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
@@ -30,7 +30,7 @@ def frame(opcode: int, payload: bytes = b"", *, fin: bool = True) -> bytes:
     return bytes([(0x80 if fin else 0) | opcode]) + length + bytes(4) + payload
 
 
-def connect(stand: Stand, source: str = "127.0.0.1") -> socket.socket:
+def connect(stand: RunningGateway, source: str = "127.0.0.1") -> socket.socket:
     """Return a plain connection."""
     host, _, port = stand.address.rpartition(":")
     return socket.create_connection((host, int(port)), timeout=20, source_address=(source, 0))
@@ -57,7 +57,7 @@ def all_of(stream: socket.socket, seconds: float = 20) -> tuple[bytes, bool]:
     return received, True
 
 
-def websocket(stand: Stand, *headers: bytes, path: str = "/v1/stream") -> socket.socket:
+def websocket(stand: RunningGateway, *headers: bytes, path: str = "/v1/stream") -> socket.socket:
     """Return a connection after a handshake that was taken."""
     stream = connect(stand)
     stream.sendall(f"GET {path} HTTP/1.1\r\n".encode() + HOST + UPGRADE + b"".join(headers))
@@ -91,7 +91,7 @@ MESSAGES = {
 }
 
 
-def test_no_message_of_a_websocket_ends_more_than_its_session(standing: Stand) -> None:
+def test_no_message_of_a_websocket_ends_more_than_its_session(standing: RunningGateway) -> None:
     """Members of wrong types and lone surrogates are answered; nobody else notices."""
     for name, value in MESSAGES.items():
         with websocket(standing) as stream:
@@ -132,7 +132,9 @@ SEQUENCES = {
 
 
 @pytest.mark.parametrize("path", ["/v1/stream", "/dashboard/live"])
-def test_no_sequence_of_frames_ends_more_than_its_socket(standing: Stand, path: str) -> None:
+def test_no_sequence_of_frames_ends_more_than_its_socket(
+    standing: RunningGateway, path: str
+) -> None:
     """Frames in any order, in one segment or byte by byte, end the socket with a close frame."""
     for name, data in SEQUENCES.items():
         for size in (len(data), 1):
@@ -151,7 +153,7 @@ def test_no_sequence_of_frames_ends_more_than_its_socket(standing: Stand, path: 
     assert standing.fetch("/v1/limits").status == 200
 
 
-def test_a_session_that_fails_unexpectedly_ends_with_1011(stand: Stand) -> None:
+def test_a_session_that_fails_unexpectedly_ends_with_1011(stand: RunningGateway) -> None:
     """A fault of ours in a session is told to its client, counted, and ends nothing else."""
 
     def broken(*_: object) -> None:
@@ -199,7 +201,7 @@ def test_every_route_of_every_listener_is_behind_the_gate(stand_with: Maker) -> 
         assert status("/v1/limits", host) in {400, 403}, host
 
 
-def test_a_target_in_absolute_form_goes_before_host(standing: Stand) -> None:
+def test_a_target_in_absolute_form_goes_before_host(standing: RunningGateway) -> None:
     """RFC 9112 §3.2.2: the target's name is the one that counts."""
 
     def status(target: bytes) -> int:
@@ -211,7 +213,7 @@ def test_a_target_in_absolute_form_goes_before_host(standing: Stand) -> None:
     assert status(b"/v1/limits#x") == 400
 
 
-def test_a_request_of_http_1_0_may_come_without_host(standing: Stand) -> None:
+def test_a_request_of_http_1_0_may_come_without_host(standing: RunningGateway) -> None:
     """No browser sends one; a health check does."""
     assert standing.raw(b"GET /v1/limits HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 200 ")
 
@@ -281,7 +283,7 @@ SMUGGLED = {
 
 @pytest.mark.parametrize("name", SMUGGLED)
 def test_what_two_readers_could_take_differently_is_refused_and_closed(
-    standing: Stand, name: str
+    standing: RunningGateway, name: str
 ) -> None:
     """RFC 9112 §6: one answer that refuses, and the connection is closed."""
     for size in (len(SMUGGLED[name]), 7):
@@ -300,7 +302,7 @@ def test_what_two_readers_could_take_differently_is_refused_and_closed(
         assert all(400 <= status < 600 for status in statuses)
 
 
-def test_a_head_may_come_in_any_pieces(standing: Stand) -> None:
+def test_a_head_may_come_in_any_pieces(standing: RunningGateway) -> None:
     """Its lines are looked at across segments, and a body and the next head are told apart."""
     token = f"Authorization: Bearer {standing.token('publish')}\r\n".encode()
     body = b"x\n y\r z\n\tv\r\n\r\n\n"
@@ -345,7 +347,9 @@ STATUSES = {
 
 
 @pytest.mark.parametrize("name", LAWFUL)
-def test_what_every_reader_takes_alike_keeps_its_connection(standing: Stand, name: str) -> None:
+def test_what_every_reader_takes_alike_keeps_its_connection(
+    standing: RunningGateway, name: str
+) -> None:
     """The request behind it is answered as its own."""
     with connect(standing) as stream:
         stream.sendall(LAWFUL[name])
@@ -355,7 +359,7 @@ def test_what_every_reader_takes_alike_keeps_its_connection(standing: Stand, nam
     assert [int(each) for each in re.findall(rb"HTTP/1\.1 (\d+) ", received)] == STATUSES[name]
 
 
-def test_http_1_0_is_answered_once(standing: Stand) -> None:
+def test_http_1_0_is_answered_once(standing: RunningGateway) -> None:
     """Kept alive only where it is asked for and allowed: here it is closed."""
     request = b"GET /v1/limits HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
     with connect(standing) as stream:
@@ -366,7 +370,9 @@ def test_http_1_0_is_answered_once(standing: Stand) -> None:
 
 
 @pytest.mark.parametrize("expect", [b"100-continue", b"200-ok"])
-def test_what_is_expected_without_a_token_is_refused(standing: Stand, expect: bytes) -> None:
+def test_what_is_expected_without_a_token_is_refused(
+    standing: RunningGateway, expect: bytes
+) -> None:
     """No body is asked for."""
     with connect(standing) as stream:
         stream.sendall(post(b"Content-Length: 2\r\nExpect: " + expect + b"\r\n", b"{}"))
@@ -390,7 +396,7 @@ BROKEN_CHUNKS = {
 
 
 @pytest.mark.parametrize("name", BROKEN_CHUNKS)
-def test_broken_chunks_are_refused_and_closed(standing: Stand, name: str) -> None:
+def test_broken_chunks_are_refused_and_closed(standing: RunningGateway, name: str) -> None:
     """From a caller whose body is read."""
     token = f"Authorization: Bearer {standing.token('publish')}\r\n".encode()
     headers = token + CHUNKED + b"Content-Type: application/json\r\n"
@@ -404,7 +410,7 @@ def test_broken_chunks_are_refused_and_closed(standing: Stand, name: str) -> Non
     assert answers == [b"4"] or (not answers and len(BROKEN_CHUNKS[name]) > 10_000), received
 
 
-def test_a_handshake_is_a_get_of_http_1_1_without_a_body(standing: Stand) -> None:
+def test_a_handshake_is_a_get_of_http_1_1_without_a_body(standing: RunningGateway) -> None:
     """The statuses are exact, because the limit on bodies would refuse some of these too."""
     for line, rest, status in (
         (b"GET /v1/stream HTTP/1.1", b"\r\n", 101),
@@ -463,7 +469,7 @@ def test_a_refused_get_keeps_its_connection(stand_with: Maker) -> None:
                 stream.recv(1)
 
 
-def test_a_body_that_is_too_large_is_refused_before_it_is_sent(standing: Stand) -> None:
+def test_a_body_that_is_too_large_is_refused_before_it_is_sent(standing: RunningGateway) -> None:
     """By its length, with and without `Expect`, and for a bad token: no `100 Continue`."""
     good = f"Authorization: Bearer {standing.token('publish')}\r\n".encode()
     bad = b"Authorization: Bearer lrt_bad\r\n"
@@ -481,7 +487,7 @@ def test_a_body_that_is_too_large_is_refused_before_it_is_sent(standing: Stand) 
                 assert int(received[9:12]) == (413 if token is good else 401), received
 
 
-def test_lone_surrogates_are_refused_at_every_door_for_text(standing: Stand) -> None:
+def test_lone_surrogates_are_refused_at_every_door_for_text(standing: RunningGateway) -> None:
     """In a body, as a name, in a query and in a path."""
     token = f"Bearer {standing.token('publish')}"
     for body in (

@@ -26,7 +26,7 @@ from luxrelay.errors import (
 )
 from luxrelay.sync import RelaySyncClient
 
-from .conftest import GENEROUS, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
 from .end_users import Issuer
 from .test_topic_limits import Topic
 
@@ -43,7 +43,7 @@ def relay(tmp_path):
     def start(config=CONFIG, meter=None):
         folder = tmp_path / str(len(started))
         folder.mkdir()
-        started.append(Stand(folder, config, meter, named=[SHARED, PRIVATE]))
+        started.append(RunningGateway(folder, config, meter, named=[SHARED, PRIVATE]))
         return started[-1]
 
     yield start

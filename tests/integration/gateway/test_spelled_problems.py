@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from .conftest import Stand
+from .conftest import RunningGateway
 from .test_gateway_stream import speak
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
-Maker = Callable[..., Stand]
+Maker = Callable[..., RunningGateway]
 HOST = b"Host: 127.0.0.1\r\n"
 
 
@@ -47,7 +47,7 @@ def problem_of(answer: bytes) -> tuple[int, dict[str, Any]]:
     ids=["version", "line", "head", "chunk"],
 )
 def test_line_and_problem_say_the_same(
-    standing: Stand, data: bytes, status: int, code: str, detail: str
+    standing: RunningGateway, data: bytes, status: int, code: str, detail: str
 ) -> None:
     """The status of the line, ours and no library's words, and the bound that was passed."""
     if b"chunked" in data:

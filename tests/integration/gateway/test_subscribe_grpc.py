@@ -28,14 +28,14 @@ from luxrelay.sync.following import (
 )
 from luxrelay.sync.rpc.subscription_frames import from_wanted
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 ALL = SubscribeWanted(namespaces=[PARENT])
 
 
 @contextmanager
-def served(stand: Stand, **bounds: Any) -> Iterator[RelaySyncClient]:
+def served(stand: RunningGateway, **bounds: Any) -> Iterator[RelaySyncClient]:
     """A client of a server on the stand's store."""
     server = RelaySyncServer(
         stand.store,
@@ -66,7 +66,7 @@ def seqs(events: list[FollowEvent]) -> list[int]:
     return [event.message.seq for event in events if isinstance(event, Followed)]
 
 
-def test_replay_becomes_live_without_loss_or_repetition(stand: Stand) -> None:
+def test_replay_becomes_live_without_loss_or_repetition(stand: RunningGateway) -> None:
     """While messages pour in, a subscriber from the beginning gets each once, lanes in order."""
     signers = [LaneSigner(SigningKey.generate(), PARENT) for _ in range(3)]
     for signer in signers:
@@ -98,7 +98,7 @@ def test_replay_becomes_live_without_loss_or_repetition(stand: Stand) -> None:
     assert verify_header(MsgHeader.decode(first.message.header))
 
 
-def test_begin_at_a_sequence_at_the_latest_and_at_positions(stand: Stand) -> None:
+def test_begin_at_a_sequence_at_the_latest_and_at_positions(stand: RunningGateway) -> None:
     """``after``, the newest, and where an earlier stream stood."""
     signer = stand.store_line(20)
     lane = signer.namespace_id
@@ -123,7 +123,7 @@ def test_begin_at_a_sequence_at_the_latest_and_at_positions(stand: Stand) -> Non
     assert told == [(lane, 21), (newcomer.namespace_id, 1)]
 
 
-def test_a_gap_is_waited_for_then_told_and_filled_late(stand: Stand) -> None:
+def test_a_gap_is_waited_for_then_told_and_filled_late(stand: RunningGateway) -> None:
     """What is missing is waited for; then the gap is told, and what fills it comes late."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     one, two, three = (signer.sign(b"x", now_ms()) for _ in range(3))
@@ -145,7 +145,7 @@ def test_a_gap_is_waited_for_then_told_and_filled_late(stand: Stand) -> None:
 
 
 def until_new(
-    events: Generator[FollowEvent, None, None], stand: Stand, signer: LaneSigner
+    events: Generator[FollowEvent, None, None], stand: RunningGateway, signer: LaneSigner
 ) -> list[FollowEvent]:
     """Return the events up to a message that is published once the first one is here."""
     found = [next(events)]
@@ -155,7 +155,7 @@ def until_new(
     return found
 
 
-def holed(stand: Stand, count: int, signer: LaneSigner | None = None) -> list[Any]:
+def holed(stand: RunningGateway, count: int, signer: LaneSigner | None = None) -> list[Any]:
     """Store the first and last of so many messages; return those between."""
     signer = signer or LaneSigner(SigningKey.generate(), PARENT)
     line = [signer.sign(b"x", now_ms()) for _ in range(count)]
@@ -163,7 +163,7 @@ def holed(stand: Stand, count: int, signer: LaneSigner | None = None) -> list[An
     return line[1:-1]
 
 
-def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
+def test_a_client_that_was_away_reads_the_told_gaps_again(stand: RunningGateway) -> None:
     """What came into a gap while nobody followed comes late, of the senders wanted alone."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     between, other = holed(stand, 32, signer), holed(stand, 4)
@@ -194,7 +194,7 @@ def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
 
 
 def test_what_comes_into_a_gap_that_the_node_forgot_is_read_from_its_pages(
-    stand: Stand, monkeypatch: pytest.MonkeyPatch
+    stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node with room for one told gap says how much it forgot, and the client reads it."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
@@ -214,7 +214,7 @@ def test_what_comes_into_a_gap_that_the_node_forgot_is_read_from_its_pages(
     assert (late.message.seq, late.late, late.message.blob) == (2, True, b"x")
 
 
-def test_what_has_expired_is_told_as_a_gap(stand: Stand) -> None:
+def test_what_has_expired_is_told_as_a_gap(stand: RunningGateway) -> None:
     """A subscriber that was away for too long is told what it missed."""
     signer = stand.store_line(2)
     stand.store.skip_to(signer.namespace_id, PARENT, 9)
@@ -226,7 +226,7 @@ def test_what_has_expired_is_told_as_a_gap(stand: Stand) -> None:
     assert FollowedGap(signer.namespace_id, 3, 9, "expired") in found
 
 
-def test_notes_beyond_the_bound_lose_nothing(stand: Stand) -> None:
+def test_notes_beyond_the_bound_lose_nothing(stand: RunningGateway) -> None:
     """When the feed has room for one notice, a subscriber reads every lane again instead."""
     stand.feed._pending_max = 1
     signers = [LaneSigner(SigningKey.generate(), PARENT) for _ in range(20)]
@@ -245,7 +245,9 @@ def test_notes_beyond_the_bound_lose_nothing(stand: Stand) -> None:
     assert sorted(seqs(found)) == sorted([1, 2, 3, 4] * 20)
 
 
-def test_places_are_bounded_and_given_back(stand: Stand, eventually: Callable[..., Any]) -> None:
+def test_places_are_bounded_and_given_back(
+    stand: RunningGateway, eventually: Callable[..., Any]
+) -> None:
     """`subscribers_max` streams at once; one that is closed leaves its place and the feed."""
     with served(stand, subscribers_max=1) as client:
         first = client.subscribe(ALL)
@@ -265,7 +267,7 @@ def test_places_are_bounded_and_given_back(stand: Stand, eventually: Callable[..
         eventually(lambda: not stand.feed._listeners)
 
 
-def test_a_wrong_request_is_refused_by_both_sides(stand: Stand) -> None:
+def test_a_wrong_request_is_refused_by_both_sides(stand: RunningGateway) -> None:
     """The client checks before it sends; a relay without a feed says that it tells nobody."""
     short = NamespaceId(b"short")
     for wrong in (
@@ -291,7 +293,7 @@ def test_a_wrong_request_is_refused_by_both_sides(stand: Stand) -> None:
         server.stop(0.0)
 
 
-def test_subscriptions_leave_their_peer_its_other_calls(stand: Stand) -> None:
+def test_subscriptions_leave_their_peer_its_other_calls(stand: RunningGateway) -> None:
     """More of them than a peer may read at once: they wait for news outside the queue."""
     signer = stand.store_line(3)
     with served(stand) as client, ExitStack() as stack:
@@ -304,7 +306,7 @@ def test_subscriptions_leave_their_peer_its_other_calls(stand: Stand) -> None:
             assert seqs(until(each, 1)) == [4]
 
 
-def test_subscriptions_of_one_peer_are_bounded(stand: Stand) -> None:
+def test_subscriptions_of_one_peer_are_bounded(stand: RunningGateway) -> None:
     """`peer_subscribers_max` leaves places to others; the next one is refused at once."""
     with served(stand, peer_subscribers_max=2) as client, ExitStack() as stack:
         for _ in range(2):
@@ -313,7 +315,7 @@ def test_subscriptions_of_one_peer_are_bounded(stand: Stand) -> None:
             next(client.subscribe(ALL))
 
 
-def test_a_quiet_stream_beats(stand: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_quiet_stream_beats(stand: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     """A subscriber hears from the node although nothing happens; the client passes beats over."""
     monkeypatch.setattr(subscribers, "BEAT_S", 0.05)
     request = from_wanted(ALL)

@@ -16,7 +16,7 @@ from luxrelay.client import AsyncRelayClient, Client, Publisher, RelayClient, Su
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
 
 from . import conftest
-from .conftest import GENEROUS, PARENT, Stand
+from .conftest import GENEROUS, PARENT, RunningGateway
 from .end_users import Issuer
 
 UNNAMED = "/chat/1/café, late"
@@ -31,7 +31,7 @@ class Backend:
         self._issuer, clock = Issuer(folder), conftest.now_ms
         monkeypatch.setattr(conftest, "now_ms", lambda: clock() + 1000 * self._ahead_s)
         config = replace(GENEROUS, anonymous="nobody", **self._issuer.settings)
-        self.stand = Stand(folder, config, unnamed=[UNNAMED])
+        self.stand = RunningGateway(folder, config, unnamed=[UNNAMED])
         # Messages keep the real clock, which their senders have.
         self.stand.validator._clock_ms = clock
 

@@ -34,7 +34,7 @@ from luxrelay.client import LaneSigner, Outgoing, RelayClient, Search
 from luxrelay.errors import ClientRefusedError
 from luxrelay.sync import WireMessage
 
-from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
+from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer
 
 pytestmark = pytest.mark.slow
@@ -76,7 +76,7 @@ class Topic:
         """Signed now: on a loaded machine, one as old as the fixture is refused for its age."""
         return LaneSigner(self._key, self.id, next_seq=3).sign(b"written by the test", now_ms())
 
-    def store(self, stand: Stand) -> Topic:
+    def store(self, stand: RunningGateway) -> Topic:
         stand.publish([self.loser])
         stand.ingest.history(self.id, [WireMessage(self.winner.header, self.winner.blob)])
         stand.publish([self.large])
@@ -103,7 +103,7 @@ class Topic:
 class World:
     """A gateway that reads for nobody without a token, and what it stores."""
 
-    def __init__(self, stand: Stand, issuer: Issuer) -> None:
+    def __init__(self, stand: RunningGateway, issuer: Issuer) -> None:
         self.stand, self.issuer = stand, issuer
         self.own, self.other = Topic(TOPIC).store(stand), Topic(OTHER).store(stand)
         self.unnamed, self.nowhere = Topic(UNNAMED).store(stand), Topic("/bank/1/nowhere")
@@ -123,7 +123,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
         page_messages_max=8,
         **issuer.settings,
     )
-    stand = Stand(folder, config, named=[OTHER], unnamed=[UNNAMED])
+    stand = RunningGateway(folder, config, named=[OTHER], unnamed=[UNNAMED])
     made = World(stand, issuer)
     yield made
     for each in made.channels:
@@ -170,7 +170,7 @@ def targets(path: str, operation: dict[str, Any], topic: Topic) -> Iterator[str]
         yield f"{filled}?{urlencode(query | ends)}".rstrip("?")
 
 
-def http_call(stand: Stand, method: str, path: str, operation: Any, *, admin: bool) -> Ask:
+def http_call(stand: RunningGateway, method: str, path: str, operation: Any, *, admin: bool) -> Ask:
     def bodies(topic: Topic) -> list[Any]:
         if "requestBody" not in operation:
             return [None]
@@ -204,7 +204,7 @@ def http_call(stand: Stand, method: str, path: str, operation: Any, *, admin: bo
     return ask
 
 
-def socket_call(stand: Stand, path: str) -> Ask:
+def socket_call(stand: RunningGateway, path: str) -> Ask:
     def ask(token: str, topic: Topic, named: str) -> list[Asked]:
         found = []
         messages: list[dict[str, Any]] = [

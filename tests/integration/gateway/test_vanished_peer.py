@@ -18,7 +18,7 @@ from luxrelay.errors import LuxRelayError, SyncUnreachableError
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncClientConfig, SyncServerConfig
 from luxrelay.sync.following import SubscribeWanted
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 
 pytestmark = pytest.mark.slow
 PING = bytes([0, 0, 8, 6, 0, 0, 0, 0, 0])
@@ -71,7 +71,7 @@ class Wire:
 
 
 @pytest.fixture
-def over_wire(stand: Stand) -> Iterator[Callable[..., tuple[Wire, RelaySyncServer]]]:
+def over_wire(stand: RunningGateway) -> Iterator[Callable[..., tuple[Wire, RelaySyncServer]]]:
     """A maker of servers behind a wire; the keepalive of the server by keyword."""
     made: list[Any] = []
 
@@ -145,7 +145,7 @@ def test_a_relay_notices_a_client_that_vanished(
 
 
 def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
-    stand: Stand, over_wire: Callable[..., tuple[Wire, RelaySyncServer]]
+    stand: RunningGateway, over_wire: Callable[..., tuple[Wire, RelaySyncServer]]
 ) -> None:
     """The answer stands behind the page for three times the keepalive timeout."""
     signer = LaneSigner(SigningKey.generate(), PARENT)

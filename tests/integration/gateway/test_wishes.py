@@ -17,7 +17,7 @@ from luxrelay.errors import ClientRefusedError, SyncArgumentError, SyncRemoteErr
 from luxrelay.sync import WireMessage
 from luxrelay.sync.following import Followed, SubscribeWanted
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import served
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ Shown = tuple[int, bytes | None, bool]
 Door = Callable[..., Generator[Shown, None, None]]
 
 
-def ws(stand: Stand, **wish: Any) -> Generator[Shown, None, None]:
+def ws(stand: RunningGateway, **wish: Any) -> Generator[Shown, None, None]:
     """Yield sequence, payload and whether it completes, over WebSocket."""
     with stand.client() as client:
         for event in subscribe(client, Subscribe(namespaces=[PARENT], **wish)):
@@ -33,7 +33,7 @@ def ws(stand: Stand, **wish: Any) -> Generator[Shown, None, None]:
                 yield event.header.seq, event.blob, event.completes
 
 
-def grpc(stand: Stand, **wish: Any) -> Generator[Shown, None, None]:
+def grpc(stand: RunningGateway, **wish: Any) -> Generator[Shown, None, None]:
     """Yield the same over gRPC, where a payload that is not there is empty."""
     wanted = SubscribeWanted(namespaces=[PARENT], **wish)
     with served(stand) as client, closing(client.subscribe(wanted)) as events:
@@ -45,14 +45,14 @@ def grpc(stand: Stand, **wish: Any) -> Generator[Shown, None, None]:
 DOORS = pytest.mark.parametrize("door", [ws, grpc], ids=["WebSocket", "gRPC"])
 
 
-def bring(stand: Stand, message: Outgoing, blob: bytes) -> None:
+def bring(stand: RunningGateway, message: Outgoing, blob: bytes) -> None:
     """Bring a message as another relay would; an empty blob is one that it lacks."""
     stand.ingest.history(PARENT, [WireMessage(message.header, blob)])
 
 
 @pytest.mark.trial
 @DOORS
-def test_a_blob_that_comes_later_is_told(stand: Stand, door: Door) -> None:
+def test_a_blob_that_comes_later_is_told(stand: RunningGateway, door: Door) -> None:
     """Without asking again, and to who asked for it only (LP-6420 §8.1; 20-38)."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     one, two = signer.sign(b"one", now_ms()), signer.sign(b"two", now_ms())
@@ -70,7 +70,7 @@ def test_a_blob_that_comes_later_is_told(stand: Stand, door: Door) -> None:
 
 @DOORS
 @pytest.mark.parametrize("way", ["after its twin", "off the list"])
-def test_a_blob_is_told_whichever_way_it_comes(stand: Stand, door: Door, way: str) -> None:
+def test_a_blob_is_told_whichever_way_it_comes(stand: RunningGateway, door: Door, way: str) -> None:
     """Another message has the same payload, or the list of missing blobs has forgotten it."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     one, twin = signer.sign(b"same", now_ms()), signer.sign(b"same", now_ms())
@@ -91,7 +91,7 @@ def test_a_blob_is_told_whichever_way_it_comes(stand: Stand, door: Door, way: st
 
 
 @DOORS
-def test_headers_alone(stand: Stand, door: Door) -> None:
+def test_headers_alone(stand: RunningGateway, door: Door) -> None:
     """For who decides by the header what to fetch."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     stand.publish([signer.sign(b"payload", now_ms())])
@@ -102,7 +102,7 @@ def test_headers_alone(stand: Stand, door: Door) -> None:
 
 @DOORS
 @pytest.mark.parametrize("named", ["address", "key"])
-def test_only_some_senders(stand: Stand, door: Door, named: str) -> None:
+def test_only_some_senders(stand: RunningGateway, door: Door, named: str) -> None:
     """Named by address or by key; what others write is stored and forwarded as ever (20-39)."""
     keys = [SigningKey.generate() for _ in range(3)]
     for key in keys:
@@ -118,7 +118,7 @@ def test_only_some_senders(stand: Stand, door: Door, named: str) -> None:
 
 
 @DOORS
-def test_a_rate(stand: Stand, door: Door) -> None:
+def test_a_rate(stand: RunningGateway, door: Door) -> None:
     """Everything comes, at most so many a second (20-40)."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     stand.publish([signer.sign(b"x", now_ms()) for _ in range(30)])
@@ -131,7 +131,7 @@ def test_a_rate(stand: Stand, door: Door) -> None:
     assert time.monotonic() - began >= 1.9  # ten at once, then ten a second
 
 
-def test_what_cannot_be_wished_is_refused(stand: Stand) -> None:
+def test_what_cannot_be_wished_is_refused(stand: RunningGateway) -> None:
     """With what is wrong, before anything is told."""
     for wish, where in (
         ({"senders": [b"\1" * 19]}, "senders"),
@@ -147,7 +147,7 @@ def test_what_cannot_be_wished_is_refused(stand: Stand) -> None:
             next(grpc(stand, **wish))
 
 
-def test_the_command(stand: Stand, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command(stand: RunningGateway, capsys: pytest.CaptureFixture[str]) -> None:
     """`luxrelay subscribe --sender HEX --blobs none --max-rate N`."""
     keys = [SigningKey.generate() for _ in range(2)]
     for key in keys:

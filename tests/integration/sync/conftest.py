@@ -166,7 +166,7 @@ class Sink:
 
 
 @dataclass
-class Harbour:
+class SyncHarness:
     """Opens stores, servers and clients, and closes all of them."""
 
     folder: Path
@@ -227,8 +227,8 @@ class Harbour:
 
 
 @pytest.fixture
-def harbour(tmp_path: Path) -> Iterator[Harbour]:
+def harbour(tmp_path: Path) -> Iterator[SyncHarness]:
     """A place for relays that is empty again afterwards."""
-    place = Harbour(tmp_path)
+    place = SyncHarness(tmp_path)
     yield place
     place.close()

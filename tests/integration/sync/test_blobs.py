@@ -17,7 +17,7 @@ from luxrelay.sync.rpc.blob_driver import BlobFetcher
 from luxrelay.sync.rpc.scope import CallScope
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 BLOB = b"payload" * 1_000
 ID = sha3_commitment(BLOB)
@@ -38,7 +38,7 @@ class Liar:
         return bytes(len(BLOB))
 
 
-def fetcher(harbour: Harbour, addresses: list[str], blamed: list[Blame]) -> BlobFetcher:
+def fetcher(harbour: SyncHarness, addresses: list[str], blamed: list[Blame]) -> BlobFetcher:
     """Return a fetcher that asks these relays and has nothing itself."""
     clients = [harbour.client(address) for address in addresses]
     return BlobFetcher(
@@ -91,7 +91,7 @@ def test_the_own_store_comes_first() -> None:
     ours.close()
 
 
-def test_wrong_bytes_are_refused_and_their_sender_named(harbour: Harbour) -> None:
+def test_wrong_bytes_are_refused_and_their_sender_named(harbour: SyncHarness) -> None:
     """21-37: a relay that sends something else is blamed, and the next one delivers."""
     writer = harbour.author(1)
     liar = harbour.serve(Liar(harbour.store()))
@@ -105,7 +105,7 @@ def test_wrong_bytes_are_refused_and_their_sender_named(harbour: Harbour) -> Non
     fetch.close()
 
 
-def test_a_storm_for_an_unknown_blob_asks_each_relay_once(harbour: Harbour) -> None:
+def test_a_storm_for_an_unknown_blob_asks_each_relay_once(harbour: SyncHarness) -> None:
     """21-38: many threads and many times, each relay gets one question and passes none on."""
     addresses = [harbour.serve(harbour.store()) for _ in range(4)]
     fetch = fetcher(harbour, addresses, [])
@@ -123,7 +123,7 @@ def test_a_storm_for_an_unknown_blob_asks_each_relay_once(harbour: Harbour) -> N
     fetch.close()
 
 
-def test_a_relay_that_is_away_costs_one_try(harbour: Harbour) -> None:
+def test_a_relay_that_is_away_costs_one_try(harbour: SyncHarness) -> None:
     """21-38: a relay that cannot be reached is passed over."""
     writer = harbour.author(1)
     away = harbour.serve(harbour.store())

@@ -21,7 +21,7 @@ from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 CLIENTS = int(os.environ.get("LUXRELAY_SYNC_CLIENTS", "24"))
 """Clients at once; the benchmark asks for 200."""
@@ -44,7 +44,7 @@ def stalled(address: str, namespace: bytes, count: int) -> Iterator[list[RelaySy
         channel.close()
 
 
-def test_ten_stalled_streams_hold_nobody_up(harbour: Harbour) -> None:
+def test_ten_stalled_streams_hold_nobody_up(harbour: SyncHarness) -> None:
     """P34: ten readers that take nothing leave the others their turns, and are ended in time."""
     author = harbour.author()
     blob = bytes(50_000)
@@ -70,7 +70,7 @@ def test_ten_stalled_streams_hold_nobody_up(harbour: Harbour) -> None:
                 list(call)
 
 
-def test_a_peer_is_held_to_its_rates(harbour: Harbour) -> None:
+def test_a_peer_is_held_to_its_rates(harbour: SyncHarness) -> None:
     """21-40: what a peer gets beyond its burst comes at its rate."""
     author = harbour.author()
     store = harbour.store(author.messages(range(1, 81), blob=bytes(10_000)))
@@ -87,7 +87,7 @@ def test_a_peer_is_held_to_its_rates(harbour: Harbour) -> None:
     assert took >= (size * 0.9 - 400_000) / 400_000 * 0.9
 
 
-def test_calls_beyond_the_rate_are_refused(harbour: Harbour) -> None:
+def test_calls_beyond_the_rate_are_refused(harbour: SyncHarness) -> None:
     """21-40, P34: a peer that calls without pause is told when to come again."""
     fairness = FairnessConfig(peer_requests_per_s=1, burst_s=1.0, peer_calls_max=2)
     config = SyncServerConfig(fairness=fairness, limit_local=True)
@@ -109,7 +109,7 @@ def test_calls_beyond_the_rate_are_refused(harbour: Harbour) -> None:
     assert "" in answers
 
 
-def test_many_clients_get_fair_shares(harbour: Harbour) -> None:
+def test_many_clients_get_fair_shares(harbour: SyncHarness) -> None:
     """P33: many clients at once all get everything, none far behind, in bounded memory."""
     author = harbour.author()
     store = harbour.store(author.messages(range(1, 201), blob=bytes(4_000)))

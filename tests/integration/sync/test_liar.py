@@ -23,7 +23,7 @@ from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.report import AcceptResult
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour, Sink
+    from tests.integration.sync.conftest import Sink, SyncHarness
 
 MESSAGES = int(os.environ.get("LUXRELAY_SYNC_MESSAGES", "3000"))
 """Messages missed; 60,000 in a long run (21-25)."""
@@ -98,7 +98,7 @@ class LiveSink:
         return replace(result, contiguous_seq=reached)
 
 
-def missed(harbour: Harbour) -> tuple[list[list[IncomingMessage]], list[IncomingMessage]]:
+def missed(harbour: SyncHarness) -> tuple[list[list[IncomingMessage]], list[IncomingMessage]]:
     """Return the messages of each lane, and a few newer ones that gossip brings."""
     each = MESSAGES // LANES
     history, live = [], []
@@ -109,7 +109,7 @@ def missed(harbour: Harbour) -> tuple[list[list[IncomingMessage]], list[Incoming
     return history, live
 
 
-def test_catch_up_although_one_of_two_lies(harbour: Harbour) -> None:
+def test_catch_up_although_one_of_two_lies(harbour: SyncHarness) -> None:
     """21-25 to 21-28: nothing valid is lost, nothing invalid stored, and the liar is named."""
     history, live = missed(harbour)
     everything = [message for lane in history for message in lane]
@@ -140,7 +140,7 @@ def test_catch_up_although_one_of_two_lies(harbour: Harbour) -> None:
     assert len(sink.stored) == len(set(sink.stored))  # the history came once
 
 
-def catch_up(harbour: Harbour, ours: RelayStore, addresses: list[str]) -> CatchUpReport:
+def catch_up(harbour: SyncHarness, ours: RelayStore, addresses: list[str]) -> CatchUpReport:
     """Catch up in small pages."""
     config = SyncClientConfig(page_s=2.0, call_s=2.0, connect_s=1.0, reconnect_s=0.1)
     clients = [RelaySyncClient(address, config=config) for address in addresses]
@@ -187,7 +187,7 @@ class Late:
         return self.store.heads(*asked)
 
 
-def test_a_peer_killed_in_the_middle(harbour: Harbour) -> None:
+def test_a_peer_killed_in_the_middle(harbour: SyncHarness) -> None:
     """21-25: the other peer brings what the one that went away did not."""
     messages = [m for n in (1, 2, 3) for m in harbour.author(n).messages(range(1, 201))]
     stores = [harbour.store(messages) for _ in range(2)]
@@ -209,7 +209,7 @@ def test_a_peer_killed_in_the_middle(harbour: Harbour) -> None:
     assert ours.tree_root() == stores[0].tree_root()
 
 
-def test_a_relay_that_is_restarted(harbour: Harbour) -> None:
+def test_a_relay_that_is_restarted(harbour: SyncHarness) -> None:
     """21-49: a relay that comes back is asked again, from where it was left."""
     messages = harbour.author(1).messages(range(1, 401))
     theirs, ours = harbour.store(messages), harbour.store()
@@ -229,7 +229,7 @@ def test_a_relay_that_is_restarted(harbour: Harbour) -> None:
     assert ours.tree_root() == theirs.tree_root()
 
 
-def test_a_stream_that_stalls(harbour: Harbour) -> None:
+def test_a_stream_that_stalls(harbour: SyncHarness) -> None:
     """21-25: a relay that accepts calls and sends nothing delays and changes nothing."""
     messages = harbour.author(1).messages(range(1, 101))
     theirs, ours = harbour.store(messages), harbour.store()

@@ -20,7 +20,7 @@ from luxrelay.sync.fetch import Blame, FetchConfig
 from luxrelay.sync.report import Outcome
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 KNOWN = ignore(Code.DUPLICATE, "it is known")
 CALM = FetchConfig(hedge_s=30, silence_s=60)
@@ -81,7 +81,7 @@ Make = Callable[[Sequence[IncomingMessage], Sequence[str]], Desk]
 
 
 @pytest.fixture
-def desk(harbour: Harbour) -> Iterator[Make]:
+def desk(harbour: SyncHarness) -> Iterator[Make]:
     """Return a maker of desks: headers that lack their blob, addresses of relays."""
     made: list[Desk] = []
 
@@ -115,7 +115,7 @@ def desk(harbour: Harbour) -> Iterator[Make]:
         each.missing.close()
 
 
-def test_a_round_brings_what_relays_hold_between_them(harbour: Harbour, desk: Make) -> None:
+def test_a_round_brings_what_relays_hold_between_them(harbour: SyncHarness, desk: Make) -> None:
     """21-37: each relay holds half, one of them lies; all true blobs are stored, it is named."""
     author = harbour.author(1)
     messages = [author.message(seq, blob=b"blob %d" % seq) for seq in range(1, 21)]
@@ -130,7 +130,7 @@ def test_a_round_brings_what_relays_hold_between_them(harbour: Harbour, desk: Ma
     assert len(ours.wanted) == 0
 
 
-def test_a_round_asks_once_for_what_nobody_has(harbour: Harbour, desk: Make) -> None:
+def test_a_round_asks_once_for_what_nobody_has(harbour: SyncHarness, desk: Make) -> None:
     """21-38: a blob that nobody has costs each relay one question, round after round."""
     message = harbour.author(1).message(1, blob=b"nowhere")
     ours = desk([message], [harbour.serve(harbour.store()), harbour.serve(harbour.store())])
@@ -141,7 +141,7 @@ def test_a_round_asks_once_for_what_nobody_has(harbour: Harbour, desk: Make) -> 
         assert server.stats().requests == {("GetBlobParts", "OK"): 1}
 
 
-def test_a_round_looks_only_for_what_it_takes(harbour: Harbour, desk: Make) -> None:
+def test_a_round_looks_only_for_what_it_takes(harbour: SyncHarness, desk: Make) -> None:
     """21-38: what is not due costs no look into the store, and what is here already no question."""
     author = harbour.author(1)
     absent = [author.message(seq, blob=b"nowhere %d" % seq) for seq in range(1, 101)]
@@ -160,7 +160,7 @@ def test_a_round_looks_only_for_what_it_takes(harbour: Harbour, desk: Make) -> N
     assert looks == []
 
 
-def test_a_round_ends_when_the_node_stops(harbour: Harbour, desk: Make) -> None:
+def test_a_round_ends_when_the_node_stops(harbour: SyncHarness, desk: Make) -> None:
     """A node that stops begins no further fetch."""
     message = harbour.author(1).message(1, blob=b"there")
     ours = desk([message], [harbour.serve(harbour.store([message]))])
@@ -171,7 +171,7 @@ def test_a_round_ends_when_the_node_stops(harbour: Harbour, desk: Make) -> None:
     assert harbour.servers[0].stats().requests == {}
 
 
-def test_one_caller_gets_a_blob_and_it_stays(harbour: Harbour, desk: Make) -> None:
+def test_one_caller_gets_a_blob_and_it_stays(harbour: SyncHarness, desk: Make) -> None:
     """21-37: what a caller waits for is stored; what no stored header names is not asked for."""
     message = harbour.author(1).message(1, blob=b"there")
     ours = desk([message], [harbour.serve(harbour.store([message]))])
@@ -183,7 +183,7 @@ def test_one_caller_gets_a_blob_and_it_stays(harbour: Harbour, desk: Make) -> No
 
 
 def test_callers_that_wait_are_bounded_and_sent_away_at_the_end(
-    harbour: Harbour, desk: Make
+    harbour: SyncHarness, desk: Make
 ) -> None:
     """21-38: callers_max wait for a slow relay, the next gets None; closing frees all."""
     message = harbour.author(1).message(1, blob=b"slow")

@@ -43,7 +43,7 @@ from luxrelay.sync.rpc.stream_calls import StreamClient
 from luxrelay.sync.rpc.stream_kinds import END, PART, refusal
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 NOW = 1_800_000_030_000
 PARENT = topic_namespace("/chat/1/room")
@@ -154,7 +154,7 @@ def heard_by_tests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_fork_comes_by_reconciliation(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """J5, J11: what heads do not show is found by comparing the window."""
     sender = Sender()
@@ -279,7 +279,7 @@ def test_lanes_that_a_peer_only_remembers_are_not_reported_as_lacking(
 
 
 def test_a_catch_up_that_took_long_is_followed_at_once(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """P24: five seconds from begin to begin; level is who lacks nothing and keeps that pace."""
     sender = Sender()
@@ -306,7 +306,7 @@ def test_a_catch_up_that_took_long_is_followed_at_once(
 
 
 def test_nobody_is_level_while_the_first_page_of_a_long_catch_up_is_on_its_way(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """G41: a node that lives by it would else take part again over the same narrow link."""
     sender = Sender()
@@ -330,7 +330,7 @@ def test_nobody_is_level_while_the_first_page_of_a_long_catch_up_is_on_its_way(
 
 
 def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """No page is asked for while bytes of gossip come beside the listing."""
     sender = Sender()
@@ -353,7 +353,7 @@ def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
 
 
 def test_the_newest_large_blob_is_left_to_the_fetcher_although_that_is_idle(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """Gossip may bring its header while the page is asked for, and it would come twice."""
     sender, theirs = Sender(), harbour.store([])
@@ -368,7 +368,7 @@ def test_the_newest_large_blob_is_left_to_the_fetcher_although_that_is_idle(
 
 
 def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """Unless nobody else is there to ask."""
     sender, theirs = Sender(), harbour.store([])
@@ -392,7 +392,7 @@ def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
 
 
 def test_without_sync_peers_a_comparison_that_brought_messages_is_followed_soon(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """The pause doubles with each that brings none, and is long after a costly one."""
     sender = Sender()
@@ -417,7 +417,7 @@ AHEAD_MS = 300_000
 
 
 def test_messages_of_the_future_are_asked_once_and_again_when_they_are_due(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """By catch-up and by comparison: one fetch a relay, told in numbers, then none (G36)."""
     sender = Sender()
@@ -448,7 +448,7 @@ def test_messages_of_the_future_are_asked_once_and_again_when_they_are_due(
 
 
 def test_a_configured_peers_message_of_the_future_leaves_no_hole(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """That peer has acknowledged it, and its sender has gone on (H14)."""
     sender = Sender()
@@ -460,7 +460,7 @@ def test_a_configured_peers_message_of_the_future_leaves_no_hole(
 
 
 def test_a_message_of_the_future_keeps_no_other_relays_message_away(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """What one relay is not asked for is asked of the others (G36)."""
     sender = Sender()
@@ -530,7 +530,7 @@ def test_only_a_broken_protocol_is_blamed(
 class Later:
     """A relay that lists nothing before the first one has served a page."""
 
-    def __init__(self, store: RelayStore, harbour: Harbour) -> None:
+    def __init__(self, store: RelayStore, harbour: SyncHarness) -> None:
         self._store = store
         self._harbour = harbour
 
@@ -545,7 +545,7 @@ class Later:
 
 
 def test_a_liar_is_named_and_asked_last(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, caplog: pytest.LogCaptureFixture
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """21-27, 21-28: it stands in log and status; over a plain port nobody is a liar (G38)."""
     sender = Sender()
@@ -571,7 +571,7 @@ def test_a_liar_is_named_and_asked_last(
 
 @pytest.mark.parametrize("forged", [True, False])
 def test_a_liar_in_a_reconciliation_is_blamed(
-    forged: bool, harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    forged: bool, harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """21-28: what a peer forged is passed on; a time that does not fit is nobody's fault."""
     sender = Sender()
@@ -597,7 +597,7 @@ def test_a_liar_in_a_reconciliation_is_blamed(
 
 
 def test_a_missing_blob_is_asked_for_after_a_restart(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """J7: a header that was stored without its blob before a restart gets it afterwards."""
     sender = Sender()
@@ -649,7 +649,7 @@ def test_the_newest_missing_blobs_are_asked_for_after_a_restart(
 
 
 def test_blobs_that_made_room_do_not_come_back_with_a_restart(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """21-36: what was let go for blob_cache_bytes is not asked for again."""
     sender = Sender()
@@ -669,7 +669,7 @@ def test_blobs_that_made_room_do_not_come_back_with_a_restart(
 
 
 def test_nothing_is_compared_while_a_catch_up_brings_it(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """What is lacking comes once over a link; a catch-up that stands still is no reason."""
     sender = Sender()
@@ -714,7 +714,7 @@ def test_nothing_is_compared_while_a_catch_up_brings_it(
 
 
 def test_a_peer_that_gave_a_gap_up_is_no_liar(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """Its head claims nothing below its floor, which is no proof for us (P25)."""
     sender = Sender()
@@ -732,7 +732,7 @@ def test_a_peer_that_gave_a_gap_up_is_no_liar(
 
 
 def test_a_hole_is_given_up_when_a_later_message_expires(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
     """Not when the peer has forgotten it; but then nobody waits for it (P25)."""
     sender = Sender()
@@ -751,7 +751,7 @@ def test_a_hole_is_given_up_when_a_later_message_expires(
 
 @pytest.mark.parametrize("seed", range(12))
 def test_no_message_moves_once_unequal_relays_have_converged(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, seed: int
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path, seed: int
 ) -> None:
     """Whatever their room, way to be full and thinning, with deletion cycles between."""
     rng, senders = random.Random(seed), [Sender() for _ in range(3)]
@@ -783,7 +783,7 @@ def test_no_message_moves_once_unequal_relays_have_converged(
 
 
 def test_new_ends_of_lanes_are_told_once_a_minute(
-    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, caplog: pytest.LogCaptureFixture
+    harbour: SyncHarness, nodes: list[OwnNode], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A peer may name more and more that it does not deliver."""
     sender = Sender()

@@ -20,7 +20,7 @@ from luxrelay.bus import message_id
 from luxrelay.sync import FairnessConfig, LaneRange, SyncClientConfig, SyncServerConfig
 from luxrelay.sync.messages import PageFlow
 
-from .conftest import BASE_MS, PARENT, Harbour
+from .conftest import BASE_MS, PARENT, SyncHarness
 
 MIB = 1 << 20
 _PACKS = st.builds(Pack, st.sampled_from([1, 3, 500]), st.sampled_from([0, 100]))
@@ -75,7 +75,7 @@ def serving(stack, release, messages, config):
         )
         stack.enter_context(earlier)
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    harbour = stack.enter_context(closing(Harbour(folder)))
+    harbour = stack.enter_context(closing(SyncHarness(folder)))
     return harbour, harbour.serve(harbour.store(messages), config)
 
 

@@ -22,7 +22,7 @@ from luxrelay.sync.rpc.reconcile_driver import ReconcileReport, reconcile_with
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, StreamKind
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 QUICK = ReconcileStreamConfig(
     idle_s=0.5, answer_s=1.0, stream_s=20.0, questions_max=8, answer_frames_max=32
@@ -81,7 +81,7 @@ def on_trio(test: Callable[[Pair], Awaitable[None]], *, loopback_exempt: bool = 
 
 
 def served(
-    pair: Pair, harbour: Harbour, store: RelayStore, config: ReconcileStreamConfig | None = None
+    pair: Pair, harbour: SyncHarness, store: RelayStore, config: ReconcileStreamConfig | None = None
 ) -> ReconcileStreams:
     """Have ``b`` answer from a store."""
     harbour.serve(store)
@@ -90,7 +90,7 @@ def served(
     return streams
 
 
-def level(harbour: Harbour, ours: RelayStore, client: Any, **changes: Any) -> ReconcileReport:
+def level(harbour: SyncHarness, ours: RelayStore, client: Any, **changes: Any) -> ReconcileReport:
     """Reconcile a store with a client's relay."""
     wanted: dict[str, Any] = {"parent": harbour.parent, "now_ms": harbour.base_ms + 60_000}
     return reconcile_with(client, ours, harbour.sink(ours), **{**wanted, **changes})
@@ -105,7 +105,7 @@ async def read_frames(stream: RelayStream, count: int) -> list[bytes]:
     return frames
 
 
-def test_holes_and_forks_come_over_the_stream(harbour: Harbour) -> None:
+def test_holes_and_forks_come_over_the_stream(harbour: SyncHarness) -> None:
     """J5, J11: interval lists, then ranges; both sides hold the same afterwards."""
     messages = [m for n in (1, 2) for m in harbour.author(n).messages(range(1, 301))]
     fork = harbour.author(1).message(150, blob=b"another")
@@ -130,7 +130,7 @@ def test_holes_and_forks_come_over_the_stream(harbour: Harbour) -> None:
     on_trio(test)
 
 
-def test_catch_up_over_the_stream(harbour: Harbour) -> None:
+def test_catch_up_over_the_stream(harbour: SyncHarness) -> None:
     """21-25: where no gRPC address is known, the stream carries a whole catch-up as well."""
     theirs, ours = harbour.store(harbour.author(1).messages(range(1, 501))), harbour.store()
 
@@ -159,7 +159,7 @@ def test_catch_up_over_the_stream(harbour: Harbour) -> None:
         (b"\x05\x00", None),  # it ends inside a frame
     ],
 )  # fmt: skip
-def test_a_hostile_relay_costs_a_moment(answer: bytes, error: Any, harbour: Harbour) -> None:
+def test_a_hostile_relay_costs_a_moment(answer: bytes, error: Any, harbour: SyncHarness) -> None:
     """21-38's spirit: whatever the other side says, the asker has an error of ours and is free."""
     ours = harbour.store()
 
@@ -181,7 +181,7 @@ def test_a_hostile_relay_costs_a_moment(answer: bytes, error: Any, harbour: Harb
     on_trio(test)
 
 
-def test_endless_rounds_end(harbour: Harbour) -> None:
+def test_endless_rounds_end(harbour: SyncHarness) -> None:
     """A responder that always finds another difference is left after the rounds of the plan."""
     ours = harbour.store(harbour.author(1).messages(range(1, 101)))
 
@@ -212,7 +212,7 @@ def test_endless_rounds_end(harbour: Harbour) -> None:
     on_trio(test)
 
 
-def test_an_endless_listing_ends(harbour: Harbour) -> None:
+def test_an_endless_listing_ends(harbour: SyncHarness) -> None:
     """A relay that always has another page of namespaces is left when the time is over."""
     ours = harbour.store()
 
@@ -244,7 +244,7 @@ def test_an_endless_listing_ends(harbour: Harbour) -> None:
     on_trio(test)
 
 
-def test_more_questions_than_a_stream_has(harbour: Harbour) -> None:
+def test_more_questions_than_a_stream_has(harbour: SyncHarness) -> None:
     """The asker opens another stream before the other side ends the one it has."""
     theirs = harbour.store(harbour.author(1).messages(range(1, 40, 2)))
     few = ReconcileStreamConfig(questions_max=8)
@@ -262,7 +262,7 @@ def test_more_questions_than_a_stream_has(harbour: Harbour) -> None:
     on_trio(test)
 
 
-def test_half_open_and_endless_askers_are_let_go(harbour: Harbour) -> None:
+def test_half_open_and_endless_askers_are_let_go(harbour: SyncHarness) -> None:
     """Whoever opens a stream and says nothing, or never stops asking, loses it in time."""
     theirs = harbour.store(harbour.author(1).messages(range(1, 4)))
 
@@ -287,7 +287,7 @@ def test_half_open_and_endless_askers_are_let_go(harbour: Harbour) -> None:
     on_trio(test)
 
 
-def test_oversized_and_unreadable_questions(harbour: Harbour) -> None:
+def test_oversized_and_unreadable_questions(harbour: SyncHarness) -> None:
     """A frame above the bound loses the stream; a question that is none is refused and no more."""
     theirs = harbour.store()
 
@@ -321,7 +321,7 @@ def test_oversized_and_unreadable_questions(harbour: Harbour) -> None:
     ],
     ids=["peer", "all", "address", "subnet"],
 )
-def test_streams_at_once_are_bounded(bound: ReconcileStreamConfig, harbour: Harbour) -> None:
+def test_streams_at_once_are_bounded(bound: ReconcileStreamConfig, harbour: SyncHarness) -> None:
     """A stream above a number is reset, and the first goes on."""
     theirs = harbour.store(harbour.author(1).messages(range(1, 4)))
 
@@ -344,7 +344,7 @@ def test_streams_at_once_are_bounded(bound: ReconcileStreamConfig, harbour: Harb
     on_trio(test, loopback_exempt=False)
 
 
-def test_the_oldest_stream_makes_room(harbour: Harbour) -> None:
+def test_the_oldest_stream_makes_room(harbour: SyncHarness) -> None:
     """Peers that sit on every place lose the oldest one to whoever comes after its time."""
     theirs = harbour.store(harbour.author(1).messages(range(1, 4)))
 
@@ -387,7 +387,7 @@ def test_a_neighbour_that_holds_the_places_of_an_address_makes_room(harbour):
     on_trio(test, loopback_exempt=False)
 
 
-def test_a_reader_that_takes_nothing_is_let_go(harbour: Harbour) -> None:
+def test_a_reader_that_takes_nothing_is_let_go(harbour: SyncHarness) -> None:
     """An answer that nobody reads ends with the stream, and its thread is free."""
     lines = harbour.author(1).messages(range(1, 201), blob=bytes(4_000))
     theirs = harbour.store(lines)

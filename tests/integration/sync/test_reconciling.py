@@ -24,13 +24,13 @@ from luxrelay.sync.rpc.reconciling import StoreTree, ids_of
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 PLAN = ReconcilePlan(settle_ms=0, skew_ms=0)
 
 
 def run(
-    harbour: Harbour,
+    harbour: SyncHarness,
     ours: RelayStore,
     client: RelaySyncClient,
     *,
@@ -56,7 +56,7 @@ def same(one: RelayStore, other: RelayStore) -> bool:
     return one.tree_root() == other.tree_root()
 
 
-def test_intervals_settle_holes(harbour: Harbour) -> None:
+def test_intervals_settle_holes(harbour: SyncHarness) -> None:
     """P26: what a relay holds and we lack is fetched after one answer of intervals."""
     writer, quiet = harbour.author(1), harbour.author(2)
     theirs = harbour.store([*writer.messages(range(1, 101)), *quiet.messages([1, 2])])
@@ -71,7 +71,7 @@ def test_intervals_settle_holes(harbour: Harbour) -> None:
     assert run(harbour, ours, client).equal
 
 
-def test_many_lanes_that_lack_something_take_few_calls(harbour: Harbour) -> None:
+def test_many_lanes_that_lack_something_take_few_calls(harbour: SyncHarness) -> None:
     """A hundred lanes with two holes each are asked for in a few calls, not two hundred."""
     authors = [harbour.author(number) for number in range(1, 101)]
     theirs = harbour.store([m for each in authors for m in each.messages(range(1, 6))])
@@ -84,7 +84,7 @@ def test_many_lanes_that_lack_something_take_few_calls(harbour: Harbour) -> None
     assert harbour.servers[0].stats().requests["SyncNamespace", "OK"] <= 4
 
 
-def test_contents_come_in_answers_that_a_slow_link_carries(harbour: Harbour) -> None:
+def test_contents_come_in_answers_that_a_slow_link_carries(harbour: SyncHarness) -> None:
     """Forks of 20 KB each over a link of 20 kB a second: small answers, no large blob."""
     writer, blob = harbour.author(1), bytes(20_000)
     whole = writer.messages(range(1, 41))
@@ -114,7 +114,7 @@ def test_contents_come_in_answers_that_a_slow_link_carries(harbour: Harbour) -> 
 
 
 @pytest.mark.parametrize("everything", [False, True])
-def test_ranges_find_a_fork(harbour: Harbour, everything: bool) -> None:
+def test_ranges_find_a_fork(harbour: SyncHarness, everything: bool) -> None:
     """21-31: a second content of a slot is found though no sequence is missing."""
     writer = harbour.author(1)
     whole = writer.messages(range(1, 301))
@@ -128,7 +128,7 @@ def test_ranges_find_a_fork(harbour: Harbour, everything: bool) -> None:
     assert report.fetched == 1
 
 
-def test_contents_say_more_than_digests(harbour: Harbour) -> None:
+def test_contents_say_more_than_digests(harbour: SyncHarness) -> None:
     """P26, 21-28: where two peers' digests differ, comparing contents finds the very message.
 
     A catch-up from the first of two that hold different contents of one slot ends complete: no
@@ -157,7 +157,7 @@ def test_contents_say_more_than_digests(harbour: Harbour) -> None:
         assert ours.stats().messages == 512
 
 
-def test_equal_stores_cost_a_few_bytes(harbour: Harbour) -> None:
+def test_equal_stores_cost_a_few_bytes(harbour: SyncHarness) -> None:
     """Equal stores are known to be so by intervals and the root of the tree."""
     messages = harbour.author(1).messages(range(1, 200))
     ours, theirs = harbour.store(messages), harbour.store(messages)
@@ -169,7 +169,7 @@ def test_equal_stores_cost_a_few_bytes(harbour: Harbour) -> None:
     assert report.bytes_sent + report.bytes_received < 200
 
 
-def test_tree_sync_over_the_wire(harbour: Harbour) -> None:
+def test_tree_sync_over_the_wire(harbour: SyncHarness) -> None:
     """Retention document: the tree finds both differences over gRPC."""
     writer, other = harbour.author(1), harbour.author(2)
     common = writer.messages(range(1, 60))
@@ -186,7 +186,7 @@ def test_tree_sync_over_the_wire(harbour: Harbour) -> None:
     assert 0 < sent < received
 
 
-def test_clocks_apart_converge(harbour: Harbour) -> None:
+def test_clocks_apart_converge(harbour: SyncHarness) -> None:
     """What both windows have in common is made equal although the clocks are 10 s apart."""
     writer = harbour.author(1)
     messages = [writer.message(seq, at=seq * 1_000) for seq in range(1, 121)]
@@ -198,7 +198,7 @@ def test_clocks_apart_converge(harbour: Harbour) -> None:
     assert same(ours, theirs)
 
 
-def test_fetches_are_bounded_and_go_on(harbour: Harbour) -> None:
+def test_fetches_are_bounded_and_go_on(harbour: SyncHarness) -> None:
     """fetch_max ends one reconciliation, and the next ones bring the rest."""
     theirs = harbour.store(harbour.author(1).messages(range(1, 101)))
     ours = harbour.store()
@@ -215,7 +215,7 @@ def test_fetches_are_bounded_and_go_on(harbour: Harbour) -> None:
 
 @pytest.mark.parametrize(("together", "sizes"), [(1, [30, 30, 30, 10]), (25, [50, 50, 0])])
 def test_contents_are_compared_a_part_at_a_time(
-    harbour: Harbour, together: int, sizes: list[int]
+    harbour: SyncHarness, together: int, sizes: list[int]
 ) -> None:
     """Each message is in one part, on both sides, however many share a millisecond."""
     writer = harbour.author(1)
@@ -235,7 +235,7 @@ def test_contents_are_compared_a_part_at_a_time(
     assert reports[-1].next_ms == 0
 
 
-def test_a_part_is_due_again_until_it_is_done(harbour: Harbour) -> None:
+def test_a_part_is_due_again_until_it_is_done(harbour: SyncHarness) -> None:
     """After a relay that holds nothing, and while it has more than a round fetches."""
     writer = harbour.author(1)
     pairs = [(writer.message(seq), writer.message(seq, blob=b"fork")) for seq in range(1, 21)]
@@ -273,7 +273,7 @@ def test_parents_take_turns() -> None:
     assert round_of(endless, small) == [(small, 0, 3), (endless, 17, 7)]
 
 
-def test_intervals_asked_for_are_bounded(harbour: Harbour) -> None:
+def test_intervals_asked_for_are_bounded(harbour: SyncHarness) -> None:
     """spans_max questions and no more, whatever a relay claims; the next comparisons go on."""
     theirs = harbour.store(harbour.author(1).messages(range(1, 40, 2)))
     address = harbour.serve(theirs)
@@ -288,7 +288,7 @@ def test_intervals_asked_for_are_bounded(harbour: Harbour) -> None:
     assert same(ours, theirs)
 
 
-def test_a_forged_message_is_counted_and_not_kept(harbour: Harbour) -> None:
+def test_a_forged_message_is_counted_and_not_kept(harbour: SyncHarness) -> None:
     """21-27: what a relay forges is rejected, once though two ways lead to it; the rest is kept."""
     writer = harbour.author(1)
     messages = writer.messages(range(1, 21))
@@ -301,7 +301,7 @@ def test_a_forged_message_is_counted_and_not_kept(harbour: Harbour) -> None:
     assert ours.gaps(writer.lane) == [(10, 10)]
 
 
-def test_only_so_many_reconciliations_at_once(harbour: Harbour) -> None:
+def test_only_so_many_reconciliations_at_once(harbour: SyncHarness) -> None:
     """reconciles_max bounds the sets in memory; another one is told to come again."""
     store = harbour.store()
     hasty = SyncClientConfig(busy_wait_s=0)
@@ -331,7 +331,7 @@ def test_only_so_many_reconciliations_at_once(harbour: Harbour) -> None:
     harbour.eventually(free)  # the relay notices the end a moment after the client
 
 
-def test_refuse_what_is_no_question(harbour: Harbour) -> None:
+def test_refuse_what_is_no_question(harbour: SyncHarness) -> None:
     """A message that breaks the method's protocol, a tree of one parent, a time in seconds."""
     client = harbour.client(harbour.serve(harbour.store()))
     empty = ids_of(harbour.stores[0], None, 0, 0, 10)

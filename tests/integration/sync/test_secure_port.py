@@ -27,7 +27,7 @@ from luxrelay.sync import (
 from luxrelay.testing.certificates import TestAuthority
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 AUTHORITY = TestAuthority("ca", at_ms=time.time_ns() // 1_000_000)
 STRANGERS = TestAuthority("strangers", at_ms=time.time_ns() // 1_000_000)
@@ -37,7 +37,7 @@ QUICK = SyncClientConfig(call_s=5.0)
 
 
 def secured(
-    harbour: Harbour, *, client_ca: bytes = b"", config: SyncServerConfig | None = None
+    harbour: SyncHarness, *, client_ca: bytes = b"", config: SyncServerConfig | None = None
 ) -> str:
     """Serve a store with two messages over TLS; return the address."""
     store = harbour.store(harbour.author().messages([1, 2]))
@@ -49,14 +49,14 @@ def secured(
     return f"127.0.0.1:{server.start()}"
 
 
-def client(harbour: Harbour, address: str, tls: ClientTls | None) -> RelaySyncClient:
+def client(harbour: SyncHarness, address: str, tls: ClientTls | None) -> RelaySyncClient:
     """Return a client that gives up soon."""
     found = RelaySyncClient(address, config=QUICK, tls=tls)
     harbour.clients.append(found)
     return found
 
 
-def test_serve_over_tls(harbour: Harbour) -> None:
+def test_serve_over_tls(harbour: SyncHarness) -> None:
     """P37: a client that believes the authority is served, by address and by name."""
     address = secured(harbour)
     namespace = harbour.author().lane
@@ -77,7 +77,7 @@ def test_serve_over_tls(harbour: Harbour) -> None:
     ],
     ids=["in the clear", "another authority", "another name"],
 )
-def test_no_word_without_trust(harbour: Harbour, tls: ClientTls | None) -> None:
+def test_no_word_without_trust(harbour: SyncHarness, tls: ClientTls | None) -> None:
     """A client that speaks in the clear, or does not believe the relay, gets nothing."""
     with pytest.raises(SyncUnreachableError) as caught:
         client(harbour, secured(harbour), tls).get_head(bytes(20))
@@ -85,7 +85,7 @@ def test_no_word_without_trust(harbour: Harbour, tls: ClientTls | None) -> None:
     assert tls is None or "TLS or not" in str(caught.value)
 
 
-def test_mutual_tls_lets_known_clients_in(harbour: Harbour) -> None:
+def test_mutual_tls_lets_known_clients_in(harbour: SyncHarness) -> None:
     """P37: with an authority of clients, nobody without its certificate is answered."""
     address = secured(harbour, client_ca=AUTHORITY.certificate)
     ca = AUTHORITY.certificate
@@ -101,7 +101,7 @@ def test_mutual_tls_lets_known_clients_in(harbour: Harbour) -> None:
             client(harbour, address, tls).get_head(bytes(20))
 
 
-def test_a_validator_is_known_by_its_key_alone(harbour: Harbour) -> None:
+def test_a_validator_is_known_by_its_key_alone(harbour: SyncHarness) -> None:
     """21-41, P33: a proven key gets the weight of a validator; without the proof nobody does."""
     key = key_fingerprint(x509.load_pem_x509_certificate(CLIENT.certificate))
     fairness = FairnessConfig(peer_requests_per_s=1, burst_s=2.0)
@@ -129,7 +129,7 @@ def test_a_validator_is_known_by_its_key_alone(harbour: Harbour) -> None:
     assert server.stats().requests[("SyncNamespace", "OK")] == 2
 
 
-def test_health_and_reflection(harbour: Harbour) -> None:
+def test_health_and_reflection(harbour: SyncHarness) -> None:
     """P37: any gRPC tool can ask whether the relay serves, and read its contract."""
     address = harbour.serve(harbour.store())
     with grpc.insecure_channel(address) as channel:

@@ -24,10 +24,10 @@ from luxrelay.sync.rpc.reading import SyncServicer
 from luxrelay.sync.rpc.uplink import BlobUplink
 
 if TYPE_CHECKING:
-    from tests.integration.sync.conftest import Harbour
+    from tests.integration.sync.conftest import SyncHarness
 
 
-def filled(harbour: Harbour, lanes: int, each: int) -> tuple[RelayStore, list[NamespaceId]]:
+def filled(harbour: SyncHarness, lanes: int, each: int) -> tuple[RelayStore, list[NamespaceId]]:
     """Return a store with ``each`` messages in each of some lanes, and the lanes."""
     authors = [harbour.author(number) for number in range(1, lanes + 1)]
     store = harbour.store([m for a in authors for m in a.messages(range(1, each + 1))])
@@ -35,7 +35,7 @@ def filled(harbour: Harbour, lanes: int, each: int) -> tuple[RelayStore, list[Na
 
 
 @pytest.mark.parametrize("frame_messages", [1, 7, 256])
-def test_several_lanes_in_one_call(harbour: Harbour, frame_messages: int) -> None:
+def test_several_lanes_in_one_call(harbour: SyncHarness, frame_messages: int) -> None:
     """21-18: lanes of one call come in order, each whole, each with its status."""
     store, lanes = filled(harbour, 5, 10)
     address = harbour.serve(store)
@@ -51,7 +51,7 @@ def test_several_lanes_in_one_call(harbour: Harbour, frame_messages: int) -> Non
         assert (page.status.last_seq, page.status.has_more) == (8, False)
 
 
-def test_lanes_end_where_the_page_is_full(harbour: Harbour) -> None:
+def test_lanes_end_where_the_page_is_full(harbour: SyncHarness) -> None:
     """21-20, 21-22: a full page ends within a lane, says so, and names no lane after it."""
     store, lanes = filled(harbour, 4, 10)
     client = harbour.client(harbour.serve(store))
@@ -65,7 +65,7 @@ def test_lanes_end_where_the_page_is_full(harbour: Harbour) -> None:
 
 
 @pytest.mark.parametrize("page", [1, 7, 10, 1_000])
-def test_iterate_lanes_to_their_end(harbour: Harbour, page: int) -> None:
+def test_iterate_lanes_to_their_end(harbour: SyncHarness, page: int) -> None:
     """P24: whatever the page, every message of every lane comes once and in order."""
     store, lanes = filled(harbour, 3, 10)
     client = harbour.client(harbour.serve(store))
@@ -77,7 +77,7 @@ def test_iterate_lanes_to_their_end(harbour: Harbour, page: int) -> None:
     assert found == {lane: list(range(1, 11)) for lane in lanes}
 
 
-def test_lanes_by_bytes(harbour: Harbour) -> None:
+def test_lanes_by_bytes(harbour: SyncHarness) -> None:
     """A page of lanes ends before the message that does not fit; the next call begins there."""
     store, lanes = filled(harbour, 2, 3)
     client = harbour.client(harbour.serve(store))
@@ -90,7 +90,7 @@ def test_lanes_by_bytes(harbour: Harbour) -> None:
     assert len(pages[0].messages) == 3
 
 
-def test_unknown_lanes_end_at_once(harbour: Harbour) -> None:
+def test_unknown_lanes_end_at_once(harbour: SyncHarness) -> None:
     """A namespace the relay does not know has a status and no messages."""
     store, lanes = filled(harbour, 1, 2)
     client = harbour.client(harbour.serve(store))
@@ -102,7 +102,7 @@ def test_unknown_lanes_end_at_once(harbour: Harbour) -> None:
     assert [len(page.messages) for page in pages] == [0, 2]
 
 
-def test_refuse_lanes_that_cannot_be_served(harbour: Harbour) -> None:
+def test_refuse_lanes_that_cannot_be_served(harbour: SyncHarness) -> None:
     """Too many lanes, or one twice, are refused before and behind the wire."""
     store, lanes = filled(harbour, 1, 1)
     client = harbour.client(harbour.serve(store, SyncServerConfig(lanes_max=2)))
@@ -117,7 +117,7 @@ def test_refuse_lanes_that_cannot_be_served(harbour: Harbour) -> None:
         client.sync_lanes(many)
 
 
-def test_watermark_moves_and_stays(harbour: Harbour) -> None:
+def test_watermark_moves_and_stays(harbour: SyncHarness) -> None:
     """21-51: an archive moves its watermark, never back, and heads show it (J8)."""
     store, lanes = filled(harbour, 1, 5)
     client = harbour.client(harbour.serve(store, handoff=store))
@@ -134,7 +134,7 @@ def test_watermark_moves_and_stays(harbour: Harbour) -> None:
     assert store.watermark(lanes[0]) is None
 
 
-def test_nobody_moves_a_watermark_unasked(harbour: Harbour) -> None:
+def test_nobody_moves_a_watermark_unasked(harbour: SyncHarness) -> None:
     """A relay that keeps nothing for an archive refuses, and too many are refused."""
     store, lanes = filled(harbour, 1, 1)
     mark = Watermark(namespace_id=lanes[0], parent_id=NamespaceId(harbour.parent), seq=1)
@@ -148,7 +148,7 @@ def test_nobody_moves_a_watermark_unasked(harbour: Harbour) -> None:
         harbour.client(small).set_watermarks([mark, mark])
 
 
-def test_serve_what_waits_for_the_archive(harbour: Harbour) -> None:
+def test_serve_what_waits_for_the_archive(harbour: SyncHarness) -> None:
     """J8: what is past its time comes with ``held`` alone."""
     store, lanes = filled(harbour, 1, 4)
     store.set_watermark(lanes[0], NamespaceId(harbour.parent), 1)
@@ -161,7 +161,7 @@ def test_serve_what_waits_for_the_archive(harbour: Harbour) -> None:
     assert len(held[0].messages) == 4
 
 
-def test_list_intervals(harbour: Harbour) -> None:
+def test_list_intervals(harbour: SyncHarness) -> None:
     """P26: a relay names what it holds as intervals, page by page, and says when it cuts."""
     one, two = harbour.author(1), harbour.author(2)
     store = harbour.store([*one.messages([1, 2, 3, 7, 9]), *two.messages([2])])
@@ -178,7 +178,7 @@ def test_list_intervals(harbour: Harbour) -> None:
     assert cut_lanes[one.lane].spans == (SeqRange(1, 3),)
 
 
-def test_digests_tell_blocks_apart(harbour: Harbour) -> None:
+def test_digests_tell_blocks_apart(harbour: SyncHarness) -> None:
     """P26: equal blocks have equal digests, a fork or a hole changes its own block only."""
     writer = harbour.author(1)
     whole = writer.messages(range(1, 601))
@@ -196,7 +196,7 @@ def test_digests_tell_blocks_apart(harbour: Harbour) -> None:
         first.get_digests(writer.lane, 0, 65)
 
 
-def test_fetch_by_content_id(harbour: Harbour) -> None:
+def test_fetch_by_content_id(harbour: SyncHarness) -> None:
     """J11: messages come by content id, in as many answers as it takes; others are missing."""
     writer = harbour.author(1)
     messages = [writer.message(seq, blob=bytes(900_000)) for seq in range(1, 8)]
@@ -209,7 +209,7 @@ def test_fetch_by_content_id(harbour: Harbour) -> None:
     assert missing == [b"\x05" * 32]
 
 
-def test_fetch_a_blob_of_the_own_store(harbour: Harbour) -> None:
+def test_fetch_a_blob_of_the_own_store(harbour: SyncHarness) -> None:
     """21-37: a relay answers with the blob it holds, or that it has none."""
     writer = harbour.author(1)
     client: RelaySyncClient = harbour.relay([writer.message(1, blob=b"payload")])
@@ -219,7 +219,7 @@ def test_fetch_a_blob_of_the_own_store(harbour: Harbour) -> None:
 
 
 @pytest.mark.parametrize("old", [False, True])
-def test_parts_of_a_blob(harbour: Harbour, monkeypatch: pytest.MonkeyPatch, old: bool) -> None:
+def test_parts_of_a_blob(harbour: SyncHarness, monkeypatch: pytest.MonkeyPatch, old: bool) -> None:
     """Frames of 32 KiB from the byte asked for; of an earlier relay the whole, cut here."""
     blob = bytes(range(256)) * 400
     if old:
@@ -247,7 +247,7 @@ def test_parts_of_a_blob(harbour: Harbour, monkeypatch: pytest.MonkeyPatch, old:
         client.get_blob_parts(key, -1)
 
 
-def test_receipts_of_a_relay_that_takes_nothing(harbour: Harbour) -> None:
+def test_receipts_of_a_relay_that_takes_nothing(harbour: SyncHarness) -> None:
     """A relay without a publisher keeps no receipts and says so."""
     store: RelayStore = harbour.store()
     with pytest.raises(SyncRemoteError, match="does not offer"):
@@ -255,7 +255,7 @@ def test_receipts_of_a_relay_that_takes_nothing(harbour: Harbour) -> None:
 
 
 def test_a_question_for_parts_may_be_put_off(
-    harbour: Harbour, monkeypatch: pytest.MonkeyPatch
+    harbour: SyncHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Over gRPC only who says so is put off, with the time; who does not is served."""
     begin = BlobUplink.begin

@@ -84,7 +84,7 @@ def printed(capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
 
 
 @dataclass(frozen=True)
-class Stand:
+class SidecarNetwork:
     """Nodes of one network whose namespace demands sidecars, and what a sender needs."""
 
     policy_hash: bytes
@@ -111,7 +111,7 @@ class Stand:
 @pytest.fixture
 def stand(
     new_node: Callable[[str], NodeProcess], printed: Callable[..., str], tmp_path: Path
-) -> Stand:
+) -> SidecarNetwork:
     """A policy that demands a sidecar of every message, signed."""
     owner = tmp_path / "owner.pem"
     printed("keys", "new", owner)
@@ -124,7 +124,7 @@ def stand(
     )
     policy = printed("policy", "sign", form, "--key", owner, "--network", NETWORK, "--topic", TOPIC)
     digest = printed("policy", "encode", form, "--hash")
-    return Stand(bytes.fromhex(digest.removeprefix("0x")), policy, new_node)
+    return SidecarNetwork(bytes.fromhex(digest.removeprefix("0x")), policy, new_node)
 
 
 def now_ms() -> int:
@@ -162,7 +162,7 @@ def sidecar_at(place: RuntimeInfo, header: MsgHeader) -> bytes:
 
 
 def test_a_sidecar_reaches_every_node_and_is_checked(
-    stand: Stand,
+    stand: SidecarNetwork,
     eventually: Callable[..., Any],
     printed: Callable[..., str],
     tmp_path: Path,
@@ -299,7 +299,7 @@ def swapped(message: Outgoing, ciphertext: TFHECiphertext) -> Outgoing:
 
 
 def test_each_door_refuses_what_is_not_the_senders_sidecar(
-    stand: Stand, eventually: Callable[..., Any]
+    stand: SidecarNetwork, eventually: Callable[..., Any]
 ) -> None:
     """A swapped reference, other bytes, another epoch and none at all: each with its code (H3).
 
@@ -339,7 +339,7 @@ def test_each_door_refuses_what_is_not_the_senders_sidecar(
 
 
 def test_the_command_tells_why_a_sidecar_is_refused(
-    stand: Stand,
+    stand: SidecarNetwork,
     printed: Callable[..., str],
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
@@ -372,7 +372,7 @@ def test_the_command_tells_why_a_sidecar_is_refused(
 
 
 def test_a_header_is_signed_with_its_sidecar_by_command(
-    stand: Stand, printed: Callable[..., str], tmp_path: Path
+    stand: SidecarNetwork, printed: Callable[..., str], tmp_path: Path
 ) -> None:
     """`header sign --sidecar` writes the container that is published beside the header."""
     key, ciphertext, out = (tmp_path / name for name in ("alice.pem", "ciphertext", "sidecar"))
@@ -436,7 +436,7 @@ def refused(place: RuntimeInfo, door: str, code: Code) -> float:
 
 
 def test_a_hop_that_swaps_the_reference_displaces_nothing(
-    stand: Stand, eventually: Callable[..., Any]
+    stand: SidecarNetwork, eventually: Callable[..., Any]
 ) -> None:
     """The swapped header comes first over gossip and is refused, the sender's is taken (H3)."""
     node = stand.node("relay")
@@ -460,7 +460,7 @@ def test_a_hop_that_swaps_the_reference_displaces_nothing(
 
 
 def test_bytes_that_are_no_sidecar_are_asked_for_once(
-    stand: Stand, eventually: Callable[..., Any]
+    stand: SidecarNetwork, eventually: Callable[..., Any]
 ) -> None:
     """A sender refers to bytes that are a blob of others: they are refused, nobody is blamed."""
     holder, asker = stand.node("holder"), stand.node("asker")
@@ -498,7 +498,7 @@ def test_bytes_that_are_no_sidecar_are_asked_for_once(
 
 
 def test_a_subscriber_is_told_when_the_sidecar_comes(
-    stand: Stand,
+    stand: SidecarNetwork,
 ) -> None:
     """Who asked for what comes later is told the message again, over WebSocket and gRPC."""
     place = stand.node("relay").start()
