@@ -4,6 +4,7 @@ import json
 import os
 from argparse import ArgumentParser
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from planned_stream import PlannedStream, batch, rows
@@ -21,11 +22,12 @@ from luxrelay.archive.tables.commits import Run, Txn
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.upkeep.refetching import offered
-from luxrelay.bus import topic_namespace
+from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
 from luxrelay.cli.archive_ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 
 from .test_source_beside_liar import (  # noqa: F401  world is a fixture
+    EXPIRED,
     SELECTIONS,
     TTL_MS,
     A,
@@ -324,6 +326,81 @@ def test_a_relay_with_only_the_older_messages_of_a_sender_is_no_substitute(world
         available_now(stream)
     world.publish(A, 3, at=[world.honest])
     assert available_now(stream) == []
+
+
+def publish_as_new_sender(relay, seq):
+    with patch("bare_relay.KEY", SigningKey.from_seed(SignatureScheme.ED25519, b"n" * 32)):
+        relay.publish([A], seq, payload=f"{A}{seq}".encode())
+
+
+@pytest.mark.parametrize("selection", SELECTIONS, ids=str)
+@pytest.mark.parametrize("case", ["quiet", "busy", "earlier offset"])
+def test_a_topic_that_has_moved_with_new_senders_needs_its_new_relay(world, selection, case):
+    stream = world.begun(outageTimeoutMs=0, **selection)
+    world.wait(120_000)
+    publish_as_new_sender(world.behind, 1)
+    assert stream.run() == said(A, 1)
+    world.wait(61_000)
+    if case == "busy":
+        publish_as_new_sender(world.behind, 2)
+    elif case == "earlier offset":
+        stream.offset = {x: 0 if x.startswith("served:") else y for x, y in stream.offset.items()}
+    stream.run()
+    world.lie("unavailable")
+
+    for wait_ms in (0, EXPIRED):
+        world.wait(wait_ms)
+        with pytest.raises(SyncUnreachableError, match="serves the topic"):
+            available_now(stream)
+    world.publish(A, 3, at=[world.honest])
+    assert available_now(stream) == said(A, 3)
+
+
+@pytest.mark.parametrize("selection", SELECTIONS, ids=str)
+def test_a_relay_that_dies_with_a_new_senders_first_message_only_warns(world, selection, caplog):
+    stream = world.begun(outageTimeoutMs=0, **selection)
+    world.wait(120_000)
+    publish_as_new_sender(world.behind, 1)
+    assert stream.run() == said(A, 1)
+    world.lie("unavailable")
+
+    for wait_ms in (0, 61_000, EXPIRED, 30 * 86_400_000):
+        world.wait(wait_ms)
+        assert available_now(stream) == []
+    assert f"relay {world.liar.address} cannot be read" in caplog.text
+
+
+def test_a_relay_that_has_caught_up_serves_the_topic_again(world):
+    stream = world.begun(outageTimeoutMs=0)
+    world.wait(120_000)
+    signed_ms = world.behind.signed_ms
+    publish_as_new_sender(world.behind, 1)
+    world.wait(61_000)
+    assert stream.run() == said(A, 1)
+    assert stream.position.status.servers
+
+    world.honest.signed_ms = signed_ms
+    publish_as_new_sender(world.honest, 1)
+    stream.run()
+    assert not stream.position.status.servers
+    world.lie("unavailable")
+    assert available_now(stream) == []
+
+
+@pytest.mark.parametrize("start", [{}, {"startingTimestamp": "2020-01-01T00:00:00Z"}], ids=str)
+def test_expired_lanes_do_not_make_a_batch_read_empty(world, caplog, start):
+    world.publish(A, 1)
+    world.wait(EXPIRED)
+    world.publish(A, 2, at=[world.behind])
+    world.publish(B, 1)
+    world.lie("unavailable")
+
+    with pytest.raises(SyncUnreachableError, match="no relay that can be read serves"):
+        batch(world.options(topics=A, **start))
+    assert batch(world.options(topics=A, **LENIENT)) == []
+    caplog.clear()  # beside a topic with messages, A looks like a quiet topic of a cluster
+    assert batch(world.options(topics=f"{A},{B}")) == said(B, 1)
+    assert f"relay {world.liar.address} cannot be read" in caplog.text
 
 
 @pytest.mark.parametrize("pattern", [None, "/fleet/*"])

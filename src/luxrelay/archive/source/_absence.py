@@ -3,11 +3,13 @@
 It can while some relay that answers serves each topic that the read names or has read. Relays do
 not say which topics they get, so a relay serves a topic if it lists one of its lanes,
 unless the topic has moved: its messages there have expired and another relay has newer ones, or the
-stream has read one of those lanes well beyond all that the relay has of the topic.
+stream has read one of those lanes well beyond all that the relay has of the topic, or the relay has
+not caught up with another one within a minute.
 
 Relays also stop listing a quiet topic. A stream therefore keeps in its offsets which relays have
 had each named topic or pattern. Of the other topics, which may be thousands, it keeps only those
-that some relay lacks.
+that some relay lacks. With the relays goes the date of the topic's newest message, which stands
+still while one of them is behind it.
 """
 
 from __future__ import annotations
@@ -55,12 +57,15 @@ class Coverage:
         self._listing: dict[str, set[str]] = {}
         self._stored: set[str] = set()
         self._seen_ms: dict[tuple[str, str], int] = {}  # the maximum while a relay has messages
+        self._stated_ms: dict[tuple[str, str], int] = {}
         for relay, heads in survey.stated.items():
             for head in filter(head_seq, heads):
                 topic = (head.namespace_id if options.namespaces else head.parent_id).hex()
                 self._listing.setdefault(topic, set()).add(relay)
                 seen_ms = MAX_I64 if head.earliest_seq else head.newest_ms
                 self._seen_ms[topic, relay] = max(seen_ms, self._seen_ms.get((topic, relay), 0))
+                stated_ms = self._stated_ms.get((topic, relay), 0)
+                self._stated_ms[topic, relay] = max(head.newest_ms, stated_ms)
         self._newest_ms: dict[str, int] = {}  # of verified heads, which no relay can make up
         read_ms: dict[str, int] = {}
         for head in (head for heads in survey.heads.values() for head in heads):
@@ -89,20 +94,40 @@ class Coverage:
 
         """
         found, options = {}, self._options
+        now_ms = min([each.now_ms for each in horizons.values()] or [0])
         horizons_ms = {relay: each.horizon_ms for relay, each in horizons.items()}
         selected = options.scope or self._named | self._stored | saved.keys()
         for topic in selected if len(options.relays) > 1 else ():
-            before, absent = saved.get(topic, frozenset()), self._absent(topic)
+            before, absent = frozenset(saved.get(topic, ())), self._absent(topic)
+            listed, newest_ms = before.intersection(options.relays), self._newest_ms.get(topic, 0)
+            date_ms = max((saved[topic][relay] for relay in listed), default=0)
             former = self._former(topic, before, horizons_ms)
+            former |= self._behind(topic, date_ms, horizons_ms) - before
+            if not self._behind(topic, date_ms, horizons_ms) - former:
+                date_ms = max(date_ms, min(newest_ms, now_ms, MAX_I64))
+            behind = self._behind(topic, date_ms, horizons_ms)
+            # In a cluster, too, a relay can die with a message that it has not yet passed on.
+            if date_ms <= newest_ms and date_ms < now_ms - SKEW_MS:
+                former |= behind
             listing = self._listing.get(topic, set()) - former
             if topic in self._named:
-                known = before.intersection(options.relays) - former | listing
-                found[topic] = known or (before & _ANY if self._survey.down else _ANY)
-            elif (before or topic in self._stored) and listing != self._survey.stated.keys():
-                found[topic] = before & absent | listing
-            elif absent and before:
-                found[topic] = before | listing
-        return {topic: relays for topic, relays in found.items() if relays}
+                known = listed - former | listing or (before & _ANY if self._survey.down else _ANY)
+            elif (before or topic in self._stored) and listing - behind != {*self._survey.stated}:
+                known = before & absent | listing
+            else:
+                known = before | listing if absent and before else frozenset()
+            if known:
+                found[topic] = dict.fromkeys(known, date_ms)
+        return found
+
+    def _behind(self, topic: str, date_ms: int, horizons_ms: Mapping[str, int]) -> set[str]:
+        """Return the relays that list a topic, and have had no message of it near a date."""
+        return {
+            relay
+            for relay in self._listing.get(topic, ())
+            if (stated_ms := self._stated_ms.get((topic, relay)))
+            and max(stated_ms, horizons_ms.get(relay, 0)) < date_ms - SKEW_MS
+        }
 
     def _former(
         self, topic: str, before: AbstractSet[str], horizons_ms: Mapping[str, int]
@@ -122,7 +147,7 @@ class Coverage:
         """Return the topics and patterns that only absent relays may have, each with those."""
         lacking = {topic: absent for topic in self._moved if (absent := self._absent(topic))}
         for topic in self._named | servers.keys():
-            absent, known = self._absent(topic), servers.get(topic, frozenset())
+            absent, known = self._absent(topic), frozenset(servers.get(topic, ()))
             # A token that denies a topic which its relay never had is no fault.
             is_lacking = known <= absent if known else bool(self._survey.down)
             is_listed = any(x in known or not known for x in self._listing.get(topic, ()))

@@ -113,8 +113,9 @@ class RelayBatchReader(DataSourceReader):
         if options.fail_on_data_loss:
             if error := Coverage(options, survey, surveyor.denied).unserved({}, surveyor.faults):
                 raise error
-            # Without names of topics, an empty result says nothing of those at an absent relay.
-            is_open = options.starting == "earliest" and not options.parents
+            # Expired lanes say nothing of the messages at an absent relay; a resolved time does.
+            is_period = bool(options.parents) and options.ending_ms is not None
+            is_open = options.starting == "earliest" and not is_period
             if survey.down and is_open and not any(each.held for each in survey.reach.values()):
                 raise not_served("any of the messages", survey.down, surveyor.faults)
         require_known(options, survey.stated)

@@ -88,7 +88,7 @@ class Reporter:
         due = (
             has_batch
             or (status.away, status.refused) != (before.away, before.refused)
-            or any(status.servers.get(x) != relays for x, relays in before.servers.items())
+            or any({*status.servers.get(x, ())} != y.keys() for x, y in before.servers.items())
             or (status.behind != before.behind and now - self._reported_at >= _LAG_EVERY_S)
         )
         if due:

@@ -6,7 +6,7 @@ A source written in Python cannot report metrics, but Spark shows its offsets in
     refused:<relay>           the same, if it refuses the token, also for a single topic
     behind                    messages that relays have above the offset
     resolved                  with ``waitForResolved``: the time before which rows are delivered
-    served:<topic>:<relay>    0; the relay has had the topic (`_absence`)
+    served:<topic>:<relay>    the relay has had the topic; a date to catch up with (`_absence`)
     token:<relay> <name>      0; the relay has listed the topic to a token (`_token_topics`)
     planned                   in a query's first offset: the messages of its batch (`_replay`)
 """
@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-Servers = Mapping[str, frozenset[str]]
-"""The relays that have had each topic, by its id as hex."""
+Servers = Mapping[str, Mapping[str, int]]
+"""The relays that have had each topic, by its id as hex, each with the topic's date or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +37,12 @@ class Status:
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Status:
         """Return the status in a checked offset."""
-        away, refused, servers = dict[str, int](), set[str](), dict[str, frozenset[str]]()
+        away, refused, servers = dict[str, int](), set[str](), dict[str, dict[str, int]]()
         for key in (x for x in offset if x.startswith(("away:", "refused:", "served:"))):
             kind, _, rest = key.partition(":")
             if kind == "served":
                 topic, _, relay = rest.partition(":")
-                servers[topic] = servers.get(topic, frozenset()) | {relay}
+                servers.setdefault(topic, {})[relay] = offset[key]
                 continue
             away[rest] = offset[key]
             if kind == "refused":
@@ -59,4 +59,6 @@ class Status:
         for relay, since_ms in self.away.items():
             keys[f"{'refused' if relay in self.refused else 'away'}:{relay}"] = since_ms
         keys |= {f"token:{relay} {name}": 0 for name, relay in self.token_topics.items()}
-        return keys | {f"served:{x}:{y}": 0 for x, relays in self.servers.items() for y in relays}
+        for topic, relays in self.servers.items():
+            keys |= {f"served:{topic}:{relay}": date_ms for relay, date_ms in relays.items()}
+        return keys
