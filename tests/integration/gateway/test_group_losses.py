@@ -211,6 +211,17 @@ def test_a_loss_waits_for_a_worker_over_restarts_and_is_reported_once(works):
         assert [(x.first, x.last, x.reason) for x in relay.gaps] == [(1, 2, "expired")]
 
 
+def test_a_loss_waits_for_a_worker_over_a_reset_and_a_restart(works):
+    relay = works("alone")
+    relay.send(sender(), b"lost", b"lost")
+    relay.pass_time(TTL_MS + 1000)
+    relay.on_loop(relay.stand.relay.groups.reset, TOPIC, "billing", "earliest")
+    restart(relay)
+    relay.send(sender(), b"next")
+    assert relay.work(1) == [b"next"]
+    assert [(x.first, x.last, x.reason) for x in relay.gaps] == [(1, 2, "expired")]
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_gap_is_repeated_until_a_worker_confirms_it(works, eventually, restarts):
     relay = works("alone")

@@ -639,7 +639,9 @@ class GroupMachine:
         self._ids.forget_finished()
         self.handled.clear()
         self.doubted.clear()
+        reported = self.losses.reported  # a restart takes the unconfirmed gaps from these
         self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now), self.jobs.epoch_ms)
+        self.losses.reported = reported
 
     def saved(self, names: Iterable[NamespaceId] | None = None) -> dict[NamespaceId, SavedLane]:
         """Return the durable state of some lanes, or of all."""
