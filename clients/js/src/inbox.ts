@@ -28,7 +28,7 @@ export class Inbox {
 
   constructor(private readonly signal: AbortSignal) {}
 
-  get #isFull(): boolean {
+  get isFull(): boolean {
     return this.#items.length >= ITEMS_MAX || this.#bytes >= BYTES_MAX;
   }
 
@@ -39,7 +39,7 @@ export class Inbox {
 
   /** Resolves once there was room, although a busier task may have taken it since. */
   async room(): Promise<void> {
-    if (this.#isFull) {
+    if (this.isFull) {
       const drains = this.#drains;
       this.#waiting++;
       await this.changed.until(() => drains !== this.#drains, this.signal);
@@ -71,7 +71,7 @@ export class Inbox {
 
   shift(): void {
     this.#bytes -= sizeOf(this.#items.shift());
-    if (!this.#isFull) this.#drains++;
+    if (!this.isFull) this.#drains++;
     this.changed.notify();
   }
 }

@@ -140,7 +140,7 @@ export class Position {
   row(name: string): unknown[] {
     const { seq, timestamp, gaps, quiet, doubt, candidates, origin, topic = "" } = this.of(name);
     const dates = origin.seq ? [origin.timestamp, 0] : [0, origin.timestamp];
-    const sought = doubt ? [quiet, doubt.seq, doubt.timestamp] : quiet.length ? [quiet] : [];
+    const sought = doubt ? [quiet, doubt.seq, doubt.timestamp, doubt.unreadTo] : quiet.length ? [quiet] : [];
     const rest = [origin.seq, ...dates, topic, ...sought];
     return [name, seq, timestamp, gaps, candidates, ...(rest.some(Boolean) ? rest : [])];
   }
@@ -157,13 +157,15 @@ export class Position {
 
   restore(row: unknown): void {
     const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
-    const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], doubtSeq, doubtMs] = rest;
+    const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], ...doubt] = rest;
+    // 0.5.0 saved no `unreadTo`; a repeat is better than a loss.
+    const [doubtSeq, doubtMs = 0, unreadTo = doubtSeq ?? 0] = doubt.map((each) => integer(each));
     this.update(hex(name, 20), {
       seq: integer(seq),
       timestamp: integer(timestamp),
       gaps: rangesOf(gaps),
       quiet: rangesOf(quiet),
-      doubt: doubtSeq ? { seq: integer(doubtSeq), timestamp: integer(doubtMs) } : undefined,
+      doubt: doubtSeq ? { seq: doubtSeq, timestamp: doubtMs, unreadTo } : undefined,
       candidates: array(candidates).map((id) => hex(id, 32)),
       origin: { seq: integer(startSeq), timestamp: integer(startMs) || integer(noticedMs) },
       topic: string(topic) || undefined,

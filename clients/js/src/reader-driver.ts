@@ -63,7 +63,7 @@ export class ReaderDriver implements Witnessed {
     isNew: boolean,
   ) {
     const emit = (item: Item): void => {
-      if (item.type === "lane" && item.position.gaps.length) this.#hurry();
+      if (item.type === "lane" && (item.position.gaps.length || item.position.doubt)) this.#hurry();
       if (item.type !== "started") inbox.put(item);
       else for (const [name, lane] of relays.opened ? [] : item.lanes) position.update(name, lane);
     };

@@ -200,6 +200,8 @@ export class Stream {
     const { relays, driver } = this;
     if (event.type === "live") relays.succeeded();
     if (event.type === "live" || event.type === "progress") this.#delayMs = 0;
+    // The inbox may hold no message, while some wait unseen behind this event.
+    if (this.inbox.isFull) this.#readingMs ||= Date.now() + driver.offsetMs - this.lagMs(Infinity);
     if (event.type === "gap") {
       const { patterns, current } = relays;
       await driver.take({

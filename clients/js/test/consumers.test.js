@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { ArgumentError, memoryStore } from "../dist/index.js";
 import { Client } from "../dist/node.js";
 import { a, b, eventually, Network, numbered, openPublisher, openSubscriber, take, topicOf } from "./support.js";
+import { untilEvent } from "./support.js";
 
 async function fill(t, count) {
   const publisher = await openPublisher(t);
@@ -61,6 +62,15 @@ test("the lag counts a message until it is acknowledged, and no longer", async (
   const other = await openSubscriber(t, { ack: "explicit" });
   for (const each of [await other.receive(), await other.receive()]) await each.ack();
   await eventually(async () => (await other.status(60_000)).lagMs === 0);
+});
+
+test("the lag grows behind an inbox that is full of notices", async (t) => {
+  const network = new Network();
+  const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
+  await untilEvent(subscriber, "live");
+  const data = JSON.stringify({ type: "progress", completeMs: Date.now(), horizonMs: 0 });
+  for (let count = 0; count < 100; count++) network.sockets[0].onmessage({ data });
+  await eventually(async () => (await subscriber.status(60_000)).lagMs > 200);
 });
 
 test("an outage of all relays shows with its beginning until it ends", async (t) => {

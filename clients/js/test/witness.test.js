@@ -282,6 +282,21 @@ test("a gap that the relays which answer call deleted is reported once, and a si
   assert.deepEqual(second.eventsOf("gap"), []);
 });
 
+test("a sender's new beginning is sought at once, also on a stream that is live", async (t) => {
+  const old = numbered(2).map((_, index) => signed(t, alice, index + 1, "old", { timestamp: Date.now() - 5000 }));
+  const network = new Network();
+  await put(a, ...old);
+  network.onFrame = (frame) => (String(frame).includes('"progress"') ? [] : [frame]);
+  const subscriber = await openSubscriber(t, { relay: network.connect([a, b], { timeoutMs: 60_000 }) });
+  await take(subscriber, 2);
+  await untilEvent(subscriber, "live");
+  await put(b, ...lineOf(t, 4));
+  const gap = { type: "gap", namespaceId: old[0].header.namespaceId, first: 3, last: 4, reason: "expired" };
+  network.sockets[0].onmessage({ data: JSON.stringify(gap) });
+
+  assert.deepEqual((await take(subscriber, 4)).sort(), numbered(4));
+});
+
 test("a page's hole is filled from another relay, within its limit", async (t) => {
   const timestamp = Date.now() - 100;
   const line = numbered(5).map((text, index) => signed(t, alice, index + 1, text, { timestamp: timestamp + index }));

@@ -67,6 +67,7 @@ class Reading:
 async def reading(core, topic=TOPIC, **options):
     events = []
     reader = _reader(core, Topics(topic), latest=False, on_event=events.append, **options)
+    reader.load()
     try:
         await reader.open()
         yield Reading(reader, events)

@@ -11,6 +11,12 @@ export interface Mark {
   readonly timestamp: number;
 }
 
+/** Up to a sequence, a lane may have been signed again after a time. */
+export interface Doubt extends Mark {
+  /** A doubt grows over messages as they are read. Up to here, a newer message is none of them. */
+  readonly unreadTo: number;
+}
+
 /** What is saved of a lane. Everything up to `seq` is delivered, precedes the start, or was a gap. */
 export interface LanePosition extends Mark {
   /**
@@ -22,8 +28,8 @@ export interface LanePosition extends Mark {
   readonly gaps: readonly Range[];
   /** The parts of them whose end is no news: they were reported as final, or precede the start. */
   readonly quiet: readonly Range[];
-  /** Up to this sequence it may have been signed again after this time, which is asked for. */
-  readonly doubt?: Mark | undefined;
+  /** All relays are asked for it. */
+  readonly doubt?: Doubt | undefined;
   /** The name of its topic, if that is known. */
   readonly topic?: string | undefined;
 }

@@ -14,7 +14,7 @@ import { isUnverifiable } from "../header.js";
 import { add, covers, intersect, minus, type Range, subtract, union } from "../ranges.js";
 import type { MessageRecord } from "../records.js";
 import type { Senders } from "../senders.js";
-import type { Item, LanePosition, Mark } from "./actions.js";
+import type { Doubt, Item, LanePosition, Mark } from "./actions.js";
 import { dateOf, type RetiredLanes } from "./retired.js";
 import type { Verdict } from "./verdicts.js";
 
@@ -50,8 +50,8 @@ export type Lane = { -readonly [Field in keyof LanePosition]: LanePosition[Field
   doubtedAt?: number | undefined;
   /** The date of a doubt that has arisen since, and that gets a wait of its own. */
   nextDoubtMs?: number | undefined;
-  /** Of its doubt, what has had no message since. A saved doubt may have grown over read ones. */
-  unread?: readonly Range[];
+  /** Of its doubt, the sequences for which this run has had a newer message. */
+  found?: readonly Range[];
   /** The message at its end is older than one below it, so it may precede a new beginning. */
   isBackdated?: boolean;
 };
@@ -155,9 +155,9 @@ export class LaneTable {
   /** Has all relays asked for what is newer than the lane or a date, up to a sequence. */
   doubt(name: string, lane: Lane, seq: number, timestamp = dateOf(lane)): void {
     if (!seq || !timestamp) return;
-    const { doubt = { seq, timestamp } } = lane;
-    if (!lane.doubt) lane.unread = [[1, seq]];
-    lane.doubt = { seq: Math.max(seq, doubt.seq), timestamp: Math.min(timestamp, doubt.timestamp) };
+    const { doubt = { seq, timestamp, unreadTo: seq } } = lane;
+    if (!lane.doubt) lane.found = [];
+    lane.doubt = { ...doubt, seq: Math.max(seq, doubt.seq), timestamp: Math.min(timestamp, doubt.timestamp) };
     // Prolonging the wait instead would fetch ever more while doubts keep arising.
     if (lane.doubtedAt !== undefined) lane.nextDoubtMs = Math.min(lane.nextDoubtMs ?? timestamp, timestamp);
     this.unsettled.add(name);
@@ -208,11 +208,21 @@ export class LaneTable {
       return isWanted;
     }
     if (!(isNew || isNext || isMissing)) return false;
+    if (lane.doubt && timestamp > lane.doubt.timestamp) this.#noteFound(name, lane, lane.doubt, seq);
     this.#passOn({ ...record, late }, isWanted);
     this.#advance(lane, record);
     if (fetched) expectRepeats(lane);
     lane.isFresh &&= !isNew;
     return isWanted;
+  }
+
+  #noteFound(name: string, lane: Lane, doubt: Doubt, seq: number): void {
+    if (seq === 1) {
+      // So the whole doubt is about another lane than was read.
+      [lane.doubt, lane.found] = [{ ...doubt, unreadTo: doubt.seq }, []];
+      this.save(name);
+    }
+    lane.found = add(lane.found ?? [], seq, seq).slice(0, GAPS_MAX);
   }
 
   #passOn(record: MessageRecord, isWanted: boolean): void {
@@ -225,10 +235,6 @@ export class LaneTable {
     this.memory.ids.add(header);
     // In a topic's own namespace several keys write, and their timestamps have no order.
     if (seq > endOf(lane)) lane.isBackdated = timestamp < lane.timestamp && !lane.isShared;
-    if (lane.doubt && timestamp > lane.doubt.timestamp) {
-      // After a new first message, the whole doubt is about another lane than was read.
-      lane.unread = subtract(seq === 1 ? [[1, lane.doubt.seq]] : unreadOf(lane), seq).slice(0, GAPS_MAX);
-    }
     lane.timestamp = Math.min(Math.max(lane.timestamp, timestamp), Number.MAX_SAFE_INTEGER);
     if (seq > lane.seq) this.#moveTo(name, lane, seq);
     else if (lane.gaps.length) {
@@ -359,8 +365,9 @@ export class LaneTable {
   }
 }
 
-export function unreadOf(lane: Lane): readonly Range[] {
-  return lane.unread ?? [[1, 1]];
+/** Returns the sequences of its doubt whose newer message is new even if its id is forgotten. */
+export function unreadOf({ doubt, found = [] }: Lane): readonly Range[] {
+  return doubt ? minus([[1, doubt.unreadTo]], found) : [];
 }
 
 /** Returns the sequence behind which the next stream begins, and the timestamp to name with it, or 0. */

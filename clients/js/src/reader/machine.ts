@@ -87,6 +87,7 @@ class Found {
   source: { readonly relay: number; first: number; readonly topic: string } | undefined;
   last = 0;
   newestMs = 0;
+  isAnswered = false;
   /** Is raised before the first message or open gap, so that no position is saved without it. */
   doubt: readonly [seq: number, timestamp: number] | undefined;
 
@@ -365,6 +366,7 @@ export class Reader {
     for (let hasMore = true; ranges.length && hasMore && !found.isFull;) {
       const limit = Math.max(0, found.limit - found.count);
       const answer = yield* this.#ask({ ...fetch, type: "fetch", relay, ranges, limit });
+      found.isAnswered ||= !!answer;
       hasMore = !!answer?.hasMore;
       for (const record of [...(answer?.messages ?? []), ...(hasMore ? [] : [undefined])]) {
         const seq = record?.header.seq ?? Infinity;
@@ -449,6 +451,8 @@ export class Reader {
       const holes = minus([[found.source.first, last]], given).filter(([first]) => first <= found.last + 1);
       this.table.reopen(name, holes);
     }
+    // The client is cut off, so the wait begins again.
+    if (!found.isAnswered) lane.doubtedAt = lane.nextDoubtMs = undefined;
     if (this.table.get(name).doubtedAt !== since || !this.#hasWaited(since)) return;
     lane.doubt = lane.doubt && lane.nextDoubtMs ? { ...lane.doubt, timestamp: lane.nextDoubtMs } : undefined;
     lane.doubtedAt = lane.nextDoubtMs = undefined;

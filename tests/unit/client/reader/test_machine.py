@@ -193,8 +193,61 @@ async def test_a_saved_doubt_finds_messages_whose_time_has_no_ids(monkeypatch, t
         assert await second.gets() == [1, 2]
 
 
+@pytest.mark.parametrize("first", [1, 2])
+@virtual
+async def test_a_restart_among_a_new_beginning_loses_none_of_it(monkeypatch, tmp_path, first):
+    monkeypatch.setattr(handled, "RECENT_MIN", 4)
+    a, b = ScriptedRelay(), Spare(claims=lambda _: [])
+    old, new = Sender(key=(key := SigningKey.generate())), Sender(key=key)
+    b.log += new.signs(20, T + 50)[first - 1 :]
+    async with reading((await opened(a, b))[0], position=tmp_path / "position") as reader:
+        a.script += [*old.signs(4, T), Gap(old.lane, 5, 20, "expired")]
+        assert [(await take(reader.reader, TURN_S)).header.seq for _ in range(21)][-1] == first
+        await reader.reader.ack()
+    async with reading((await opened(a, b))[0], position=tmp_path / "position") as reader:
+        assert await reader.gets(2 * TURN_S) == list(range(first + 1, 5))
+
+
+@virtual
+async def test_a_saved_doubt_repeats_nothing_over_which_it_has_grown(monkeypatch, tmp_path):
+    monkeypatch.setattr(handled, "RECENT_MIN", 1)
+    a, b, sender = ScriptedRelay(), Spare(claims=lambda _: []), Sender()
+    b.log += [*sender.signs(2, T), *sender.signs(8, T + 50)]
+    async with reading((await opened(a, b))[0], position=tmp_path / "position") as reader:
+        a.script += [*b.log[:2], *(Gap(sender.lane, *x, "expired") for x in [(3, 8), (9, 10)])]
+        assert await reader.gets(1) == list(range(1, 11))
+    async with reading((await opened(a, b))[0], position=tmp_path / "position") as reader:
+        assert (await reader.gets(2 * TURN_S), reader.of(Beyond)) == ([], [])
+
+
+@virtual
+async def test_a_new_beginning_is_sought_after_a_long_cut_from_all_relays():
+    a, b = ScriptedRelay(), Spare(claims=lambda _: [])
+    old, new = Sender(key=(key := SigningKey.generate())), Sender(key=key)
+    b.log += new.signs(4, T + 50)
+    async with reading((await opened(a, b))[0]) as reader:
+        a.script += [*old.signs(2, T), Gap(old.lane, 3, 4, "expired")]
+        assert await reader.gets(1) == [1, 2, 3, 4]
+        a.up = b.up = False
+        assert await reader.gets(3 * TURN_S) == []
+        a.up = b.up = True
+        assert await reader.gets(TURN_S) == [1, 2]
+
+
+@virtual
+async def test_the_lag_grows_behind_a_queue_that_is_full_of_notices():
+    async with run(relay := ScriptedRelay(), config=SubscriberConfig(queue_max=2)) as reading:
+        relay.script += [*(Progress(true_ms(), 0) for _ in range(4)), message(1, true_ms())]
+        await trio.sleep(100)
+        assert reading.reader.lag_ms() >= 99_000
+        assert await reading.gets() == [1]
+        await reading.gets(Progress(true_ms(), 0))
+        assert reading.reader.lag_ms() == 0
+
+
 def test_a_lane_that_the_limit_retires_with_a_doubt_is_read_again():
-    (retired := saved.RetiredLanes()).add(saved.HandledLane(LANE, seq=4, doubt=(2, T)))
+    lane = saved.HandledLane(LANE, seq=4, doubt=saved.Doubt(2, T, 2))
+    (retired := saved.RetiredLanes()).add(lane)
     assert retired.get(LANE) is None
 
 
@@ -205,7 +258,7 @@ async def test_a_doubt_is_saved_before_the_messages_that_raise_it():
     async with reading((await opened(a, b))[0]) as reader:
         a.script += [b.log[0], Gap(sender.lane, 2, 4, "expired")]
         assert [(await take(reader.reader)).header.seq for _ in range(3)] == [1, 2, 3]
-        assert reader.reader.position.lanes[sender.lane].doubt == (1, T)
+        assert reader.reader.position.lanes[sender.lane].doubt == (1, T, 1)
 
 
 @virtual

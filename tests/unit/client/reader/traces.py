@@ -62,7 +62,8 @@ def head(end):
 
 
 def position(x):
-    sought = {"gaps": x.gaps, "quiet": x.quiet, "doubt": x.doubt and mark(*x.doubt)}
+    doubt = x.doubt and mark(x.doubt.seq, x.doubt.date_ms) | {"unreadTo": x.doubt.unread_to}
+    sought = {"gaps": x.gaps, "quiet": x.quiet, "doubt": doubt}
     return mark(x.seq, x.newest_ms) | {"origin": mark(*x.origin), **sought}
 
 

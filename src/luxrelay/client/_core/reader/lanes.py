@@ -28,10 +28,10 @@ from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
-from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within, without
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within
 from luxrelay.client._core.reader.actions import Item, Passed
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
-from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
+from luxrelay.client._core.reader.saved import Doubt, HandledLane, RetiredLanes
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.reader.verdicts import GapVerdict
 from luxrelay.client._core.senders import KnownSenders
@@ -69,8 +69,8 @@ class Lane(HandledLane):
     """When its doubt was first asked for."""
     next_doubt_ms: int = 0
     """The date of a doubt that has arisen since, and that gets a wait of its own."""
-    unread: SeqRanges = ((1, 1),)
-    """Of its doubt, what has had no message since. A saved doubt may have grown over read ones."""
+    found: SeqRanges = ()
+    """Of its doubt, the sequences for which this run has had a newer message."""
     is_backdated: bool = False
     """The message at `end_seq` is older than one below it, so it may precede a new beginning."""
 
@@ -78,6 +78,11 @@ class Lane(HandledLane):
     def end_seq(self) -> int:
         """`seq` without a gap at the end, whose messages may not even exist yet."""
         return self.gaps[-1][0] - 1 if self.gaps and self.gaps[-1][1] == self.seq else self.seq
+
+    @property
+    def unread(self) -> SeqRanges:
+        """Of its doubt, the sequences whose newer message is new even if its id is forgotten."""
+        return minus([(1, self.doubt.unread_to)], self.found) if self.doubt else ()
 
     @property
     def resume_after(self) -> tuple[int, int]:
@@ -219,9 +224,9 @@ class LaneTable:
             if lane.doubted_at is not None:
                 lane.next_doubt_ms = min(lane.next_doubt_ms or date_ms, date_ms)
             if not lane.doubt:
-                lane.unread = [(1, seq)]
-            last, oldest_ms = lane.doubt or (0, date_ms)
-            lane.doubt = max(seq, last), min(date_ms, oldest_ms)
+                lane.found = ()
+            last, oldest_ms, unread_to = lane.doubt or (0, date_ms, seq)
+            lane.doubt = Doubt(max(seq, last), min(date_ms, oldest_ms), unread_to)
             self.unsettled[lane.name] = None
             self.emit(self.position(lane.name))
 
@@ -275,10 +280,18 @@ class LaneTable:
             return is_wanted
         if not (is_new or is_next or is_missing):
             return False
+        if lane.doubt and time_ms > lane.doubt.date_ms:
+            self._note_found(lane, lane.doubt, seq)
         self._pass_on(message, is_wanted=is_wanted, is_late=is_late)
         self._advance(lane, message, fetched=fetched)
         lane.is_fresh &= not is_new
         return is_wanted
+
+    def _note_found(self, lane: Lane, doubt: Doubt, seq: int) -> None:
+        if seq == 1:  # so the whole doubt is about another lane than was read
+            lane.doubt, lane.found = doubt._replace(unread_to=doubt.seq), ()
+            self.emit(self.position(lane.name))
+        lane.found = union(lane.found, [(seq, seq)])[:GAPS_MAX]
 
     def _pass_on(self, message: Message, *, is_wanted: bool, is_late: bool) -> None:
         if is_late != message.late or message.completes:
@@ -296,10 +309,6 @@ class LaneTable:
         if is_next or seq > lane.end_seq:
             # In a topic's own namespace several keys write, and their timestamps have no order.
             lane.is_backdated = header.timestamp < lane.newest_ms and name != message.parent
-        if lane.doubt and header.timestamp > lane.doubt[1]:
-            # After a new first message, the whole doubt is about another lane than was read.
-            unread = [(1, lane.doubt[0])] if seq == 1 else lane.unread
-            lane.unread = without(unread, seq)[:GAPS_MAX]
         lane.advance(seq, header.timestamp)
         if is_next:
             self.lanes.move_to_end(name)
@@ -337,7 +346,7 @@ class LaneTable:
         seq, time_ms = message.header.seq, message.header.timestamp
         if message.contested or (time_ms > self.ids.forgotten_ms and lane.date_ms):
             return False
-        if lane.doubt and time_ms > lane.doubt[1] and inside(lane.unread, seq):
+        if lane.doubt and time_ms > lane.doubt.date_ms and inside(lane.unread, seq):
             return False
         if seq <= lane.repeats[0] and time_ms <= lane.repeats[1]:
             return True

@@ -12,7 +12,7 @@ import struct
 from base64 import b64decode, b64encode
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
@@ -21,6 +21,15 @@ from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, within, without
 RETIRED_MAX: Final = 8192
 _KEY_BYTES: Final = 8
 _ROW: Final = struct.Struct(f">{_KEY_BYTES}sQQQ")
+
+
+class Doubt(NamedTuple):
+    """Up to a sequence, a lane may have been signed again after a time."""
+
+    seq: int
+    date_ms: int
+    unread_to: int
+    """A doubt grows over messages as they are read. Up to here, a newer message is none of them."""
 
 
 @dataclass(slots=True)
@@ -43,8 +52,8 @@ class HandledLane:
     """Those that are still asked for."""
     quiet: SeqRanges = ()
     """The parts of them whose end is no news: they were reported as final, or precede the start."""
-    doubt: tuple[int, int] | None = None
-    """Up to this sequence it may have been signed again after this time, which is asked for."""
+    doubt: Doubt | None = None
+    """All relays are asked for it."""
 
     @property
     def date_ms(self) -> int:

@@ -62,6 +62,7 @@ class Fetched:
     first: int = 0
     last: int = 0
     newest_ms: int = 0
+    is_answered: bool = False
     doubt: tuple[int, int] | None = None
     """Is raised before the first message or open gap, so that no position is saved without it."""
 
@@ -149,6 +150,7 @@ class GapSearch:
         while ranges and has_more and not found.is_full:
             limit = max(0, found.limit - found.count)
             answer = yield from self._ask(fetch._replace(relay=relay, ranges=ranges, limit=limit))
+            found.is_answered |= answer is not None
             has_more = answer is not None and answer.has_more
             for message in (*(answer.messages if answer else ()), *[None] * (not has_more)):
                 seq = MAX_U64 + 1 if message is None else message.header.seq
@@ -209,7 +211,7 @@ class GapSearch:
             if (lane := table.lanes.get(name)) is not None and lane.gaps:
                 yield from self._refill_lane(name, lane, found)
             if (lane := table.lanes.get(name)) is not None and lane.doubt:
-                yield from self._seek_doubt(lane, *lane.doubt)
+                yield from self._seek_doubt(lane, lane.doubt.seq, lane.doubt.date_ms)
             if (lane := table.lanes.get(name)) is None or not (lane.gaps or lane.doubt):
                 del table.unsettled[name]
             if lane is not None and lane.skipped_by == source:
@@ -230,9 +232,11 @@ class GapSearch:
             last = seq if table.get(lane.name).end_seq > seq else given[-1][1]
             holes = minus([(found.first, last)], given)
             table.reopen(lane.name, [each for each in holes if each[0] <= found.last + 1])
-        if lane.doubt and table.get(lane.name).doubted_at == since and self._has_waited(since):
-            lane.doubt = (lane.doubt[0], lane.next_doubt_ms) if lane.next_doubt_ms else None
+        if not found.is_answered:  # the client is cut off, so the wait begins again
             lane.doubted_at, lane.next_doubt_ms = None, 0
+        if lane.doubt and table.get(lane.name).doubted_at == since and self._has_waited(since):
+            next_ms, lane.doubted_at, lane.next_doubt_ms = lane.next_doubt_ms, None, 0
+            lane.doubt = lane.doubt._replace(date_ms=next_ms) if next_ms else None
             table.emit(table.position(lane.name))
 
     def _refill_lane(self, name: NamespaceId, lane: Lane, found: Fetched) -> Steps[None]:

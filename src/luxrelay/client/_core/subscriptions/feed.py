@@ -182,6 +182,8 @@ class StreamFeed:
                 again.received(relay, received, self._opening.wanted)
                 self._note_arrival(received)
                 if into.is_full and self._opening.is_done:  # until then nobody makes room
+                    # The queue may hold no message, while some wait unseen behind this event.
+                    self._reading_ms = self._core.relay_time_ms() - self.lag_ms()
                     await into.room()
                     self._set_time()
                 if owners and isinstance(received, Message):

@@ -38,7 +38,7 @@ from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, without
 from luxrelay.client._core.owners.values import saved_of_json, saved_to_json
 from luxrelay.client._core.owners.watch import SavedPolicies
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
-from luxrelay.client._core.reader.saved import HandledLane, RetiredLanes
+from luxrelay.client._core.reader.saved import Doubt, HandledLane, RetiredLanes
 from luxrelay.client.values import Message
 
 _PROGRESS: Final = bytes(NAMESPACE_BYTES).hex()
@@ -256,5 +256,7 @@ class SubscriberPosition:
         seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
         origin = int(origin_seq), int(origin_ms)
         lane = HandledLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet))
-        lane.doubt = (int(doubt[0]), int(doubt[1])) if doubt else None
+        if doubt:  # 0.5.0 saved no `unread_to`; a repeat is better than a loss
+            last, date_ms, *more = map(int, doubt)
+            lane.doubt = Doubt(last, date_ms, more[0] if more else last)
         self.set(lane)
