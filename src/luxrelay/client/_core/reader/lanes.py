@@ -280,14 +280,15 @@ class LaneTable:
             return is_wanted
         if not (is_new or is_next or is_missing):
             return False
-        if lane.doubt and time_ms > lane.doubt.date_ms:
-            self._note_found(lane, lane.doubt, seq)
+        self._note_found(lane, seq, time_ms)
         self._pass_on(message, is_wanted=is_wanted, is_late=is_late)
         self._advance(lane, message, fetched=fetched)
         lane.is_fresh &= not is_new
         return is_wanted
 
-    def _note_found(self, lane: Lane, doubt: Doubt, seq: int) -> None:
+    def _note_found(self, lane: Lane, seq: int, time_ms: int) -> None:
+        if not (doubt := lane.doubt) or time_ms <= doubt.date_ms:
+            return
         if seq == 1:  # so the whole doubt is about another lane than was read
             lane.doubt, lane.found = doubt._replace(unread_to=doubt.seq), ()
             self.emit(self.position(lane.name))
