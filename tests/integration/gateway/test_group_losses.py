@@ -211,6 +211,21 @@ def test_a_loss_waits_for_a_worker_over_restarts_and_is_reported_once(works):
         assert [(x.first, x.last, x.reason) for x in relay.gaps] == [(1, 2, "expired")]
 
 
+def test_a_loss_is_not_repeated_by_a_restart_before_its_jobs_are_deleted(works, monkeypatch):
+    relay, one = works("alone"), sender()
+    relay.send(one, b"handled")
+    assert relay.work(1) == [b"handled"]
+    relay.send(one, b"lost", b"lost")
+    relay.checked()
+    monkeypatch.setattr(type(relay.stand.store), "expire", lambda *_, **__: 0)
+    relay.clock[0] += TTL_MS + 1000
+    for payload in (b"first", b"second"):
+        relay.send(sender(), payload)
+        assert relay.work(1) == [payload]
+        assert ([(x.first, x.last) for x in relay.gaps], relay.status().expired) == ([(2, 3)], 2)
+        restart(relay)
+
+
 def test_a_loss_waits_for_a_worker_over_a_reset_and_a_restart(works):
     relay = works("alone")
     relay.send(sender(), b"lost", b"lost")

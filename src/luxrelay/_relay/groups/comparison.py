@@ -121,7 +121,10 @@ def _rewound(
 ) -> Checkpoint | None:
     """Return the checkpoint up to which a lane is the same, if that is an earlier one."""
     name, (seq, content_id, newest_ms) = head.namespace_id, checkpoint
-    if head.floor >= seq or content_id in store.slot_holders(name, seq).values():
+    if head.floor >= seq or content_id in (holders := store.slot_holders(name, seq).values()):
+        return None
+    # A group passes expired messages without reading them, minutes before the floor does.
+    if holders and not content_id and next(_messages(store, name, seq, now_ms), None) is None:
         return None
     if store.released_runs(name, seq, seq, 1):
         return None
