@@ -67,7 +67,8 @@ class Reading:
 async def reading(core, topic=TOPIC, **options):
     events = []
     reader = _reader(core, Topics(topic), latest=False, on_event=events.append, **options)
-    reader.load()
+    if "position" in options:
+        reader.load()
     try:
         await reader.open()
         yield Reading(reader, events)
