@@ -13,7 +13,20 @@ from luxrelay import SigningKey
 from luxrelay._model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
 from luxrelay.client._core.reader import handled, saved
+from luxrelay.client._state import position_log, state_file
 from luxrelay.errors import ClientUnreachableError
+
+
+@pytest.fixture(autouse=True)
+def files_take_no_time(monkeypatch):
+    """The virtual clock would jump by minutes while a thread writes a position."""
+
+    async def in_place(work):
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        return work()
+
+    for module in (position_log, state_file):
+        monkeypatch.setattr(module, "in_thread", in_place)
 
 
 @dataclass(eq=False)
