@@ -3,7 +3,6 @@
 import json
 import shutil
 import signal
-import time
 
 import pytest
 from forked import run_command
@@ -186,8 +185,8 @@ def test_a_frozen_relay_is_away_and_an_idle_one_of_the_last_release_is_live(firm
     wait_for(lambda: links() == linked, "the links")
     frozen.send_signal(signal.SIGSTOP)
     try:
-        time.sleep(16)  # three missed pings take 45 s or more
-        assert links() == linked | {"frozen": "away"}
+        # Three missed pings would show the same, but take 45 s or more.
+        wait_for(lambda: links() == linked | {"frozen": "away"}, "the frozen relay's absence", 40)
     finally:
         frozen.send_signal(signal.SIGCONT)
     wait_for(lambda: links() == linked, "the link's return")

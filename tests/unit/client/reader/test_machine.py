@@ -13,6 +13,7 @@ from luxrelay import SigningKey
 from luxrelay._model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
 from luxrelay.client._core.reader import handled, saved
+from luxrelay.client._core.subscriptions.position import SubscriberPosition
 from luxrelay.client._state import position_log, state_file
 from luxrelay.errors import ClientUnreachableError
 
@@ -256,6 +257,12 @@ async def test_the_lag_grows_behind_a_queue_that_is_full_of_notices():
         assert await reading.gets() == [1]
         await reading.gets(Progress(true_ms(), 0))
         assert reading.reader.lag_ms() == 0
+
+
+def test_a_doubt_that_release_0_5_saved_counts_as_unread():
+    position, name = SubscriberPosition([]), LANE.hex()
+    position.restore({"positions": {name: 8}, "gaps": [], "doubts": {name: [5, T]}}, [])
+    assert position.lanes[LANE].doubt == saved.Doubt(5, T, unread_to=5)
 
 
 def test_a_lane_that_the_limit_retires_with_a_doubt_is_read_again():
