@@ -159,9 +159,9 @@ adversary-short: $(STAMPS)/packages  ## 600 hostile sequences at each interface,
 model-short: $(STAMPS)/packages  ## a dozen histories against the model, and those that once differed
 	$(PYTEST) -n $(JOBS) --dist worksteal tests/model
 
-.PHONY: trials
-trials: setup s3  ## inputs that once failed, and their variants
-	$(PYTEST) -n $(WAITING_JOBS) --dist worksteal tests -m 'trial and not long'
+.PHONY: regressions
+regressions: setup s3  ## inputs that once failed, and their variants
+	$(PYTEST) -n $(WAITING_JOBS) --dist worksteal tests -m 'regression and not long'
 
 .PHONY: first-hour
 first-hour: $(STAMPS)/packages  ## from installed wheels: a user's first hour on Python 3.11 to 3.14, then the demonstration without the archive and with it; ARGS="--python 3.12 --no-demo"

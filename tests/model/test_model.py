@@ -99,7 +99,7 @@ def test_history(seed: int) -> None:
     assert _seen(seed)["publish ok"]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("name", FOUND)
 def test_what_the_model_once_found(name: str) -> None:
     """Each is a fault that was mended."""

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.trial, pytest.mark.slow]
+pytestmark = [pytest.mark.regression, pytest.mark.slow]
 SRC = Path(__file__).resolve().parents[2] / "src"
 ROOMS_OF_TESTS = ("testing", "sim")
 REASONS = {

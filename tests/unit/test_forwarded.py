@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from luxrelay._forwarded import HOPS_MAX, Proxies
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 PROXY = "10.0.0.1"
 CLIENT = "203.0.113.9"
 PROXIES = Proxies(("10.0.0.0/8", "2001:db8:ff::/48"))

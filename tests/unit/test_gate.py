@@ -24,7 +24,7 @@ def test_names_of_ours_pass(host: str | None) -> None:
     assert GATE.refusal(host, None) is None
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     "host",
     ["evil.example", "", " ", "a b", "127.0.0.1.evil.example", "localhost.evil", "[::1].evil",
@@ -39,7 +39,7 @@ def test_names_that_are_not_ours_are_refused(host: str) -> None:
         assert host_name(host) in refusal.why
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("host", "origin"),
     [

@@ -28,7 +28,7 @@ from luxrelay.archive.tables.root import S3Path, locate, write_whole
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError
 
-pytestmark = [pytest.mark.spark, pytest.mark.trial]
+pytestmark = [pytest.mark.spark, pytest.mark.regression]
 HOLDER = """
 import pickle, sys
 from luxrelay.archive.tables.folder import writing

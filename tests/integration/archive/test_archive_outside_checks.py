@@ -23,7 +23,7 @@ PROGRAMS = Path(__file__).resolve().parents[4] / "shared" / "trials" / "archive"
 pytestmark = [
     pytest.mark.spark,
     pytest.mark.slow,
-    pytest.mark.trial,
+    pytest.mark.regression,
     pytest.mark.skipif(not PROGRAMS.is_dir(), reason="this clone has no shared folder beside it"),
 ]
 PARENT = topic_namespace("/chat/1/room")

@@ -24,7 +24,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.regression]
 PAGE = (Path(__file__).resolve().parents[3] / "docs/reference/spark-source.md").read_text()
 ROOM, OTHER = "/chat/1/room", "/chat/1/other"
 KEY = SigningKey.generate()

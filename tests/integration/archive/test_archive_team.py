@@ -35,7 +35,7 @@ from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
-pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.regression]
 NOW = 1_798_156_800_000
 """A midnight."""
 A, B = NamespaceId(b"\x0a" * 20), NamespaceId(b"\x0b" * 20)

@@ -81,7 +81,7 @@ def demo_of_the_core(*options: str) -> list[str]:
     return [sys.executable, "-c", code, ",".join(PACKAGES), "demo", *options]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("corrupt", [0, 1, 6, 60, 500])
 @pytest.mark.long
 def test_each_broken_message_is_accounted_for(tmp_path: Path, corrupt: int) -> None:
@@ -103,7 +103,7 @@ def test_each_broken_message_is_accounted_for(tmp_path: Path, corrupt: int) -> N
     assert (report["corrupt"]["unheard"] > 0) == (corrupt >= 60)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.long
 def test_six_relays_of_one_machine_have_their_meshes(tmp_path: Path) -> None:
     """Each has more peers at one address than a score allows by default (G23)."""
@@ -120,7 +120,7 @@ def test_six_relays_of_one_machine_have_their_meshes(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.long
 def test_demo_without_the_extra_ends_before_the_archive(tmp_path: Path) -> None:
     """The rest runs and holds, the exit code is 0, and every report says how to get the archive."""
@@ -145,7 +145,7 @@ def test_demo_without_the_extra_ends_before_the_archive(tmp_path: Path) -> None:
     assert not (out / "archive").exists()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("bytes_max", "word"), [(1024, "relay-1 ended"), (65_536, "File too large")]
 )
@@ -235,7 +235,7 @@ def test_demo_that_is_terminated_leaves_no_relay(
     assert not any(map(is_running, relays))
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("stopped", [False, True])
 @pytest.mark.long
 def test_demo_that_is_killed_leaves_no_relay(
@@ -254,7 +254,7 @@ def test_demo_that_is_killed_leaves_no_relay(
     eventually(lambda: not any(map(is_running, relays)), 30)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.long
 def test_a_relay_that_dies_ends_the_demo_at_once_with_its_log(
     tmp_path: Path, eventually: Callable[..., Any]
@@ -282,7 +282,7 @@ def test_a_relay_that_dies_ends_the_demo_at_once_with_its_log(
     assert not any(_relays_of(out))
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(("lines", "held"), [(0, "0 messages"), (1, "1 message")])
 def test_a_file_with_too_few_lines_says_how_many_are_needed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], lines: int, held: str
@@ -295,7 +295,7 @@ def test_a_file_with_too_few_lines_says_how_many_are_needed(
     assert f"the file has {held}, at least 3 are needed" in capsys.readouterr().err
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.long
 def test_a_relay_of_the_demo_ends_with_its_input(
     tmp_path: Path, eventually: Callable[..., Any]
@@ -367,7 +367,7 @@ def test_demo_refuses_broken_input(
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("name", ["a file", "a file/below", "\udcff"])
 def test_demo_refuses_a_folder_it_cannot_use(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str

@@ -12,7 +12,7 @@ from luxrelay.cli.demo.attack import Attack, counts_of
 from luxrelay.cli.demo.relays import RelayProcess
 from luxrelay.cli.demo.rogue import Corrupt, Rogue
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.long]
+pytestmark = [pytest.mark.slow, pytest.mark.regression, pytest.mark.long]
 TOPIC = "/demo/1/a"
 FRAME_TOO_LONG = bytes(2 * 1024 * 1024)
 """The relay ends the stream over it, and counts no message."""

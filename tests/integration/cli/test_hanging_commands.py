@@ -195,7 +195,7 @@ def ports_for(path: tuple[str, ...], folder: Path) -> dict[str, Callable[[], Lis
     return {**ports, "TLS": lambda: Encrypted(certificate, key)}
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ASKING, ids=" ".join)
 def test_a_command_ends_and_says_what_it_waited_for(path: tuple[str, ...], folder: Path) -> None:
@@ -232,7 +232,7 @@ def is_connected(pid: int, port: int) -> bool:
     return any(each.raddr and each.raddr.port == port for each in ends)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 @pytest.mark.parametrize("path", ASKING, ids=" ".join)
@@ -284,7 +284,7 @@ GATEWAY_CALLS: dict[str, Callable[[RelayClient], object]] = {
 WANTED = Subscribe(namespaces=[topic_namespace(TOPIC)])
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", GATEWAYS)
 def test_a_call_of_the_blocking_client_ends(kind: str) -> None:
@@ -300,7 +300,7 @@ def test_a_call_of_the_blocking_client_ends(kind: str) -> None:
                     assert "waited 0.5 s for" in str(caught.value), name
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("kind", GATEWAYS)
@@ -331,7 +331,7 @@ RELAY_CALLS: dict[str, Callable[[RelaySyncClient], object]] = {
 }
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", RELAYS)
 def test_a_call_of_a_sync_client_ends(kind: str) -> None:

@@ -18,7 +18,7 @@ from luxrelay.errors import LocalError
 from luxrelay.node.settings import KEYS
 from luxrelay.store import RelayStore
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 URIS = (
     "s3a://bucket/x",
     "S3://bucket",

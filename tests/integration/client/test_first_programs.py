@@ -36,7 +36,7 @@ from luxrelay.client import Connection, Event, Gap, LaneSigner
 
 from .conftest import PATIENCE_S, ROOM, held, now_ms, numbered, started
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 
 
 def offered(count: int, per_s: int) -> Iterator[bytes]:

@@ -16,7 +16,7 @@ from luxrelay.sync import PublishItem, RelaySyncClient
 PARENT = topic_namespace("/chat/1/room")
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.long
 def test_a_gap_is_not_told_as_missing_while_a_catch_up_is_due(
     new_node: Callable[[str], Any],

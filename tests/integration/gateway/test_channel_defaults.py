@@ -16,7 +16,7 @@ from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli.main import main
 from luxrelay.client import AsyncRelayClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 TOPIC = "/chat/1/room"
 
 

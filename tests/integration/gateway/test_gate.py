@@ -14,7 +14,7 @@ from luxrelay.node.observe import Observer, ObserverConfig, Views
 
 from .conftest import RunningGateway
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 Maker = Callable[..., RunningGateway]
 SOURCES = Path(__file__).resolve().parents[3] / "src" / "luxrelay"
 UPGRADE = (

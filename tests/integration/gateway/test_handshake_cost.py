@@ -15,7 +15,7 @@ from luxrelay._limits.cost import Price
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 COUNT = 12
 
 

@@ -13,7 +13,7 @@ import pytest
 from .conftest import PARENT, RunningGateway
 from .test_skin_trials import HOST, UPGRADE, all_of, connect, frame, websocket
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 Maker = Callable[..., RunningGateway]
 NS = PARENT.hex()
 KIB = 1024

@@ -302,7 +302,7 @@ def test_a_send_that_is_repeated_after_a_lost_answer_is_stored_once(stand, monke
     assert lane_payloads(stand, key) == [(1, b"one"), (2, b"two")]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("segment_bytes", [16 * 1024, 102_400])
 def test_a_channel_over_one_gateway_tells_its_sender(
     stand: RunningGateway, segment_bytes: int

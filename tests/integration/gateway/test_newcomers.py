@@ -13,7 +13,7 @@ from luxrelay.client import LaneSigner
 
 from .conftest import PARENT, RunningGateway, now_ms
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 Maker = Callable[..., RunningGateway]
 ASK = b"GET /v1/limits HTTP/1.1\r\nHost: 127.0.0.1\r\n"
 SOCKET = (

@@ -62,7 +62,7 @@ def hello() -> bytes:
 
 
 @pytest.mark.slow
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="only Linux tells what is unread")
 @pytest.mark.parametrize("door", ["head", "WebSocket", "TLS"])
 def test_each_read_of_a_tiny_piece_is_charged(

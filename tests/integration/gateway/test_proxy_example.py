@@ -16,7 +16,7 @@ from luxrelay.errors import ClientRefusedError
 
 from .conftest import RunningGateway
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 PAGE: Final = (Path(__file__).resolve().parents[3] / "docs/how-to/tls-and-proxies.md").read_text()
 NAME: Final = "relay.example.org"
 Maker = Callable[..., RunningGateway]

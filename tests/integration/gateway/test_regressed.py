@@ -34,7 +34,7 @@ def pair() -> tuple[Outgoing, Outgoing]:
     return first, LaneSigner(key, PARENT, next_seq=2).sign(b"second", now - BACK_MS)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_http_refuses_it_and_says_how_far(
     stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
 ) -> None:
@@ -49,7 +49,7 @@ def test_http_refuses_it_and_says_how_far(
     assert "20.000 s before that of sequence 1" in refused.reason
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_grpc_refuses_it_and_says_how_far(
     stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
 ) -> None:
@@ -70,7 +70,7 @@ def test_grpc_refuses_it_and_says_how_far(
     assert "20.000 s before that of sequence 1" in refused.reason
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_history_that_goes_back_is_told_at_every_door(
     stand: RunningGateway, pair: tuple[Outgoing, Outgoing]
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from .conftest import PARENT, RunningGateway
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 Maker = Callable[..., RunningGateway]
 HOST = b"Host: 127.0.0.1\r\n"
 UPGRADE = (

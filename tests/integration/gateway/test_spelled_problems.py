@@ -13,7 +13,7 @@ import pytest
 from .conftest import RunningGateway
 from .test_gateway_stream import speak
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 Maker = Callable[..., RunningGateway]
 HOST = b"Host: 127.0.0.1\r\n"
 

@@ -114,7 +114,7 @@ SEQUENCES = {
 }
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_what_a_websocket_sends_ends_its_own_session(door: Door) -> None:
     """Each sequence has a close, a problem or the end, and the gateway goes on."""
     for name, sequence in SEQUENCES.items():
@@ -127,7 +127,7 @@ def test_what_a_websocket_sends_ends_its_own_session(door: Door) -> None:
         door.serves()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_page_of_another_name_opens_no_websocket(door: Door) -> None:
     """DNS rebinding: Host and Origin agree, and neither is a name of this node."""
     hosts = [b"evil.example", b"EVIL.example:80", b"127.0.0.1.evil.example", b"localhost.evil."]
@@ -137,7 +137,7 @@ def test_a_page_of_another_name_opens_no_websocket(door: Door) -> None:
             assert door.answer.startswith(b"HTTP/1.1 403 "), door.answer[:100]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_page_of_another_name_reads_nothing(door: Door) -> None:
     """The same on every listener that speaks HTTP, whether the path needs a scope or not."""
     for address, paths in (
@@ -155,7 +155,7 @@ def test_a_page_of_another_name_reads_nothing(door: Door) -> None:
         assert known.split(b" ", 2)[1] == b"200", (name, known)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_slow_clients_leave_places_for_health(door: Door) -> None:
     """Forty clients that send a byte of a header now and then take no place from /healthz."""
     begin = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nX: "
@@ -176,7 +176,7 @@ def test_slow_clients_leave_places_for_health(door: Door) -> None:
             client.close()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_request_of_the_pages_has_an_end(door: Door) -> None:
     """A client that drips is cut off although each of its bytes came in time."""
     with door.open(door.runtime.http) as client:
@@ -198,7 +198,7 @@ def descriptors(pid: int) -> int:
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("listener", ["gateway", "admin", "http"])
 def test_want_of_descriptors_ends_no_listener(
     door: Door, eventually: Callable[..., Any], listener: str

@@ -50,7 +50,7 @@ def bring(stand: RunningGateway, message: Outgoing, blob: bytes) -> None:
     stand.ingest.history(PARENT, [WireMessage(message.header, blob)])
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @DOORS
 def test_a_blob_that_comes_later_is_told(stand: RunningGateway, door: Door) -> None:
     """Without asking again, and to who asked for it only (LP-6420 §8.1; 20-38)."""

@@ -17,7 +17,7 @@ import pytest
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 ATTACKER = "127.0.0.7"
 PROBER = "127.77.0.9"
 BURST_S = 0.05

@@ -114,7 +114,7 @@ def reconcile(address: str, payload: bytes, until: float) -> tuple[int, str]:
     return answered, ""
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("kind", TINY)
 def test_messages_of_tiny_ranges_cost_their_sender_its_budget(
     metered: NodeProcess, kind: str
@@ -138,7 +138,7 @@ def test_messages_of_tiny_ranges_cost_their_sender_its_budget(
     assert cpu_s(metered) - before < BURST_S + RATE * took + 1.5
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_calls_of_every_kind_are_paid_from_one_budget(metered: NodeProcess) -> None:
     """What pages cost over HTTP is missing at the sync port: one address, one meter."""
     # A call is then earned in more than a second, which no busy machine takes for one.
@@ -171,7 +171,7 @@ def test_calls_of_every_kind_are_paid_from_one_budget(metered: NodeProcess) -> N
     assert waited or codes == {grpc.StatusCode.RESOURCE_EXHAUSTED}
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_dense_json_costs_its_sender_its_budget(
     metered: NodeProcess, eventually: Callable[..., Any]
 ) -> None:
@@ -200,7 +200,7 @@ def test_dense_json_costs_its_sender_its_budget(
     eventually(lambda: charged_s(place.http) - before > parsing_s / 4)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_page_costs_what_its_work_does(metered: NodeProcess) -> None:
     """Messages that are read and put together are charged beside the call, to the same address."""
     place = metered.start()
@@ -214,7 +214,7 @@ def test_a_page_costs_what_its_work_does(metered: NodeProcess) -> None:
     assert charged_s(place.http) > 10 * 0.0012 + 10 * 0.00001
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_flood_of_pongs_is_read_at_the_pace_of_its_budget(metered: NodeProcess) -> None:
     """Empty frames are charged before they are parsed; the sender's own socket fills up."""
     place = metered.start()
@@ -241,7 +241,7 @@ def test_a_flood_of_pongs_is_read_at_the_pace_of_its_budget(metered: NodeProcess
     assert cpu_s(metered) - before < BURST_S + RATE * took + 1.0
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_reflection_finds_a_method(metered: NodeProcess) -> None:
     """A tool that describes a call gets the file of its service."""
     place = metered.start()
@@ -262,7 +262,7 @@ def test_reflection_finds_a_method(metered: NodeProcess) -> None:
             assert bool(answer.file_descriptor_response.file_descriptor_proto) is there, name
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_looking_around_is_charged_question_by_question(metered: NodeProcess) -> None:
     """One stream of reflection asks no faster than its address may cost."""
     place = metered.start()
@@ -286,7 +286,7 @@ def test_looking_around_is_charged_question_by_question(metered: NodeProcess) ->
     assert answered < 1_000
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_the_log_is_json_line_by_line_whatever_comes_to_the_grpc_port(
     metered: NodeProcess,
 ) -> None:
@@ -339,7 +339,7 @@ def signed(node: NodeProcess, key: SigningKey, seqs: range, *, good: bool = True
     return node_pb.PublishRequest(items=items)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("door", ["WebSocket", "gRPC"])
 def test_reads_behind_a_gap_are_paid_by_who_waits_for_it(
     taking: NodeProcess, eventually: Callable[..., Any], door: str
@@ -375,7 +375,7 @@ def test_reads_behind_a_gap_are_paid_by_who_waits_for_it(
         eventually(lambda: charged_s(place.http) - settled[0] > 2 * calls_s)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_bad_signatures_cost_their_sender_and_good_ones_nothing(taking: NodeProcess) -> None:
     """Who publishes what does not hold waits, or is refused with the reason and when again."""
     place = taking.start()
@@ -409,7 +409,7 @@ def test_bad_signatures_cost_their_sender_and_good_ones_nothing(taking: NodeProc
         assert metric(place.http, "luxrelay_cost_waited_total") or "ask again in" in text
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_connections_to_the_gateway_are_paid_and_held_while_their_address_owes(
     metered: NodeProcess,
 ) -> None:
@@ -441,7 +441,7 @@ def test_connections_to_the_gateway_are_paid_and_held_while_their_address_owes(
     assert not text or text.startswith(b"HTTP/1.1 429")
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_requests_without_a_message_cost_their_sender(metered: NodeProcess) -> None:
     """An open Publish stream is no way around the meter; the refusal says when again."""
     metered.sections["sync"]["allow_publish"] = True
@@ -466,7 +466,7 @@ def test_requests_without_a_message_cost_their_sender(metered: NodeProcess) -> N
     assert metric(place.http, "luxrelay_cost_waited_total") or "ask again in" in text
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_pages_over_http_are_charged_for_what_they_read(taking: NodeProcess) -> None:
     """A page of a thousand messages costs its caller more than its request."""
     place = taking.start()

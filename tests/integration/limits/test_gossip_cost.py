@@ -103,7 +103,7 @@ def metered(new_node: Callable[[str], NodeProcess]) -> NodeProcess:
     return node
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.long
 def test_a_flood_of_gossip_costs_what_its_address_may_cost(metered: NodeProcess) -> None:
     """It is not read from, whoever it says to be; before, it cost what the sender could send."""
@@ -119,7 +119,7 @@ def test_a_flood_of_gossip_costs_what_its_address_may_cost(metered: NodeProcess)
     assert "not read from for a while: gossip of 127.0.0.1" in (metered.folder / "log").read_text()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_an_honest_peer_brings_more_than_it_costs(
     metered: NodeProcess,
     new_node: Callable[[str], NodeProcess],

@@ -70,7 +70,7 @@ def listener() -> Iterator[Callable[[str], Listener]]:
         each.close()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 @pytest.mark.parametrize("kind", PEERS)
 def test_a_relay_that_does_not_answer_holds_neither_rounds_nor_the_end(
@@ -96,7 +96,7 @@ def test_a_relay_that_does_not_answer_holds_neither_rounds_nor_the_end(
     assert end(node) == 0
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_an_answer_of_nothing_to_a_comparison_is_blamed_and_asked_again(
     new_node: Callable[[str], Any],
@@ -133,7 +133,7 @@ def test_an_answer_of_nothing_to_a_comparison_is_blamed_and_asked_again(
     assert end(node) == 0
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_a_full_queue_does_not_hold_the_end(new_node: Callable[[str], Any]) -> None:
     """A gossip peer that takes nothing, with messages waiting for it, is no reason to stay."""
@@ -149,7 +149,7 @@ def test_a_full_queue_does_not_hold_the_end(new_node: Callable[[str], Any]) -> N
     trio.run(attack)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_clients_that_take_nothing_do_not_hold_the_end(new_node: Callable[[str], Any]) -> None:
     """Connections to every port that say nothing, or half a request, are no reason to stay."""
@@ -189,7 +189,7 @@ def publish(sync: str, count: int, size: int = 20) -> None:
         assert all(receipt.stored for receipt in client.publish(items))
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_a_reload_that_hangs_or_breaks_holds_neither_the_node_nor_the_end(
     new_node: Callable[[str], Any], eventually: Callable[..., Any]
@@ -209,7 +209,7 @@ def test_a_reload_that_hangs_or_breaks_holds_neither_the_node_nor_the_end(
     assert time.monotonic() - began < 10
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 @pytest.mark.parametrize("side", ["asked", "asking"])
 def test_a_comparison_that_stays_half_open_does_not_hold_the_end(
@@ -244,7 +244,7 @@ def test_a_comparison_that_stays_half_open_does_not_hold_the_end(
     trio.run(attack)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_a_subscriber_that_does_not_read_does_not_hold_the_end(
     new_node: Callable[[str], Any],
@@ -264,7 +264,7 @@ def test_a_subscriber_that_does_not_read_does_not_hold_the_end(
         events.close()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_an_archive_that_hangs_does_not_hold_the_end(
     new_node: Callable[[str], Any],
@@ -306,7 +306,7 @@ socket.getaddrinfo = hangs
 """Runs in the node before anything else: a resolver that says nothing of some names."""
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.unforked
 def test_a_name_that_is_never_answered_does_not_hold_the_end(
     new_node: Callable[[str], Any], tmp_path: Path, eventually: Callable[..., Any]

@@ -28,7 +28,7 @@ from luxrelay.client import (
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import FollowedBeyond, SubscribeWanted
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 TOPIC = "/chat/1/room"
 NAMESPACE = topic_namespace(TOPIC)
 RATE, BURST = 2, 6

@@ -22,7 +22,7 @@ from luxrelay.net.addresses import parse_peer_address
 from luxrelay.net.config import MESHSUB
 from luxrelay.net.hello import HELLO
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 ABSENT = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 
 

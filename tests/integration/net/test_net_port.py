@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from luxrelay.net import RelayHost, RelayStream
 
-pytestmark = [pytest.mark.trial, pytest.mark.slow]
+pytestmark = [pytest.mark.regression, pytest.mark.slow]
 MULTISTREAM, NOISE, NA = b"\x13/multistream/1.0.0\n", b"\x07/noise\n", b"\x03na\n"
 SYN, ACK, FIN, RST = 1, 2, 4, 8
 DATA, UPDATE, PING, GO_AWAY = 0, 1, 2, 3

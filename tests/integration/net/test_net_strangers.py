@@ -12,7 +12,7 @@ import trio
 
 from luxrelay.errors import NetError
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 ATTACKERS = [f"127.9.{net}.{host}" for net in range(1, 4) for host in range(1, 5)]
 """Addresses of three /24 of one /16."""
 BOUNDS = {"loopback_exempt": False, "first_byte_timeout_s": 1.0, "handshake_timeout_s": 4.0}

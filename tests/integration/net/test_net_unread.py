@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 DATA, UPDATE, PING = range(3)
 SYN = 1
 WINDOW = 256 * 1024

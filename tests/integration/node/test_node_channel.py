@@ -354,7 +354,7 @@ def test_a_node_and_a_client_with_one_sender_id_are_both_told(
         anyio.run(act, program)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_sender_with_a_wrong_clock_is_stored_and_a_refused_one_is_told_why(
     relay: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from forked import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 TOPIC = "/chat/1/room"
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from luxrelay.node.folder import read_runtime
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 
 
 def heeds(process: subprocess.Popen[bytes], number: int) -> bool:

@@ -75,7 +75,7 @@ def let_in(folder: Path) -> None:
             each.chmod(each.stat().st_mode | stat.S_IXGRP | stat.S_IXOTH)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_a_nodes_files_are_its_users_only_and_old_folders_are_mended(
     new_node: Callable[[str], Any], reachable: Path
@@ -109,7 +109,7 @@ def test_a_nodes_files_are_its_users_only_and_old_folders_are_mended(
             assert done.returncode == 13, name
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_a_lock_in_other_hands_ends_no_command_and_no_start(
     new_node: Callable[[str], Any], reachable: Path
@@ -145,7 +145,7 @@ def test_a_lock_in_other_hands_ends_no_command_and_no_start(
     assert done.returncode == 0
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_a_folder_of_another_user_is_refused(new_node: Callable[[str], Any]) -> None:
     """With the reason; only root can make one, so for others it is the system's own folder."""
@@ -173,7 +173,7 @@ def answer(address: str, path: str, token: str) -> int:
         return error.code
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "content",
@@ -200,7 +200,7 @@ def test_a_broken_token_file_ends_the_start_with_the_reason(
     assert "Traceback" not in said
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("used", [True, False], ids=["after a use", "before any use"])
 def test_a_token_file_that_breaks_beside_a_node_changes_nothing_and_is_told(
@@ -236,7 +236,7 @@ def test_a_token_file_that_breaks_beside_a_node_changes_nothing_and_is_told(
     assert answer(runtime.gateway, "/v1/status", kept.strip()) == 200
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_a_token_is_written_privately_and_read_only_so(
     new_node: Callable[[str], Any], tmp_path: Path
@@ -267,7 +267,7 @@ ODD = {
 }
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("content", ODD.values(), ids=ODD)
 def test_an_odd_configuration_is_an_error_in_one_line(tmp_path: Path, content: bytes) -> None:
     """It names the file."""
@@ -280,7 +280,7 @@ def test_an_odd_configuration_is_an_error_in_one_line(tmp_path: Path, content: b
         assert "Traceback" not in done.stderr
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["identity.pem", "bans.json", "tokens.json", "runtime.json"])
 @pytest.mark.parametrize("kind", ["pipe", "folder", "device"])
@@ -356,7 +356,7 @@ def shaken(address: str, suites: str, newest: ssl.TLSVersion) -> str:
         return ""
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_no_port_shakes_hands_on_a_suite_with_cbc(
     new_node: Callable[[str], Any], tmp_path: Path
@@ -376,7 +376,7 @@ def test_no_port_shakes_hands_on_a_suite_with_cbc(
         assert shaken(address, "DEFAULT", ssl.TLSVersion.TLSv1_3).startswith("TLS_")
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "body",

@@ -57,7 +57,7 @@ def ask(port: int, source: str = "127.0.0.1") -> None:
         )
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_connections_that_say_nothing_never_reach_grpc(
     port_of: Callable[..., tuple[RelaySyncServer, int]], eventually: Callable[..., Any]
 ) -> None:
@@ -72,7 +72,7 @@ def test_connections_that_say_nothing_never_reach_grpc(
     eventually(lambda: server.stats().connections <= 1)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_one_address_that_keeps_connecting_does_not_shut_the_port(
     port_of: Callable[..., tuple[RelaySyncServer, int]],
 ) -> None:
@@ -85,7 +85,7 @@ def test_one_address_that_keeps_connecting_does_not_shut_the_port(
         assert server.stats().connections_crowded >= 42
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_an_address_above_its_rate_is_let_in_at_its_pace(
     port_of: Callable[..., tuple[RelaySyncServer, int]],
 ) -> None:
@@ -97,7 +97,7 @@ def test_an_address_above_its_rate_is_let_in_at_its_pace(
     assert time.monotonic() - began >= 1.9
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_an_address_far_above_its_rate_is_refused(
     port_of: Callable[..., tuple[RelaySyncServer, int]], eventually: Callable[..., Any]
 ) -> None:
@@ -110,7 +110,7 @@ def test_an_address_far_above_its_rate_is_refused(
         eventually(lambda: server.stats().connections_refused >= 10)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     "frame",
     [
@@ -138,7 +138,7 @@ def test_frames_that_nobody_asked_for_are_read_at_the_pace_of_their_sender_s_bud
     assert meter.stats().strangers_us > 20_000
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_stream_of_tiny_pieces_is_charged_read_by_read(
     port_of: Callable[..., tuple[RelaySyncServer, int]], eventually: Callable[..., Any]
 ) -> None:
@@ -158,7 +158,7 @@ def test_a_stream_of_tiny_pieces_is_charged_read_by_read(
     eventually(lambda: meter.stats().strangers_us - before >= (frames - 2) * Price.PIECE, 30)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_calls_that_are_cancelled_or_refused_are_charged(
     port_of: Callable[..., tuple[RelaySyncServer, int]], eventually: Callable[..., Any]
 ) -> None:

@@ -188,7 +188,7 @@ def ask(node: OfflineNode, client: StreamClient, number: int) -> None:
         node.reconcile(client, PARENT)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_changed_answers_are_errors_of_ours_and_never_hang(tmp_path: Path) -> None:
     """Whatever a relay or a gossip peer answers, catching up and comparing end in order."""
@@ -247,7 +247,7 @@ class Dripping:
         yield END
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("call", ["list_held", "list_heads"])
 def test_a_listing_that_drips_is_ended_by_its_pace(call: str) -> None:
     """One row an answer, each in time, a cursor that moves on: too slow all the same."""

@@ -977,7 +977,7 @@ def test_publishers_of_one_peer_are_bounded(harbour: Any) -> None:
     assert "2 Publish streams at most" in full.value.details()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_client_asks_a_busy_relay_again_when_that_has_said_when(harbour: Any) -> None:
     """Whoever waits for the time that a refusal names is answered; who does not is told it."""
     post = Post()
@@ -1005,7 +1005,7 @@ def test_a_client_asks_a_busy_relay_again_when_that_has_said_when(harbour: Any) 
     assert [item.header for batch in post.batches for item in batch] == [b"h", b"1", b"2"]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_silent_publish_streams_do_not_shut_the_port(harbour: Any) -> None:
     """Those that send nothing give way, the oldest first; the one that speaks is answered on."""
     config = SyncServerConfig(publishers_max=4, publisher_silent_s=0.05)

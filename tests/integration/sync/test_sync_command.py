@@ -162,7 +162,7 @@ def other_port(act: Callable[[socket.socket], None]) -> Iterator[str]:
             taking.close()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 @pytest.mark.parametrize("dry", [False, True], ids=["catch-up", "dry-run"])
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ CALLS: dict[str, Callable[[grpc.Channel, bytes], Any]] = {
 }
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.slow
 def test_a_call_that_fails_ends_alone_with_a_number(
     new_node: Callable[[str], Any], tmp_path: Path

@@ -58,7 +58,7 @@ from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreCo
 from luxrelay.sync import PublishItem, RelaySyncClient, SyncServerConfig, WireMessage
 from luxrelay.sync.following import Followed, FollowedGap, FollowedLive, SubscribeWanted
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 PARENT = topic_namespace("/chat/1/room")
 MINUTE_MS = 60_000
 Gaps = list[tuple[int, int]]

@@ -20,7 +20,7 @@ from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = [pytest.mark.slow, pytest.mark.regression]
 ROOM = "/chat/1/room"
 PARENT = topic_namespace(ROOM)
 POLICY = default_policy(PARENT).policy_hash

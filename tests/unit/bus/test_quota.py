@@ -108,7 +108,7 @@ def test_clock_that_jumps_ahead_and_back_revives_nothing() -> None:
 YEAR_MS = 365 * 86_400_000
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("jump_ms", [YEAR_MS, -YEAR_MS], ids=["ahead", "back"])
 def test_a_clock_that_jumps_and_comes_back_changes_no_account(jump_ms: int) -> None:
     """What was used stays used, what is left is left, and what is in flight stays in flight."""

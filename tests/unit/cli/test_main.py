@@ -247,7 +247,7 @@ def test_an_interrupt_while_modules_load_is_one_line(
 
 
 @pytest.mark.slow
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("closed", [">&-", "<&- >&-", "<&- >&- 2>&-"])
 def test_closed_streams_are_empty_ones(closed: str) -> None:
     """A program that a supervisor starts without them ends as with them."""

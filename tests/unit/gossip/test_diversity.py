@@ -128,7 +128,7 @@ def test_loopback_counts_unless_it_is_exempt() -> None:
     assert fill(made(exempt_loopback=True), hosts) == 40
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     "net", ["10.7.{}.1", "172.16.{}.1", "192.168.{}.1", "100.64.{}.1", "fd00:0:{}::1"]
 )

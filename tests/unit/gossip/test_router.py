@@ -307,7 +307,7 @@ def test_the_heartbeat_lets_memories_expire(kit: Kit) -> None:
     assert (desk.router.stats().seen, desk.router.stats().failures) == (0, 0)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("part", [0.1, 0.42, 0.99])
 def test_the_same_bytes_again_and_again_are_delivered_once(kit: Kit, part: float) -> None:
     """Copies that come for ten times a message's time are judged and delivered once."""

@@ -24,7 +24,7 @@ from luxrelay._http.pages import (
 from luxrelay._http.shared_page import SharedPage
 from luxrelay.gate import BrowserGate
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 ASK = b"GET /x HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 Maker = Callable[..., PageServer]
 

@@ -98,7 +98,7 @@ def test_bans_survive_a_restart(tmp_path: Path) -> None:
 YEAR_MS = 365 * 86_400_000
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("written_at", [-YEAR_MS, 0, YEAR_MS], ids=["behind", "right", "ahead"])
 @pytest.mark.parametrize("read_at", [-YEAR_MS, 0, YEAR_MS], ids=["behind", "right", "ahead"])
 def test_a_ban_lasts_as_long_whatever_the_clock_says(
@@ -117,7 +117,7 @@ def test_a_ban_lasts_as_long_whatever_the_clock_says(
     assert again.banned(peer(1), 60_100) is None
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("until_ms", "left_ms"),
     [(1_000_060_000, 60_000), (1_000_000_000 + YEAR_MS, OLD_BAN_MAX_MS), (999_000_000, 0)],
@@ -138,7 +138,7 @@ def test_a_file_of_wall_times_is_believed_up_to_a_bound(
     assert [ban.until_ms - 7 for ban in bans.all(7).values()] == ([left_ms] if left_ms else [])
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_crash_prolongs_a_ban_by_seconds_only(tmp_path: Path) -> None:
     """What is left is written again while bans run down, though the list does not change."""
     steady = Clock()
@@ -152,7 +152,7 @@ def test_a_crash_prolongs_a_ban_by_seconds_only(tmp_path: Path) -> None:
     assert bans.unsaved
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_what_is_left_of_a_ban_is_written_at_the_stop(tmp_path: Path) -> None:
     """The file says at the stop how long each ban lasts yet."""
     steady = Clock()

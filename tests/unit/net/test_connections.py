@@ -49,7 +49,7 @@ def test_loopback_counts_unless_exempt() -> None:
     assert not lenient.refusal("127.0.0.1")
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("net", ["10.1.2.{}", "172.20.2.{}", "192.168.2.{}", "100.64.2.{}"])
 def test_private_networks_have_numbers_of_their_own(net: str) -> None:
     """Ten relays in one private /24 have two connections with each other."""

@@ -26,7 +26,7 @@ class Street:
         return stranger
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("net", "share"),
     [("198.51.{}.1", 4), ("2001:db8:{}::1", 4), ("10.51.{}.1", 8), ("127.0.{}.1", 8)],
@@ -45,7 +45,7 @@ def test_one_network_has_its_share_and_its_oldest_goes(net: str, share: int) -> 
     assert len(street.handshakes) == share
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_newcomer_of_another_network_always_finds_a_place() -> None:
     """With all places taken by five networks, the largest makes room."""
     street = Street()
@@ -59,7 +59,7 @@ def test_a_newcomer_of_another_network_always_finds_a_place() -> None:
     assert len(street.handshakes) == 16
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_who_has_one_connection_and_speaks_is_the_last_to_go() -> None:
     """Beside attackers in its own network an honest dialler keeps its place."""
     street = Street()
@@ -107,7 +107,7 @@ def test_want_of_descriptors_frees_a_place() -> None:
     assert street.gone == ["one"]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_handshakes_of_one_address_are_calculated_at_a_pace() -> None:
     """A second's worth at once, the rest at the rate; another address does not wait."""
     handshakes = Street().handshakes

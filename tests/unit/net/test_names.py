@@ -13,7 +13,7 @@ from luxrelay.net.addresses import parse_listen_address, parse_peer_address
 from luxrelay.net.names import PEER_ADDRESS, host_objection, host_port_objection, peer_id_objection
 from luxrelay.node.config import problems_of
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.regression
 PEER = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 HASHED = "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"
 HOSTS = (

@@ -57,7 +57,7 @@ async def test_line_round_trip(text: str) -> None:
     assert await LineCommunicator(near).read() == text
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 async def test_a_negotiation_without_end_is_ended() -> None:
     """After so many proposals, each of which was answered, no further line is read."""
     near, far = pipes()

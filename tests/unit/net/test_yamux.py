@@ -447,7 +447,7 @@ async def granted(b: Bench, stream: int, count: int) -> int:
     return credit
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("step", [32, 1000, 65_536])
 async def test_reading_in_any_steps_never_grants_more_than_the_window(step: int) -> None:
     """Whatever the reader's steps, unread bytes and credit stay within `receive_window_max`."""
@@ -467,7 +467,7 @@ async def test_reading_in_any_steps_never_grants_more_than_the_window(step: int)
         assert stream.recv_window + stream.held <= CONFIG.receive_window_max
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 async def test_a_stream_without_protocol_holds_little() -> None:
     """Until its protocol is known a stream holds `negotiation_unread_max`, and then everything."""
     async with bench() as b, trio.open_nursery() as nursery:
@@ -485,7 +485,7 @@ async def test_a_stream_without_protocol_holds_little() -> None:
         assert stream.held == 199_000
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 async def test_a_connection_with_too_much_unread_loses_its_fullest_stream() -> None:
     """Above `connection_unread_max` the fullest stream is reset, the others go on."""
     config = replace(CONFIG, connection_unread_max=600_000)
@@ -502,7 +502,7 @@ async def test_a_connection_with_too_much_unread_loses_its_fullest_stream() -> N
         assert len(await streams[2].read(200_000)) == 200_000
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 async def test_who_fills_the_node_pays_and_not_who_came_last() -> None:
     """Above the node's budget the connection that holds most loses a stream."""
     budget = UnreadBudget(400_000)
@@ -543,7 +543,7 @@ async def test_the_beginning_of_a_frame_counts_as_unread() -> None:
         assert budget.held == 0
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("kind", "flags", "number"),
     [
@@ -574,7 +574,7 @@ async def test_frames_that_carry_nothing_are_read_at_a_pace(
         assert trio.current_time() - began >= 9.0
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 async def test_data_for_streams_that_never_were_ends_the_connection() -> None:
     """Bytes for unknown streams are passed over up to one window, then hung up on."""
     async with bench() as b:
@@ -668,7 +668,7 @@ async def test_writing_waits_for_credit_and_not_for_ever() -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("error", [ValueError("decrypt"), KeyError("x"), ZeroDivisionError()])
 async def test_whatever_a_connection_raises_ends_that_connection(error: Exception) -> None:
     """An exception nobody expected is noted, and nothing is raised where connections are run."""

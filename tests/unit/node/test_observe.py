@@ -77,7 +77,7 @@ def test_clients_are_bounded(observer: Observer) -> None:
             client.close()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("header", ["Host: evil.example", "Origin: https://evil.example"])
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "OPTIONS", "BREW"])
 def test_pages_of_other_sites_are_refused(observer: Observer, method: str, header: str) -> None:

@@ -80,7 +80,7 @@ def test_a_whole_write_reaches_the_disk_with_its_name(
     assert [each.name for each in tmp_path.iterdir()] == ["a"]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("failing", ["create", "write", "sync", "rename"])
 def test_a_write_that_fails_leaves_the_old_file_and_no_draft(tmp_path: Path, failing: str) -> None:
     """A full disk at any call: the old file stays whole."""
@@ -116,7 +116,7 @@ def test_drafts_of_killed_writers_go_and_those_of_living_ones_stay(tmp_path: Pat
     assert {each.name for each in tmp_path.iterdir()} == {"a", alive.name, other.name}
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_pipe_a_device_and_a_folder_are_no_files(tmp_path: Path) -> None:
     """Each is an error at once, not a wait and not an endless read."""
     os.mkfifo(tmp_path / "pipe")
@@ -148,7 +148,7 @@ HOLD = (
 )
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_lock_that_another_process_holds_ends_with_its_number(tmp_path: Path) -> None:
     """Waited for to the deadline, on an injected clock; then who has it and what to do."""
     path = tmp_path / "lock"
@@ -189,7 +189,7 @@ def test_a_lock_file_is_no_link_and_no_pipe(tmp_path: Path) -> None:
     assert not (tmp_path / "elsewhere").exists()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_what_others_could_open_is_mended(tmp_path: Path) -> None:
     """Folder, files and folders in it; what was private is not named."""
     folder = tmp_path / "data"

@@ -28,7 +28,7 @@ def test_reads_plain_and_gzip(tmp_path: Path, packed: bool) -> None:
     assert list(read_chat(path)) == [ChatMessage("#a", "user-1", 1100521080000, "héllo")] * 2
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("packed", [False, True])
 def test_reads_a_pipe(tmp_path: Path, packed: bool) -> None:
     """A pipe can be read once, and its first bytes count."""

@@ -32,7 +32,7 @@ def asking(slot: HttpSlot, *, known: bool = False) -> HttpSlot:
     return slot
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("net", "share"),
     [("198.51.{}.1", 8), ("2001:db8:{}::1", 8), ("10.51.{}.1", 16), ("127.0.{}.1", 16)],
@@ -48,7 +48,7 @@ def test_newcomers_of_one_network_have_a_share(net: str, share: int) -> None:
     assert room.slots.crowded == 3
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_idle_connections_give_way_first() -> None:
     """Answered ones without a token, before newcomers, before slow readers, before tokens."""
     room = Room(connections=4, newcomers=4)
@@ -64,7 +64,7 @@ def test_idle_connections_give_way_first() -> None:
     assert room.gone == ["idle", "newcomer", "reads slowly", "token at rest"]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_who_brings_a_token_or_is_a_websocket_stays() -> None:
     """Then a newcomer is refused."""
     room = Room(connections=3, newcomers=4)
@@ -131,7 +131,7 @@ def test_a_request_after_the_answer_is_busy_again() -> None:
     assert len(room.slots) == 2
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_want_of_descriptors_ends_whoever_may_give_way() -> None:
     """In the same order; a request of a token holder goes on."""
     room = Room()

@@ -668,7 +668,7 @@ class Prover:
         return proof.startswith(b"proof of")
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @both
 def test_proofs_over_a_layer_that_carries_none_are_refused(backend: str) -> None:
     """When it is opened: its receivers would take no message of it, and nobody would say so."""
@@ -881,7 +881,7 @@ def test_every_segment_has_a_request_id(backend: str) -> None:
     run(backend, main)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("what", ["message", "segment"])
 def test_a_loss_is_told_however_often_the_program_restarts(what: str) -> None:
     """Ten minutes of being open count, in sessions of ninety seconds; time between does not."""
@@ -928,7 +928,7 @@ async def ending(channel: Any) -> Any:
     return (await until(channel, MessageSent, MessageSendError))[0]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("others", ["a", "ac"])
 @pytest.mark.parametrize("slow_ms", [300_000, 900_000, 86_400_000, EPOCH_MS])
 def test_a_participant_with_a_slow_clock_is_heard(slow_ms: int, others: str) -> None:
@@ -946,7 +946,7 @@ def test_a_participant_with_a_slow_clock_is_heard(slow_ms: int, others: str) -> 
     run("virtual", main)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_stale_sender_is_told_and_heard_the_next_time() -> None:
     """It has heard nobody before it writes, and the channel is quiet."""
     quiet = replace(SHORT_LOG, sync_interval_ms=300_000)

@@ -149,7 +149,7 @@ def test_one_that_fails_too_often_takes_the_node_down_in_order() -> None:
     assert modules.status()["gateway"]["state"] == "failed"
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_nobody_spends_the_restarts_of_a_module_that_runs() -> None:
     """One that fails after its start, a hundred times in a row, is started again."""
     story = Story()

@@ -149,7 +149,7 @@ BROKEN = {
 }
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("content", BROKEN.values(), ids=BROKEN)
 def test_a_broken_file_is_told_at_the_start_and_believed_at_no_time(
     tokens: TokenFile, tmp_path: Path, content: bytes

@@ -110,7 +110,7 @@ def test_a_blob_that_would_not_be_kept_is_not_asked_for() -> None:
         assert len(wanted) == expected
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_clock_set_back_delays_nothing() -> None:
     """What was to be asked for in a while is due when that while has become a year."""
     wanted = WantedBlobs(ttl_ms=600_000)

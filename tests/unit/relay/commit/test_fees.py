@@ -243,7 +243,7 @@ def test_ended_accounts_leave_the_store(desk: Desk) -> None:
     assert desk.publish(paid(2, body)) == [UNPAID]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_clock_a_year_ahead_for_a_while_gives_no_quota_back(desk: Desk) -> None:
     """A node that runs, and starts, with a wrong clock remembers what was used up before."""
     body = quota(1)

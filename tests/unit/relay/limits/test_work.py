@@ -23,7 +23,7 @@ def spend() -> str:
     return "done"
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_what_a_thread_spends_is_charged_to_the_caller_of_its_task() -> None:
     """To nobody where no caller is known."""
     meter = SharedMeter(CostConfig())

@@ -95,7 +95,7 @@ def channel_of(lost: LostChannel, broken: list[int]) -> DeadlineChannel:
     return DeadlineChannel(lost, lambda: broken.append(1))  # type: ignore[arg-type]
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_stream_that_grpc_never_ends_ends_at_its_deadline(lost: LostChannel) -> None:
     """What came is handed over; then the call is late, cancelled, and its channel not believed."""
     lost.frames, broken = 2, []
@@ -110,7 +110,7 @@ def test_a_stream_that_grpc_never_ends_ends_at_its_deadline(lost: LostChannel) -
     assert stuck_threads() == 1
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_a_question_that_grpc_never_answers_ends_at_its_deadline(lost: LostChannel) -> None:
     """The same for a call of one response."""
     broken: list[int] = []
@@ -120,7 +120,7 @@ def test_a_question_that_grpc_never_answers_ends_at_its_deadline(lost: LostChann
     assert (broken, lost.calls[0].cancelled) == ([1], True)
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_closing_lets_everybody_go_although_grpc_does_not(lost: LostChannel) -> None:
     """Who waits in a call without a deadline is let go, and closing itself does not wait."""
     channel = channel_of(lost, [])
@@ -142,7 +142,7 @@ def test_closing_lets_everybody_go_although_grpc_does_not(lost: LostChannel) -> 
     assert caught[0].code() is grpc.StatusCode.CANCELLED
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 def test_threads_that_hang_are_bounded(lost: LostChannel, monkeypatch: pytest.MonkeyPatch) -> None:
     """With too many left behind, no call is begun, and the error says how many."""
     monkeypatch.setattr(patience, "STUCK_MAX", 2)
@@ -222,7 +222,7 @@ def deaf(monkeypatch: pytest.MonkeyPatch) -> Iterator[grpc.Channel]:
         over.set()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize(
     ("timeout_s", "silence_s", "words"),
     [

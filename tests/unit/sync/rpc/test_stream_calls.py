@@ -208,7 +208,7 @@ def test_a_session_that_ends_gives_its_place_back(store: RelayStore) -> None:
     server.stop()
 
 
-@pytest.mark.trial
+@pytest.mark.regression
 @pytest.mark.parametrize("parts", [0, 2])
 def test_an_answer_of_another_number_of_parts_is_blamed_at_once(parts: int) -> None:
     """END alone is no response: nobody waits for a question that only a response would bring."""
