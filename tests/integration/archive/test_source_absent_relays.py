@@ -370,6 +370,39 @@ def test_a_relay_that_dies_with_a_new_senders_first_message_only_warns(world, se
     assert f"relay {world.liar.address} cannot be read" in caplog.text
 
 
+@pytest.mark.parametrize("world", [{"lasting_heads_max": 1}], indirect=True)
+def test_that_death_fails_nothing_when_the_other_relay_forgets_the_topic(world):
+    stream = world.begun(outageTimeoutMs=0)
+    world.wait(120_000)
+    publish_as_new_sender(world.behind, 1)
+    assert stream.run() == said(A, 1)
+    world.lie("unavailable")
+    world.wait(EXPIRED)
+    world.publish(B, 3, at=[world.honest])
+    assert stream.run() == said(B, 3)
+
+    world.wait(30 * 86_400_000)
+    world.honest.reopen()
+
+    assert topic_namespace(A) not in world.honest.store.topics_with_heads()
+    assert available_now(stream) == []
+
+
+def test_a_running_stream_notices_a_move_while_no_head_changes(world):
+    # The liar's port lists all heads anew at each call, which looks like a change.
+    stream = world.begun(outageTimeoutMs=0, relays=",".join(x.address for x in world.relays))
+    world.wait(120_000)
+    publish_as_new_sender(world.behind, 1)
+    assert stream.run(reader=(reader := stream.reader())) == said(A, 1)
+    world.wait(61_000)
+    stream.run(reader=reader)
+
+    world.behind.stop()
+
+    with pytest.raises(SyncUnreachableError, match="serves the topic"):
+        available_now(stream)
+
+
 def test_a_relay_that_has_caught_up_serves_the_topic_again(world):
     stream = world.begun(outageTimeoutMs=0)
     world.wait(120_000)

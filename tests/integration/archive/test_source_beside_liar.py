@@ -36,8 +36,8 @@ BAD_COPIES |= {"false payloads", "forged rivals"}
 class World:
     """An honest relay, and a liar with a store of its own, on one clock."""
 
-    def __init__(self, stack, path, monkeypatch):
-        config = RelayStoreConfig(cold_store_ttl_ms=TTL_MS)
+    def __init__(self, stack, path, monkeypatch, **settings):
+        config = RelayStoreConfig(cold_store_ttl_ms=TTL_MS, **settings)
         self.relays = [stack.enter_context(bare_relay(path / x, config)) for x in "ab"]
         self.honest, self.behind = self.relays
         self.liar = stack.enter_context(LyingSyncPort(self.behind.address))
@@ -79,9 +79,9 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path, monkeypatch):
+def world(request, tmp_path, monkeypatch):
     with ExitStack() as stack:
-        yield World(stack, tmp_path, monkeypatch)
+        yield World(stack, tmp_path, monkeypatch, **getattr(request, "param", {}))
 
 
 def said(topic, *seqs):

@@ -112,6 +112,8 @@ class Coverage:
             listing = self._listing.get(topic, set()) - former
             if topic in self._named:
                 known = listed - former | listing or (before & _ANY if self._survey.down else _ANY)
+            elif not listing and listed - absent - former:
+                known = frozenset()  # it has gone quiet at a relay that serves it
             elif (before or topic in self._stored) and listing - behind != {*self._survey.stated}:
                 known = before & absent | listing
             else:

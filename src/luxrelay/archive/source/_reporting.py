@@ -18,6 +18,8 @@ from luxrelay.errors import SyncUnreachableError
 
 _LAG_EVERY_S: Final = 10.0
 """A change of the lag alone makes an empty micro-batch at most this often."""
+_COVER_EVERY_MS: Final = 10_000
+"""A relay that stays behind stops serving a topic by time alone, while no head changes."""
 
 
 class Reporter:
@@ -26,6 +28,7 @@ class Reporter:
     def __init__(self, surveyor: Surveyor) -> None:
         self._surveyor = surveyor
         self._covered: Survey | None = None
+        self._covered_ms = 0
         self._servers: Servers | None = None
         self._token_topics: Mapping[str, str] | None = None
         self._allowed: dict[str, str] = {}
@@ -38,9 +41,10 @@ class Reporter:
 
     def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
         """Learn who serves which topic, and return the error for those that nobody does."""
-        if survey is not self._covered:
+        now_ms = min((each.now_ms for each in self._surveyor.horizons.values()), default=0)
+        if survey is not self._covered or abs(now_ms - self._covered_ms) >= _COVER_EVERY_MS:
             absent, denied = self._absent(start, survey), self._denied(start, survey)
-            self._covered, self._unserved = survey, absent or denied
+            self._covered, self._covered_ms, self._unserved = survey, now_ms, absent or denied
         return self._unserved
 
     def _absent(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
