@@ -67,12 +67,16 @@ def test_a_member_outside_a_limit_obtains_only_its_entry_and_cannot_write(firms,
 
 def test_a_firm_is_warned_of_its_write_to_a_topic_of_other_members(firms):
     (shipper,), (south,) = firms.found("shipper"), firms.found("south", share=(ORDERS, NEWS))
-    firms.steward("limit", NORTH, "--to", "shipper")
     start(firms, shipper, south)
+    publish(shipper, NEWS, b"before the limit")
+    wait_for(lambda: south.payloads(NEWS), "the shipper's message")
+    firms.steward("limit", "/freight/**", "--to", "shipper")
+    firms.hand_to(shipper, south)
+    firms.wait_for_version(shipper, south)
     publish(shipper, ORDERS, b"allowed")
-    for topic in (NEWS, "/south/1/own", ORDERS):
+    for topic in ("/south/1/own", ORDERS):
         publish(south, topic, b"own")
-    wait_for(lambda: ORDERS in warning(south, "roster-limit"), "the warning")
+    wait_for(lambda: "stay in" in warning(south, "roster-limit"), "the warning")
     assert f"the topic {ORDERS} stay in this firm" in warning(south, "roster-limit")
     assert not warning(shipper, "roster-limit")
 

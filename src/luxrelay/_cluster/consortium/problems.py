@@ -48,7 +48,7 @@ def roster_problems(
 
 
 def limited_topic_problems(topics: Collection[str]) -> Iterator[Problem]:
-    """Report the topics that have messages here, and that the roster limits to other members."""
+    """Report the topics that this firm has written to, and that the roster limits to others."""
     if topics:
         more = f" and {len(topics) - 1:,} more" if len(topics) > 1 else ""
         text = (

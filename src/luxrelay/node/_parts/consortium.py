@@ -16,7 +16,7 @@ def consortium_of(base: BaseParts, links: PeerLinks) -> MemberTable | None:
     def limited_topics() -> list[str]:
         if not (membership.own_firm and membership.closed_to(membership.own_firm)):
             return []
-        names = map(base.names.name_of, base.store.topics_with_messages())
+        names = map(base.names.name_of, base.store._topics_with_own_messages())  # noqa: SLF001
         return [name for name in names if name and membership.is_limited_to_others(name)]
 
     return MemberTable(

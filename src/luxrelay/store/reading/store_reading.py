@@ -23,7 +23,7 @@ from luxrelay.store._horizons import ForgottenLane
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
-from luxrelay.store._routes import LaneRoute, spare_of
+from luxrelay.store._routes import OWN, LaneRoute, spare_of
 from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.blobs import (
     header_lacking,
@@ -695,6 +695,11 @@ class StoreReading:
     def topics_with_messages(self) -> set[NamespaceId]:
         """Return the parents of all lanes that have messages; reads no disk."""
         return {state.parent for state in [*self._ledger.states.values()] if state.messages}
+
+    def _topics_with_own_messages(self) -> set[NamespaceId]:
+        """Return those of `topics_with_messages` to which the relay's own firm has written."""
+        routes_of, states = self._ledger.quotas.routes_of, [*self._ledger.states.values()]
+        return {x.parent for x in states if x.messages and OWN in routes_of(x.namespace_id)}
 
     def topics_with_heads(self) -> set[NamespaceId]:
         """Return the parents of all lanes that `heads` lists, even empty ones; reads no disk."""
