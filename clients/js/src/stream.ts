@@ -200,16 +200,20 @@ export class Stream {
     const { relays, driver } = this;
     if (event.type === "live") relays.succeeded();
     if (event.type === "live" || event.type === "progress") this.#delayMs = 0;
-    // The inbox may hold no message, while some wait unseen behind this event.
-    if (this.inbox.isFull) this.#readingMs ||= Date.now() + driver.offsetMs - this.lagMs(Infinity);
     if (event.type === "gap") {
       const { patterns, current } = relays;
-      await driver.take({
+      await this.#take({
         ...event,
         topic: patterns ? event.topic && patterns.learn(event.topic).name : current.topic.name,
       });
-    } else await driver.take(event);
+    } else await this.#take(event);
     driver.reader.table.limit(this.position.lanesMax);
+  }
+
+  async #take(event: Input): Promise<void> {
+    // The inbox may hold no message, while some wait unseen behind this event.
+    if (this.inbox.isFull) this.#readingMs ||= Date.now() + this.driver.offsetMs - this.lagMs(Infinity);
+    await this.driver.take(event);
   }
 
   async #subscribed(subscribed: Subscribed, gateway: Gateway): Promise<void> {
@@ -226,7 +230,7 @@ export class Stream {
     if (this.#outage) this.inbox.put({ type: "reconnected", relay: gateway.http.url });
     [this.#outage, this.health.outage] = [false, undefined];
     // A subscription by pattern names every lane, and needs no time to resume.
-    await driver.take(relays.patterns ? { ...subscribed, since: 0 } : subscribed);
+    await this.#take(relays.patterns ? { ...subscribed, since: 0 } : subscribed);
     if (start) position.since = driver.reader.since;
     [this.start, relays.opened] = [undefined, true];
     this.inbox.changed.notify();

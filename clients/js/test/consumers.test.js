@@ -73,6 +73,16 @@ test("the lag grows behind an inbox that is full of notices", async (t) => {
   await eventually(async () => (await subscriber.status(60_000)).lagMs > 200);
 });
 
+test("the lag grows if the notices of a reconnection fill the inbox", async (t) => {
+  const network = new Network();
+  const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
+  await untilEvent(subscriber, "live");
+  const data = JSON.stringify({ type: "progress", completeMs: Date.now(), horizonMs: 0 });
+  for (let count = 0; count < 62; count++) network.sockets[0].onmessage({ data });
+  network.sockets[0].real.terminate();
+  await eventually(async () => (await subscriber.status(60_000)).lagMs > 2_000);
+});
+
 test("an outage of all relays shows with its beginning until it ends", async (t) => {
   const network = new Network();
   const client = new Client(network.connect([a, b], { token: "" }));
