@@ -393,7 +393,8 @@ def test_a_running_stream_notices_a_move_while_no_head_changes(world):
     stream = world.begun(outageTimeoutMs=0, relays=",".join(x.address for x in world.relays))
     world.wait(120_000)
     publish_as_new_sender(world.behind, 1)
-    assert stream.run(reader=(reader := stream.reader())) == said(A, 1)
+    reader = stream.reader()
+    assert stream.run(reader=reader) == said(A, 1)
     world.wait(61_000)
     stream.run(reader=reader)
 
