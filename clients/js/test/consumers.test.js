@@ -64,22 +64,23 @@ test("the lag counts a message until it is acknowledged, and no longer", async (
   await eventually(async () => (await other.status(60_000)).lagMs === 0);
 });
 
-test("the lag grows behind an inbox that is full of notices", async (t) => {
+async function withUnreadNotices(t, notices) {
   const network = new Network();
   const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
   await untilEvent(subscriber, "live");
   const data = JSON.stringify({ type: "progress", completeMs: Date.now(), horizonMs: 0 });
-  for (let count = 0; count < 100; count++) network.sockets[0].onmessage({ data });
+  for (let count = 0; count < notices; count++) network.sockets[0].onmessage({ data });
+  return { subscriber, socket: network.sockets[0] };
+}
+
+test("the lag grows behind an inbox that is full of notices", async (t) => {
+  const { subscriber } = await withUnreadNotices(t, 100);
   await eventually(async () => (await subscriber.status(60_000)).lagMs > 200);
 });
 
 test("the lag grows if the notices of a reconnection fill the inbox", async (t) => {
-  const network = new Network();
-  const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
-  await untilEvent(subscriber, "live");
-  const data = JSON.stringify({ type: "progress", completeMs: Date.now(), horizonMs: 0 });
-  for (let count = 0; count < 62; count++) network.sockets[0].onmessage({ data });
-  network.sockets[0].real.terminate();
+  const { subscriber, socket } = await withUnreadNotices(t, 62);
+  socket.real.terminate();
   await eventually(async () => (await subscriber.status(60_000)).lagMs > 2_000);
 });
 
