@@ -806,6 +806,10 @@ class GossipDriver:
             self._host.faults.start(self._nursery, "vouch", self._vouch, link, link.hello.record)
 
     def _greet(self, peer: PeerId, protocol: str) -> None:
+        # A stream can outlive its connection. The peer then has no address, and would be admitted
+        # past the limits on addresses, and stay so if it reconnected at once.
+        if not self._host.is_connected(peer):
+            return
         self._router.peer_connected(
             peer,
             protocol,

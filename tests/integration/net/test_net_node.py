@@ -112,6 +112,33 @@ async def test_diversity_reaches_the_nodes_router(world: Any, tmp_path: Path) ->
             nursery.cancel_scope.cancel()
 
 
+async def test_a_peer_that_leaves_as_its_stream_opens_is_not_admitted(
+    world: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has no address then, so no limit on addresses would count it."""
+    with assembled(tmp_path, "private_group_peers_max = 1") as parts:
+        open_stream, closed = parts.host.open_stream, []
+
+        async def open_and_close(peer, *protocols, **more):
+            stream = await open_stream(peer, *protocols, **more)
+            if "meshsub" in stream.protocol:
+                await parts.host.disconnect(peer)
+                closed.append(peer)
+            return stream
+
+        async with trio.open_nursery() as nursery:
+            address = await start(nursery, parts)
+            await (await world.relay(nursery, "one")).driver.connect(address)
+            await world.until(lambda: bool(parts.driver.stats().router.peers))
+            monkeypatch.setattr(parts.host, "open_stream", open_and_close)
+            await (await world.relay(nursery, "two")).driver.connect(address)
+
+            await world.until(lambda: bool(closed) and closed[0] not in parts.driver.stats().peers)
+            router = parts.driver.stats().router
+            assert (len(router.peers), sum(router.durations_s.counts)) == (1, 0)
+            nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize(
     ("setting", "exempt"),
     [
