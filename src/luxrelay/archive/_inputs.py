@@ -235,7 +235,7 @@ class RelayInput:
         saved = saved_servers(self._checked, position)
         survey = surveyor.last or Survey({}, self._checked.relays, {}, {})
         coverage = Coverage(self._checked, survey, surveyor.denied, position.dates)
-        servers = coverage.servers(saved, surveyor.horizons)
+        servers = coverage.servers(saved, surveyor.horizons, surveyor.now_ms)
         # A pattern is no namespace, and a named topic that no relay has had may just be quiet.
         others = {topic_namespace(text).hex() for text in self._checked.pattern_texts}
         others |= self._checked.scope - servers.keys()

@@ -404,6 +404,21 @@ def test_a_running_stream_notices_a_move_while_no_head_changes(world):
         available_now(stream)
 
 
+def test_a_relay_with_a_stopped_clock_does_not_hide_a_move(world):
+    stream = world.begun(outageTimeoutMs=0)
+    world.lie("clock behind")
+    world.wait(120_000)
+    publish_as_new_sender(world.behind, 1)
+    assert stream.run() == said(A, 1)
+    world.wait(61_000)
+    stream.run()
+
+    world.lie("unavailable")
+
+    with pytest.raises(SyncUnreachableError, match="serves the topic"):
+        available_now(stream)
+
+
 def test_a_relay_that_has_caught_up_serves_the_topic_again(world):
     stream = world.begun(outageTimeoutMs=0)
     world.wait(120_000)

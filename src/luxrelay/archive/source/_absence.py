@@ -85,16 +85,18 @@ class Coverage:
                 self._seen_ms[key, relay] = max(self._seen_ms.get((x, relay), 0) for x in matched)
         self._named = {parent.hex() for parent in options.parents} | self._patterns.keys()
 
-    def servers(self, saved: Servers, horizons: Mapping[str, HorizonFields]) -> Servers:
+    def servers(
+        self, saved: Servers, horizons: Mapping[str, HorizonFields], now_ms: int
+    ) -> Servers:
         """Return what a stream keeps after this survey.
 
         Args:
             saved: What it has kept so far.
             horizons: Each relay still lists the lanes that are newer than its horizon.
+            now_ms: The time of the survey.
 
         """
         found, options = {}, self._options
-        now_ms = min([each.now_ms for each in horizons.values()] or [0])
         horizons_ms = {relay: each.horizon_ms for relay, each in horizons.items()}
         selected = options.scope or self._named | self._stored | saved.keys()
         for topic in selected if len(options.relays) > 1 else ():

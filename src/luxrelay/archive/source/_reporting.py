@@ -41,7 +41,7 @@ class Reporter:
 
     def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
         """Learn who serves which topic, and return the error for those that nobody does."""
-        now_ms = min((each.now_ms for each in self._surveyor.horizons.values()), default=0)
+        now_ms = self._surveyor.now_ms
         if survey is not self._covered or abs(now_ms - self._covered_ms) >= _COVER_EVERY_MS:
             absent, denied = self._absent(start, survey), self._denied(start, survey)
             self._covered, self._covered_ms, self._unserved = survey, now_ms, absent or denied
@@ -53,7 +53,7 @@ class Reporter:
         surveyor = self._surveyor
         saved = saved_servers(surveyor.options, start) if self._servers is None else self._servers
         coverage = Coverage(surveyor.options, survey, surveyor.denied, start.dates)
-        self._servers = coverage.servers(saved, surveyor.horizons)
+        self._servers = coverage.servers(saved, surveyor.horizons, surveyor.now_ms)
         return coverage.unserved(self._servers, surveyor.causes(survey.down))
 
     def _denied(self, start: Position, survey: Survey) -> SyncUnreachableError | None:

@@ -158,6 +158,8 @@ class Surveyor:
         self._stated: dict[str, list[PeerHead]] = {}  # also of relays that failed to back them
         self.horizons: dict[str, HorizonFields] = {}
         """What each relay has reported in the last survey."""
+        self.now_ms = 0
+        """The time of the last survey, which no single relay's clock decides."""
         self._listings = {relay: Listing(relay, options) for relay in options.relays}
         self.horizon: HorizonFields | None = None
         """The horizon on which the relays that answered the last survey agree."""
@@ -267,8 +269,8 @@ class Surveyor:
             # A relay that failed to back its heads is asked again, although they have not changed.
             whole = survey.heads.keys() == answering.keys()
             self._last = state if whole else None, survey._replace(tell_horizons=all_report)
-        now_ms = agreed_now_ms(reported, len(self.options.relays), own_ms)
-        self.horizon = agreed_horizon(horizons, self._disputed, now_ms)
+        self.now_ms = agreed_now_ms(reported, len(self.options.relays), own_ms)
+        self.horizon = agreed_horizon(horizons, self._disputed, self.now_ms)
         self.horizons = {relay: each for relay, each in horizons.items() if each}
         return self._last[1]
 
