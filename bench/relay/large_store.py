@@ -51,7 +51,6 @@ STORE = {
     "cold_store_ttl_ms": 86_400_000,
 }
 ROOMY = f"store.max_storage_bytes = {2**36}\nstore.namespace_quota_bytes = {2**36}\n"
-ROOMY += "http.stranger_ms_per_s = 0\n"  # `stored` asks for /status several times a second
 KEEPING = f"{ROOMY}store.ttl_ms = 86400000\n"
 DELETING = f"{ROOMY}store.ttl_ms = 5000\nstore.gc_short_interval_ms = 100\n"
 DELETING += "store.expire_interval_ms = 5000\n"

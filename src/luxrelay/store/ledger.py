@@ -84,7 +84,7 @@ class Ledger:
         self.messages = 0
         self.size_bytes = 0
         self.time_hint = 0
-        """A lower bound of all timestamps, so that eviction need not scan its own tombstones."""
+        """A lower bound of all timestamps, so that a scan for the oldest skips the tombstones."""
         self.blob_hint = b""
         """If blobs are limited: no message before this ``times`` key has a blob."""
         self.cache_hint = b""
@@ -115,6 +115,17 @@ class Ledger:
         if first_ms <= c.MAX_U64:
             self.blob_hint = min(self.blob_hint, layout.u64(first_ms))
             self.cache_hint = min(self.cache_hint, layout.u64(first_ms))
+
+    def oldest_ms(self) -> int | None:
+        """Return the earliest timestamp of a stored message; None without one."""
+        start = layout.u64(min(self.time_hint, c.MAX_U64))
+        first = next(self.slices.keys(layout.TIMES, start, b""), None)
+        return None if first is None else layout.read_u64(first)
+
+    def raise_time_hint(self) -> None:
+        """Move `time_hint` past the deleted messages; call it with the writer's lock."""
+        oldest_ms = self.oldest_ms()
+        self.time_hint = c.MAX_U64 if oldest_ms is None else oldest_ms
 
     @classmethod
     def load(

@@ -700,7 +700,7 @@ class RelayStore(StoreReading):
     def stats(self) -> StoreStats:
         """Return sizes and counters; cheap enough for every metrics scrape."""
         with self._gate.passage():
-            oldest = next(self._ledger.slices.keys(layout.TIMES, b"", b""), None)
+            oldest_ms = self._ledger.oldest_ms()
         counters = self._writer.counters
         wal_bytes, disk_bytes = self._database.file_bytes()
         return StoreStats(
@@ -710,7 +710,7 @@ class RelayStore(StoreReading):
             namespaces=len(self._ledger.states),
             size_bytes=self._ledger.size_bytes,
             max_storage_bytes=self.config.max_storage_bytes,
-            oldest_timestamp=0 if oldest is None else layout.read_u64(oldest),
+            oldest_timestamp=oldest_ms or 0,
             opened_at=self._opened_at,
             outcomes={outcome: counters.outcomes[outcome] for outcome in PutOutcome},
             equivocations=counters.equivocations,

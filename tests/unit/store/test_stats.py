@@ -45,3 +45,23 @@ def test_every_number_is_that_of_the_rows(
     assert stats.hot_messages == len(rows)
     assert stats.gc.messages_deleted == 1
     assert stats.gc.cutoff_ms == now + TTL - store.config.retention_window_ms
+
+
+def test_the_search_for_the_oldest_skips_what_was_deleted(
+    forge: Any, open_store: Opener, now: int, monkeypatch: Any
+) -> None:
+    """RocksDB steps over each tombstone, so a scan from the start costs as much as a deletion."""
+    store, starts = open_store(), []
+    store.put_many([forge.message(seq, at=now + seq) for seq in range(1, 11)], now + 10)
+    store.expire(now + TTL + 7)
+    slices = type(store._ledger.slices)
+    keys = slices.keys
+    monkeypatch.setattr(slices, "keys", lambda *args: starts.append(args[2]) or keys(*args))
+
+    assert store.stats().oldest_timestamp == now + 8
+    assert starts == [layout.u64(now + 8)]
+
+    store.expire(now + TTL + 10)
+    assert store.stats().oldest_timestamp == 0
+    store.put_many([forge.message(1, namespace=forge.lane(2), at=now + 11)], now + TTL + 10)
+    assert store.stats().oldest_timestamp == now + 11

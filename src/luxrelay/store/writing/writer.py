@@ -544,6 +544,8 @@ class StoreWriter:
                 time.sleep(0)  # release the GIL, so that a waiting thread can reach the lock
                 if run.done or self.lock.is_wanted():
                     break
+            if removed:
+                self._ledger.raise_time_hint()
         return WriterRun(looked_at, removed, frozenset(namespaces), run.done)
 
     def _begin(self) -> PendingWrite:
