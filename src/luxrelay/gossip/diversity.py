@@ -167,6 +167,11 @@ class Diversity:
         slot = self._slots[peer] = _PeerSlot(location, place, outbound)
         self._count(slot, 1)
 
+    def has_moved(self, peer: PeerId, address: str) -> bool:
+        """Return whether an address is outside the group in which a connected peer counts."""
+        before, now = self._slots[peer].location, self._locate(address)
+        return now is not None and (before is None or before.group != now.group)
+
     def left(self, peer: PeerId) -> None:
         """Count a peer no longer."""
         slot = self._slots.pop(peer, None)

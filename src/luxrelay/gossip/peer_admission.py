@@ -111,6 +111,10 @@ class PeerAdmission:
                 peer, arrival.protocol, outbound=arrival.outbound, ledger=ledger
             )
             state.since = now
+        elif reason := self._refusal_of_move(state, arrival):
+            self._stats.refused += 1
+            self._disconnect(state, reason, 0.0, now)
+            return None
         state.protocol = arrival.protocol
         # A peer that we once dialled stays outbound: it got its mesh slots as such.
         state.outbound = state.outbound or arrival.outbound
@@ -182,6 +186,18 @@ class PeerAdmission:
         if arrival.protected:
             return "", 0.0
         return self.refuses(arrival.address, outbound=arrival.outbound), 0.0
+
+    def _refusal_of_move(self, state: PeerState, arrival: NewPeer) -> str:
+        """Return why an admitted peer may not continue from another network; empty if it may."""
+        diversity = self._diversity
+        if (
+            diversity is None
+            or arrival.protected
+            or not diversity.has_moved(state.peer, arrival.address)
+        ):
+            return ""
+        diversity.left(state.peer)  # it must not compete with itself
+        return diversity.refusal(arrival.address, outbound=state.outbound or arrival.outbound)
 
     def _locate(self, state: PeerState, arrival: NewPeer) -> None:
         """Record a peer's address for diversity and IP colocation (LP-6420 §6.1)."""

@@ -779,7 +779,8 @@ class GossipDriver:
     def _introduce(self, link: GossipLink, protocol: str) -> None:
         """Register the peer with the router, with the capabilities from its hello."""
         peer, now = link.peer, self._clock()
-        self._greet(peer, protocol)
+        if not self._greet(peer, protocol):
+            return
         if link.met_at is not None:  # what was queued on its last stream is lost
             self._state.peer_missed.notify(peer)
         self._log.met(link)
@@ -805,11 +806,12 @@ class GossipDriver:
         if share and link.hello.record and self._nursery is not None:
             self._host.faults.start(self._nursery, "vouch", self._vouch, link, link.hello.record)
 
-    def _greet(self, peer: PeerId, protocol: str) -> None:
-        # A stream can outlive its connection. The peer then has no address, and would be admitted
-        # past the limits on addresses, and stay so if it reconnected at once.
+    def _greet(self, peer: PeerId, protocol: str) -> bool:
+        """Announce a peer to the router; return False if it is no longer connected."""
+        # A stream can outlive its connection. The peer then has no address, so no limit on
+        # addresses would count it.
         if not self._host.is_connected(peer):
-            return
+            return False
         self._router.peer_connected(
             peer,
             protocol,
@@ -818,6 +820,7 @@ class GossipDriver:
             address=self._host.remote_host(peer),
             protected=peer in self._kept,
         )
+        return True
 
     async def _vouch(self, link: GossipLink, record: bytes) -> None:
         """Remember and suggest a peer, if it answers at the address in its record."""

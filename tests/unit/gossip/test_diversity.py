@@ -213,6 +213,29 @@ def test_a_peer_that_leaves_makes_room_for_its_neighbours(kit: Kit) -> None:
     assert desk.router.refuses("11.66.0.9", outbound=False) == ""
 
 
+@pytest.mark.parametrize(
+    ("address", "protected", "stays"),
+    [("11.66.0.9", False, False), ("11.66.0.9", True, True), ("11.68.0.1", False, True)],
+)
+def test_an_admitted_peer_cannot_move_into_a_full_network(kit, address, protected, stays):
+    desk = kit.Desk(diversity=DiversityParams())
+
+    def connect(number, address, protected=False):
+        peer = kit.peer_id(number)
+        desk.router.peer_connected(
+            peer, "/meshsub/1.1.0", False, desk.now, address=address, protected=protected
+        )
+
+    for number in range(4):
+        connect(number, "11.66.0.1")
+    connect(4, "11.67.0.1")
+    connect(4, address, protected)
+    connect(0, "11.66.0.2")
+
+    assert len(desk.drain().disconnect) == (not stays)
+    assert set(desk.router.stats().peers) == {kit.peer_id(x) for x in range(4 + stays)}
+
+
 def test_a_protected_peer_is_let_in_and_counts(kit: Kit) -> None:
     """Who the operator chose comes from wherever it is (G22)."""
     desk = kit.Desk(diversity=DiversityParams())
