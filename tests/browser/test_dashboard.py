@@ -287,7 +287,7 @@ def test_payloads_are_only_for_those_who_may_read_them(node: Any, browser: Brows
     runtime, tokens = node.start(), TokenFile(node.folder / "data", 10)
     writer = token_of(node, "publish")
     limited, made = tokens.new("owner", ["read"], 1_700_000_000_000, topics=[TOPICS[0]])
-    for topic, text in zip(TOPICS, (b"ours", b"a secret"), strict=True):
+    for topic, text in zip(TOPICS, (b"our order", b"a secret"), strict=True):
         signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
         publish(node, runtime, text, writer, signer)
     browser.open(f"http://{runtime.gateway}/#topic={TOPICS[1]}", dark=False)
@@ -297,7 +297,7 @@ def test_payloads_are_only_for_those_who_may_read_them(node: Any, browser: Brows
     unlock(browser, limited)
     browser.until(says("history-note", "does not allow this topic"))
     click(browser, "#topic-rows a")
-    browser.until(says("history", "ours"))
+    browser.until(says("history", "our order"))
     click(browser, "#senders summary")
     browser.until(texts("#sender-rows tr") + ".length === 1")
     browser.picture("limited")
@@ -306,7 +306,7 @@ def test_payloads_are_only_for_those_who_may_read_them(node: Any, browser: Brows
 
     tokens.revoke(made.id)
     browser.until(f"{element('newest')}?.click() ?? {element('door')}?.hidden === false")
-    assert not browser.evaluate(says("main", "ours"))
+    assert not browser.evaluate(says("main", "our order"))
     assert browser.errors == []
 
 
@@ -386,7 +386,11 @@ def test_the_members_of_a_consortium_are_listed(node: Any, browser: Browser) -> 
     browser.open(f"http://{node.start().gateway}/", dark=False)
     browser.until(says("consortium-title", "freight"))
     cells = browser.evaluate(texts("#consortium-rows td:not(.mono)"))
-    assert cells == ["carrier", "away", "?", "–", "–", "harbour", "self", "0", "–", "7"]
+    away, own = cells[:7], cells[7:]
+    assert away[:5] == ["carrier", "away", "?", "–", "–"]
+    assert away[5].endswith(" ago")  # a new member counts from when the roster named it
+    assert away[6] == "?"
+    assert own == ["harbour", "self", "0", "–", "7", "–", "–"]
     assert browser.errors == []
 
 
