@@ -195,14 +195,14 @@ def test_a_run_that_is_cut_off_at_any_commit_is_made_good(
             raise ArchiveError(f"cut off before {places.pop(0)}")
         merge_rows(there, table, *rows, **more)
 
-    def recording(*arguments: Any, append=commits._append_rows) -> None:
-        if places == ["runs"]:
+    def appending(there: DeltaTable, *arguments: Any, append=commits._append_rows) -> None:
+        if places and there.table_uri.rstrip("/").endswith(places[0]):
             raise ArchiveError(f"cut off before {places.pop(0)}")
-        append(*arguments)
+        append(there, *arguments)
 
     monkeypatch.setattr(DataFrameWriter, "save", saving)
     monkeypatch.setattr(commits, "merge_rows", merging)
-    monkeypatch.setattr(commits, "_append_rows", recording)
+    monkeypatch.setattr(commits, "_append_rows", appending)
     team.say(A, 1, 3)
     team.say(A, 3, key=BEN)
     while places:
