@@ -1,10 +1,12 @@
 """The page on audit logs under real servers, with a reload, a paused relay, SIGKILL and SIGTERM."""
 
+import errno
 import itertools
 import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -191,6 +193,12 @@ def has_ended(pid):
     return False
 
 
+def is_listening(port):
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex(("127.0.0.1", port)) != errno.ECONNREFUSED
+
+
 def reload(process, visitors, eventually):
     """Wait for both workers: gunicorn loses a signal for one that is still starting."""
     eventually(lambda: len(set(visitors.workers)) == 2)
@@ -234,6 +242,8 @@ def test_every_record_is_stored_once(node, tmp_path, eventually, launch, *, serv
             if server in WSGI_SERVERS:
                 reload(process, visitors, eventually)
             kill_session(process)
+            # A killed worker keeps the socket until it has exited, and uWSGI binds only once.
+            eventually(lambda: has_broker or not is_listening(port))
             earlier, process = set(visitors.workers), launch(words, env)
             serves()
         finally:
