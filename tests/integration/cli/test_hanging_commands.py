@@ -102,6 +102,7 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("sub",): [TOPIC, *gateway, *once],
         ("peers",): gateway,
         ("topics",): gateway,
+        ("resolved",): [TOPIC, "--since", "yesterday", *gateway],
         ("logs", "ship"): gateway,
         ("blocks", "announce"): ["finalized", "7", "ab" * 32, *gateway],
         ("blocks", "follow"): [*gateway, *once],
