@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay._parsing.wire import from_hex
+from luxrelay._policy_file import read_policy_file
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.cli.arguments import (
@@ -24,7 +25,6 @@ from luxrelay.cli.arguments import (
     whole_number,
 )
 from luxrelay.cli.output import ProgressDisplay, print_json, table
-from luxrelay.client._policy_file import read_policy_file
 from luxrelay.errors import UsageError
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from luxrelay._parsing.wire import to_hex
+from luxrelay._policy_file import read_policy_file
 from luxrelay.bus import NamespaceId, lane, topic_namespace
 from luxrelay.bus.constants import ADDRESS_BYTES, MAX_U64, NAMESPACE_BYTES, SALT_BYTES
 from luxrelay.bus.namespace import (
@@ -30,7 +31,6 @@ from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_pat
 from luxrelay.cli.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client import FollowedNamespace, RelayClient
-from luxrelay.client._policy_file import read_policy_file
 from luxrelay.errors import UsageError
 
 

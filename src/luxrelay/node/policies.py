@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
+from luxrelay._policy_file import read_policy_file
 from luxrelay._relay.topics.hosted import (
     FOLLOWED_FILE,
     HostedNamespace,
@@ -30,7 +31,6 @@ from luxrelay.bus.registry import (
     _in_force,
 )
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.client._policy_file import read_policy_file
 from luxrelay.errors import ConfigError, PolicyError
 
 if TYPE_CHECKING:  # the configuration loads gRPC, which the archive commands start without
