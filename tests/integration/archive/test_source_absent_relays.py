@@ -257,6 +257,35 @@ def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
     assert (stream.run(), stream.status.missing) == (said(A, 1, 2), 0)
 
 
+@pytest.mark.parametrize("case", ["earliest", "a time", "added topic"])
+def test_a_stream_that_begins_waits_for_messages_that_a_later_one_has_overtaken(world, case):
+    world.publish(B, 1)
+    world.publish(A, 1, at=world.relays if case == "a time" else [world.honest])
+    world.wait(10 if case == "a time" else TTL_MS + 60_000)
+    start = {"startingTimestamp": world.honest.now_ms} if case == "a time" else {}
+    stream = PlannedStream(world.options(topics=B if case == "added topic" else A, **start))
+    world.publish(A, 4, at=[world.honest])
+    if case == "added topic":
+        stream.run()
+        stream.options["topics"] = f"{A},{B}"
+    assert stream.run() == []
+
+    world.publish(A, 3, at=[world.honest])
+    world.wait(60_000)
+    assert stream.run() == said(A, 3, 4)
+    world.publish(A, 2, at=[world.honest])
+    assert (stream.run(), stream.status.lost) == (said(A, 2), 0)
+
+
+def test_a_hole_before_a_starting_time_is_not_waited_for(world, caplog):
+    world.publish(A, 1, 3)
+    world.wait(10)
+    stream = PlannedStream(world.options(topics=A, startingTimestamp=world.honest.now_ms))
+    world.publish(A, 4)
+
+    assert (stream.run(), stream.status.missing, caplog.text) == (said(A, 4), 0, "")
+
+
 def ingest_batch(folder, options, start=None):
     """Enter one batch of ``ingest`` into the account, and return its end."""
     reader, txn = PlannedStream(options | {"deliver": "tasks"}).reader(), Txn("stream", 0)
@@ -270,13 +299,14 @@ def ingest_batch(folder, options, start=None):
     return end
 
 
+@pytest.mark.parametrize("is_away", [True, False], ids=["away", "refilling"])
 @pytest.mark.parametrize("case", ["first run", "one row", "added topics", "latest"])
-def test_ingest_asks_for_the_older_messages_of_a_relay_that_was_away(world, tmp_path, case):
+def test_ingest_asks_for_older_messages_that_a_relay_has_later(world, tmp_path, case, is_away):
     world.publish("/fleet/c", 1)
     for topic in (A, B):
-        world.publish(topic, 1, 2, at=[world.behind])
+        world.publish(topic, *[1, 2] * is_away, at=[world.behind])
         world.publish(topic, 3)
-    world.lie("unavailable")
+    world.lie(*["unavailable"] * is_away)
     more = {"one row": {"maxRowsPerTrigger": 1}, "latest": {"startingOffsets": "latest"}}
     given, start = world.options(topics=f"{A},{B}", rows="raw", **more.get(case, {})), None
     with writing(tmp_path / "archive") as folder:
@@ -286,6 +316,8 @@ def test_ingest_asks_for_the_older_messages_of_a_relay_that_was_away(world, tmp_
         ingest_batch(folder, given, start)
 
     world.lie()
+    for topic in () if is_away else (A, B):
+        world.publish(topic, 1, 2, at=[world.behind])
     options = SourceOptions.parse(given)
     offers = offered(options, survey_of(options), folder, late_starts(folder))
     assert [x[1:] for x in offers[world.liar.address]] == ([] if case == "latest" else [(1, 2)] * 2)

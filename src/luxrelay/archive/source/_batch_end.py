@@ -20,7 +20,7 @@ from itertools import groupby
 
 from luxrelay.archive.source._arrivals import ArrivalFinder, Arrivals, Measures
 from luxrelay.archive.source._batch_size import candidates, cut_to_bytes
-from luxrelay.archive.source._planning import unseen_starts
+from luxrelay.archive.source._planning import unseen_starts, waits_for_starts
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position
 from luxrelay.archive.source._ranges import refuse_loss
 from luxrelay.archive.source._survey import Survey
@@ -86,9 +86,10 @@ class BatchEnd:
         """
         added = {name for name in target if newness.get(name) is Newness.ADDED}
         begin = dict(start.lasts)
-        for name in added:
-            if name in self.survey.reach:
-                begin[name] = max(begin.get(name, 0), self._before_first(name, target[name]))
+        for name in added & self.survey.reach.keys():
+            reach = self.survey.reach[name]
+            first = reach.before_first if waits_for_starts(self.options) else reach.earliest - 1
+            begin[name] = max(begin.get(name, 0), min(first, target[name]))
         owed, given_up = self._still_owed(start) if retry else (list(start.owed), [])
         # The last relay has confirmed these now.
         refuse_loss(self.options, self.survey, overlap(start.unconfirmed, given_up))
@@ -126,9 +127,6 @@ class BatchEnd:
         lost = sum(span.size for span in beside([*expired, *given_up], kept))
         unconfirmed = tuple(overlap(kept, [*start.unconfirmed, *known]))
         return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)
-
-    def _before_first(self, name: str, last: int) -> int:
-        return min(self.survey.reach[name].earliest - 1, last)
 
     def _still_owed(self, start: Position) -> tuple[list[Span], list[Span]]:
         """Return what stays owed, and what has expired."""
@@ -229,7 +227,7 @@ class BatchEnd:
     def _shares(self, lasts: Offsets, target: Offsets) -> Offsets:
         """Return how far the limit lets each lane go; it counts from a lane's first message."""
         start = {
-            name: max(lasts.get(name, 0), self._before_first(name, last - 1))
+            name: max(lasts.get(name, 0), min(self.survey.reach[name].earliest, last) - 1)
             for name, last in target.items()
         }
         backlog = {name: last - start[name] for name, last in target.items()}

@@ -10,7 +10,7 @@ from typing import Final
 
 from luxrelay.archive.source._agreement import SKEW_MS, Heads
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
-from luxrelay.archive.source._headers import First, firsts_since
+from luxrelay.archive.source._headers import First, firsts_since, headers_at, message_near
 from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import (
     Offsets,
@@ -118,6 +118,37 @@ def firsts_at_relays(
     for name, first in (each for firsts in answers.values() for each in firsts.items()):
         found.setdefault(name, []).append(first)
     return found, faults
+
+
+def below_holes(options: SourceOptions, heads: Heads, offsets: Offsets) -> Offsets:
+    """Return the offsets, each moved down to a sequence that some relay has or has deleted.
+
+    Raises:
+        SyncUnreachableError: every relay fails.
+
+    """
+    found = dict.fromkeys(offsets, 0)
+    for head in (x for held in heads.values() for x in held if x.namespace_id.hex() in offsets):
+        name = head.namespace_id.hex()
+        found[name] = max(found[name], min(head.contiguous_seq, offsets[name]))
+    lanes = {name for name, seq in offsets.items() if found[name] < seq}
+
+    def ask(relay: str, client: RelaySyncClient) -> list[tuple[str, int]]:
+        stored = (x for x in heads[relay] if x.earliest_seq and x.namespace_id.hex() in lanes)
+        slots = [(head, offsets[head.namespace_id.hex()]) for head in stored]
+        return [
+            (head.namespace_id.hex(), min(message.seq, seq))
+            for (head, seq), page in headers_at(client, slots)
+            for message in page.messages or message_near(client, head, seq, below=True)
+        ]
+
+    if lanes:
+        answers, faults = ask_each(options, heads, ask, len(lanes))
+        if not answers:
+            raise no_relay_answers(faults)
+        for name, seq in (each for shown in answers.values() for each in shown):
+            found[name] = max(found[name], seq)
+    return found
 
 
 def last_offsets(

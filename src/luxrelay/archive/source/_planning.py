@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from luxrelay.archive.source._bounds import first_offsets
+from luxrelay.archive.source._bounds import below_holes, first_offsets
 from luxrelay.archive.source._position import Newness, Position
 from luxrelay.archive.source._restarts import current
 from luxrelay.archive.source._survey import Survey
@@ -40,12 +40,32 @@ def first_position(options: SourceOptions, survey: Survey) -> Position:
     return replace(given.without((given.dates.keys() | given.restarts.keys()) - named), lasts=lasts)
 
 
+def waits_for_starts(options: SourceOptions) -> bool:
+    """Return whether a stream waits at a hole before a lane's first message, as at any other.
+
+    ``ingest`` has no watermark to keep, so it goes on and reads those messages when they come.
+    """
+    return (options.heads, options.deliver) == ("contiguous", "rows")
+
+
+def first_of_stream(options: SourceOptions, survey: Survey) -> Position:
+    """Return where a new stream begins: also before the messages that are still on their way."""
+    first = first_position(options, survey)
+    if not waits_for_starts(options):
+        return first
+    if options.starting_ms is not None:
+        return replace(first, lasts=below_holes(options, survey.heads, dict(first.lasts)))
+    if options.starting == "earliest":
+        return replace(first, lasts={x: survey.reach[x].before_first for x in first.lasts})
+    return first
+
+
 def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, int]) -> list[Span]:
     """Return what lies below the oldest known message of some lanes while a relay is away.
 
     That relay may keep messages for longer than the others, so a stream that begins is owed them.
     """
-    if not survey.down or (options.heads, options.deliver) != ("contiguous", "rows"):
+    if not survey.down or not waits_for_starts(options):
         return []
     oldest = {x: y for x, y in begin.items() if x in survey.reach and y < survey.reach[x].earliest}
     return spans_between({}, oldest)
@@ -54,12 +74,18 @@ def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, in
 def unseen_added(
     options: SourceOptions, survey: Survey, spans: Iterable[Span], newness: Mapping[str, Newness]
 ) -> list[Span]:
-    """Return the same for the lanes that a batch of ``ingest`` adds, which go into its account."""
-    if not survey.down or options.deliver != "tasks":
+    """Return the same for the account of ``ingest``, also where a relay still expects messages."""
+    if options.deliver != "tasks":
         return []
     new = {span.namespace.hex() for span in spans if span.first == 1} & survey.reach.keys()
     added = (name for name in new if newness.get(name) is Newness.ADDED)
-    return spans_between({}, {name: survey.reach[name].earliest - 1 for name in added})
+    return may_still_come(survey, {name: survey.reach[name].earliest - 1 for name in added})
+
+
+def may_still_come(survey: Survey, starts: Mapping[str, int]) -> list[Span]:
+    """Return what lies below some starts, in the lanes where relays have not deleted all of it."""
+    lanes = {x for x, y in survey.reach.items() if y.before_first < starts.get(x, 0)}
+    return spans_between({}, starts if survey.down else {name: starts[name] for name in lanes})
 
 
 def newness_at_first(

@@ -31,7 +31,7 @@ from luxrelay.archive.source._late_contents import (
     with_contests,
 )
 from luxrelay.archive.source._planning import (
-    first_position,
+    first_of_stream,
     unseen_starts,
 )
 from luxrelay.archive.source._position import Position, Restart
@@ -104,7 +104,7 @@ class EndPlanner:
             self._view.surveyor.refuse_stalled(survey.down, {})
         require_known(self._options, survey.stated)
         self._view.first = set(survey.down)
-        first, horizon = first_position(self._options, survey), self._view.surveyor.horizon
+        first, horizon = first_of_stream(self._options, survey), self._view.surveyor.horizon
         unseen = unseen_starts(self._options, survey, first.lasts)
         if (survey.doubted or unseen) and isinstance(self._options.starting, str):
             # Should the other relays confirm these deletions, they were before the query began.

@@ -30,7 +30,8 @@ from luxrelay.archive.source._partitions import (
     with_policies,
 )
 from luxrelay.archive.source._planning import (
-    first_position,
+    first_of_stream,
+    may_still_come,
     unseen_added,
 )
 from luxrelay.archive.source._position import OWED_MAX, Position
@@ -89,7 +90,7 @@ class TaskPlanner:
         """Return `plan` for a query's interrupted first batch, whose start Spark has not saved."""
         self._view.resting.clear()
         options, survey = self._options, self._view.survey()
-        start, self._view.first = first_position(options, survey), set(survey.down)
+        start, self._view.first = first_of_stream(options, survey), set(survey.down)
         right = corrected_first(options, start, end, survey, self._view.surveyor.faults)
         plan = self.plan(start, replace(right, lost=end.lost))
         # A further attempt compares with the size that is left, and so counts nothing twice.
@@ -169,9 +170,12 @@ class TaskPlanner:
         return replace(end, owed=tuple(joined([*end.owed, *absent])))
 
     def _unseen_at_first(self, start: Position) -> list[Span]:
-        """Return what the first batch of ``ingest`` begins above, if a relay was away."""
+        """Return what the first batch of ``ingest`` begins above, if it may still come."""
         reads_all = (self._options.deliver, self._options.starting) == ("tasks", "earliest")
-        return spans_between({}, start.lasts) if self._view.first and reads_all else []
+        away, survey = self._view.first, self._view.surveyor.last
+        if not reads_all or away is None or survey is None:
+            return []
+        return spans_between({}, start.lasts) if away else may_still_come(survey, start.lasts)
 
     def _offers(self, start: Position, end: Position, survey: Survey) -> list[Offer]:
         """Return the contested messages that a batch delivers."""

@@ -98,6 +98,8 @@ class Reach:
     gone: int = field(default=0, compare=False)
     """Lowest contiguous head, 0 if a relay does not know the namespace: what no relay holds up to
     here is deleted at all of them, and above it is a hole."""
+    expected: int = field(default=MAX_I64, compare=False)
+    """Lowest sequence that a relay with messages of the namespace is still waiting for."""
 
     def believed(self, start: int) -> int:
         """Return how far a read from ``start`` goes: up to the first leap that others do not make.
@@ -118,6 +120,11 @@ class Reach:
     def earliest(self) -> int:
         """Lowest sequence that a relay still holds; ``last + 1`` when none holds anything."""
         return self.held[0][0] if self.held else self.last + 1
+
+    @property
+    def before_first(self) -> int:
+        """The sequence below all that a relay holds or expects; messages arrive in any order."""
+        return min(self.earliest, self.expected) - 1
 
 
 def parse_offsets(value: object) -> Offsets:
@@ -159,6 +166,7 @@ def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
     gone: dict[str, list[int]] = {}
     ranges: dict[str, list[tuple[int, int]]] = {}
     said: dict[str, list[int]] = {}
+    expected: dict[str, int] = {}
     relays = [*heads]
     for relay in relays:
         for head in relay:
@@ -174,6 +182,7 @@ def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
                 said.setdefault(name, []).append(last)
             if 0 < head.earliest_seq <= last:
                 ranges.setdefault(name, []).append((head.earliest_seq, last))
+                expected[name] = min(expected.get(name, MAX_I64), head.contiguous_seq + 1)
     if len(lasts) > NAMESPACES_MAX:
         raise ArchiveArgumentError(
             f"the relays have {len(lasts)} namespaces, above {NAMESPACES_MAX}",
@@ -186,6 +195,7 @@ def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
             tuple(union(ranges.get(name, []))),
             tuple(said[name]),
             min(gone[name]) if len(gone[name]) >= len(relays) else 0,
+            expected.get(name, MAX_I64),
         )
         for name, last in sorted(lasts.items())
         if last > 0
