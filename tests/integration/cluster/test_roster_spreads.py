@@ -178,7 +178,7 @@ def test_another_steward_a_damaged_file_and_a_number_signed_twice(steward, until
     steward.roster.write_bytes(stale)
     steward.sign("share", "/freight/1/*")
     steward.send(b)
-    until(lambda: all("two different" in x.warnings().get("roster-conflict", "") for x in (a, b)))
+    until(lambda: all("on different" in x.warnings().get("roster-conflict", "") for x in (a, b)))
     # The old copy does not undo the addition, and its narrower share counts.
     until(lambda: set(a.table()) == set(b.table()) == {"a", "b", "c"})
     assert "roster-share" in a.warnings()
