@@ -247,8 +247,9 @@ def test_a_batch_read_is_not_empty_because_a_relay_is_away(world, clock, selecti
 
 
 def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
-    world.publish(A, 1, 2, at=[world.behind])
-    world.publish(A, 3)
+    world.publish(A, 1, 2)
+    world.honest.wait(TTL_MS + 60_000)
+    world.publish(A, 3, at=[world.honest])
     world.lie("unavailable")
     stream = PlannedStream(world.options(topics=A))
     assert (stream.run(), stream.status.missing) == (said(A, 3), 2)
