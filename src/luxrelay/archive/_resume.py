@@ -85,7 +85,12 @@ def resume_offsets(
         starting: Where the archive's first run began; what it skipped stays skipped where known.
 
     """
-    offsets = {name: reached.earliest - 1 for name, reached in reach.items()}
+    # A new lane whose start may still come is left to the first batch, which records that start.
+    offsets = {
+        name: reached.earliest - 1
+        for name, reached in reach.items()
+        if name in archived or reached.before_first == reached.earliest - 1
+    }
     for name, ranges in archived.items():
         last = ranges[-1][1]
         if last == MAX_I64:  # erased: whatever a relay has is passed over

@@ -259,7 +259,7 @@ def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
 
 
 @pytest.mark.parametrize("case", ["earliest", "a time", "added topic"])
-def test_a_stream_that_begins_waits_for_messages_that_a_later_one_has_overtaken(world, case):
+def test_a_stream_that_begins_reads_the_messages_that_a_later_one_has_overtaken(world, case):
     world.publish(B, 1)
     world.publish(A, 1, at=world.relays if case == "a time" else [world.honest])
     world.wait(10 if case == "a time" else TTL_MS + 60_000)
@@ -269,13 +269,36 @@ def test_a_stream_that_begins_waits_for_messages_that_a_later_one_has_overtaken(
     if case == "added topic":
         stream.run()
         stream.options["topics"] = f"{A},{B}"
-    assert stream.run() == []
+    assert (stream.run(), stream.status.missing > 0) == (said(A, 4), True)
 
     world.publish(A, 3, at=[world.honest])
-    world.wait(60_000)
-    assert stream.run() == said(A, 3, 4)
+    assert stream.run() == said(A, 3)
     world.publish(A, 2, at=[world.honest])
     assert (stream.run(), stream.status.lost) == (said(A, 2), 0)
+
+
+def test_a_start_that_turns_out_to_have_expired_is_no_loss(world):
+    world.publish(A, 3)
+    stream = PlannedStream(world.options(topics=A))
+    assert stream.run() == said(A, 3)
+    world.wait(TTL_MS + 60_000)
+
+    assert (stream.run(), stream.status.missing, stream.status.lost) == ([], 0, 0)
+
+
+def test_a_late_start_does_not_overtake_the_backlog_of_another_lane(world):
+    world.publish(B, 1, 2, 3, 4)
+    world.wait(10)
+    world.publish(A, 3)
+    stream = PlannedStream(world.options(topics=f"{A},{B}", maxRowsPerTrigger=1))
+    reader = stream.reader()
+    reader.initialOffset()
+    world.publish(A, 1, 2)
+
+    assert stream.run(reader.getDefaultReadLimit(), reader) == said(B, 1, 2, 3, 4) + said(
+        A, 1, 2, 3
+    )
+    assert stream.status.missing == 0
 
 
 def test_a_hole_before_a_starting_time_is_not_waited_for(world, caplog):

@@ -171,6 +171,13 @@ def test_reading_goes_on_before_the_first_message_that_is_missing(
     assert resume_offsets({"n": archived} if archived else {}, reach, starting) == {"n": offset}
 
 
+def test_a_new_lane_whose_start_may_still_come_has_no_offset() -> None:
+    """The first batch then adds it, and enters that start into the account."""
+    reach = dict.fromkeys("no", Reach(9, ((5, 9),), expected=1))
+
+    assert resume_offsets({"o": [(5, 6)]}, reach, "earliest") == {"o": 6}
+
+
 def test_segments_are_remembered_without_their_checkpoint(checkpoint: Path, tmp_path: Path) -> None:
     """A damaged one is emptied; rows of relays are still merged when it is gone."""
     with writing(tmp_path) as folder:

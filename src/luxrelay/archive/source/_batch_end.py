@@ -20,7 +20,7 @@ from itertools import groupby
 
 from luxrelay.archive.source._arrivals import ArrivalFinder, Arrivals, Measures
 from luxrelay.archive.source._batch_size import candidates, cut_to_bytes
-from luxrelay.archive.source._planning import unseen_starts, waits_for_starts
+from luxrelay.archive.source._planning import unseen_starts
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position
 from luxrelay.archive.source._ranges import refuse_loss
 from luxrelay.archive.source._survey import Survey
@@ -61,7 +61,9 @@ class BatchEnd:
     until_ms: int | None = None
     """With a resolved time: only messages that were signed earlier are read."""
     late_bytes: int = 0
-    """Of the owed messages that the batch takes."""
+    """Of the owed messages that the batch takes out of turn."""
+    has_late: bool = False
+    """Whether any owed message has come."""
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
 
@@ -86,21 +88,27 @@ class BatchEnd:
         """
         added = {name for name in target if newness.get(name) is Newness.ADDED}
         begin = dict(start.lasts)
-        for name in added & self.survey.reach.keys():
-            reach = self.survey.reach[name]
-            first = reach.before_first if waits_for_starts(self.options) else reach.earliest - 1
-            begin[name] = max(begin.get(name, 0), min(first, target[name]))
-        owed, given_up = self._still_owed(start) if retry else (list(start.owed), [])
+        for name in added:
+            if name in self.survey.reach:
+                begin[name] = max(begin.get(name, 0), self._before_first(name, target[name]))
+        owed, given_up, below = list(start.owed), list[Span](), Offsets()
+        if retry:
+            skipping = {span.namespace.hex() for span in deleted}
+            standing = {name: last for name, last in begin.items() if name not in skipping}
+            owed, given_up, below = self._still_owed(start, standing)
         # The last relay has confirmed these now.
         refuse_loss(self.options, self.survey, overlap(start.unconfirmed, given_up))
         # With failOnDataLoss=false they become owed, so that a later strict run does not fail.
         refuse_loss(self.options, self.survey, deleted)
-        lasts, passed = self._advance(begin | {x.namespace.hex(): x.last for x in deleted}, target)
-        if ends := self._earlier_ends(begin, target, passed):
+        first = begin | below
+        lasts, passed = self._advance(first | {x.namespace.hex(): x.last for x in deleted}, target)
+        if ends := self._earlier_ends(first, target, passed):
             passed, lasts = beside(passed, spans_between(lasts | ends, lasts)), lasts | ends
             lasts = {name: last for name, last in lasts.items() if last or name in begin}
             self.waiting -= ends.keys()  # they have not reached their obstacles
-        passed = joined([*passed, *deleted])
+        owed = beside(owed, beside(spans_between(below, {x: lasts[x] for x in below}), passed))
+        lasts |= {name: max(lasts[name], begin[name]) for name in below}
+        passed = joined([*beside(passed, owed), *deleted])
         selection = self.options.scope, self.options.pattern_texts, self.survey.reach.keys()
         end = replace(start.selecting(*selection), lasts=lasts)
         if self.options.deliver == "tasks":
@@ -128,9 +136,18 @@ class BatchEnd:
         unconfirmed = tuple(overlap(kept, [*start.unconfirmed, *known]))
         return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)
 
-    def _still_owed(self, start: Position) -> tuple[list[Span], list[Span]]:
-        """Return what stays owed, and what has expired."""
-        kept, expired = list[Span](), list[Span]()
+    def _before_first(self, name: str, last: int) -> int:
+        return min(self.survey.reach[name].earliest - 1, last)
+
+    def _still_owed(
+        self, start: Position, lasts: Offsets
+    ) -> tuple[list[Span], list[Span], Offsets]:
+        """Return what stays owed, what has expired, and the lanes that go on from further below.
+
+        Those have read nothing above an owed range. Its messages may be newer than the backlog of
+        other lanes, so they take their turn in time, and do not move Spark's watermark ahead.
+        """
+        kept, expired, below = list[Span](), list[Span](), Offsets()
         for found in self.finder.arrivals(start.owed):
             name = found.span.namespace
             awaited = found.awaited()
@@ -141,8 +158,13 @@ class BatchEnd:
             whole = [Span(name, seq, seq) for seq in sorted(found.whole)]
             expired += beside([found.span], [*awaited, *whole])
             kept += awaited
-            kept += [x for x in whole if not self._takes_late(found.measures[x.first])]
-        return kept, expired
+            self.has_late |= bool(whole)
+            if whole and found.span.last == lasts.get(name.hex()):
+                kept += whole
+                below[name.hex()] = whole[0].first - 1
+            else:
+                kept += [x for x in whole if not self._takes_late(found.measures[x.first])]
+        return kept, expired, below
 
     def _takes_late(self, message: Measures) -> bool:
         """Return whether an owed message that has come fits into the batch, and count it if so."""
@@ -227,7 +249,7 @@ class BatchEnd:
     def _shares(self, lasts: Offsets, target: Offsets) -> Offsets:
         """Return how far the limit lets each lane go; it counts from a lane's first message."""
         start = {
-            name: max(lasts.get(name, 0), min(self.survey.reach[name].earliest, last) - 1)
+            name: max(lasts.get(name, 0), self._before_first(name, last - 1))
             for name, last in target.items()
         }
         backlog = {name: last - start[name] for name, last in target.items()}

@@ -40,35 +40,24 @@ def first_position(options: SourceOptions, survey: Survey) -> Position:
     return replace(given.without((given.dates.keys() | given.restarts.keys()) - named), lasts=lasts)
 
 
-def waits_for_starts(options: SourceOptions) -> bool:
-    """Return whether a stream waits at a hole before a lane's first message, as at any other.
-
-    ``ingest`` has no watermark to keep, so it goes on and reads those messages when they come.
-    """
-    return (options.heads, options.deliver) == ("contiguous", "rows")
-
-
-def first_of_stream(options: SourceOptions, survey: Survey) -> Position:
-    """Return where a new stream begins: also before the messages that are still on their way."""
-    first = first_position(options, survey)
-    if not waits_for_starts(options):
-        return first
-    if options.starting_ms is not None:
-        return replace(first, lasts=below_holes(options, survey.heads, dict(first.lasts)))
-    if options.starting == "earliest":
-        return replace(first, lasts={x: survey.reach[x].before_first for x in first.lasts})
-    return first
-
-
 def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, int]) -> list[Span]:
-    """Return what lies below the oldest known message of some lanes while a relay is away.
+    """Return what a stream that begins is owed below the oldest known message of some lanes.
 
-    That relay may keep messages for longer than the others, so a stream that begins is owed them.
+    A relay that is away may keep messages for longer than the others, and one that catches up gets
+    the newest messages first.
     """
-    if not survey.down or not waits_for_starts(options):
+    if (options.heads, options.deliver) != ("contiguous", "rows"):
         return []
     oldest = {x: y for x, y in begin.items() if x in survey.reach and y < survey.reach[x].earliest}
-    return spans_between({}, oldest)
+    return may_still_come(survey, oldest)
+
+
+def holes_at_time(options: SourceOptions, survey: Survey, begin: Mapping[str, int]) -> list[Span]:
+    """Return the holes just below a start by time; their messages may have been signed after it."""
+    if options.starting_ms is None or (options.heads, options.deliver) != ("contiguous", "rows"):
+        return []
+    inside = {x: y for x, y in begin.items() if survey.reach[x].earliest <= y}
+    return spans_between(below_holes(options, survey.heads, inside), inside)
 
 
 def unseen_added(

@@ -31,7 +31,8 @@ from luxrelay.archive.source._late_contents import (
     with_contests,
 )
 from luxrelay.archive.source._planning import (
-    first_of_stream,
+    first_position,
+    holes_at_time,
     unseen_starts,
 )
 from luxrelay.archive.source._position import Position, Restart
@@ -104,8 +105,9 @@ class EndPlanner:
             self._view.surveyor.refuse_stalled(survey.down, {})
         require_known(self._options, survey.stated)
         self._view.first = set(survey.down)
-        first, horizon = first_of_stream(self._options, survey), self._view.surveyor.horizon
+        first, horizon = first_position(self._options, survey), self._view.surveyor.horizon
         unseen = unseen_starts(self._options, survey, first.lasts)
+        unseen = sorted([*unseen, *holes_at_time(self._options, survey, first.lasts)])
         if (survey.doubted or unseen) and isinstance(self._options.starting, str):
             # Should the other relays confirm these deletions, they were before the query began.
             now_ms = horizon.now_ms if horizon else self._view.now_ms()
@@ -201,7 +203,7 @@ class EndPlanner:
         )
         self._waiting, took_s = batch.waiting, self._view.monotonic() - began
         # No pause while late messages come: the limits may have left some for the next batch.
-        if retry and took_s > _QUICK_S and not batch.late_bytes:
+        if retry and took_s > _QUICK_S and not batch.has_late:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
         return end, survey
 

@@ -30,7 +30,7 @@ from luxrelay.archive.source._partitions import (
     with_policies,
 )
 from luxrelay.archive.source._planning import (
-    first_of_stream,
+    first_position,
     may_still_come,
     unseen_added,
 )
@@ -90,7 +90,7 @@ class TaskPlanner:
         """Return `plan` for a query's interrupted first batch, whose start Spark has not saved."""
         self._view.resting.clear()
         options, survey = self._options, self._view.survey()
-        start, self._view.first = first_of_stream(options, survey), set(survey.down)
+        start, self._view.first = first_position(options, survey), set(survey.down)
         right = corrected_first(options, start, end, survey, self._view.surveyor.faults)
         plan = self.plan(start, replace(right, lost=end.lost))
         # A further attempt compares with the size that is left, and so counts nothing twice.
