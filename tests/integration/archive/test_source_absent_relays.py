@@ -286,6 +286,17 @@ def test_a_start_that_turns_out_to_have_expired_is_no_loss(world):
     assert (stream.run(), stream.status.missing, stream.status.lost) == ([], 0, 0)
 
 
+def test_a_batch_read_warns_of_a_start_that_may_still_come_but_not_of_an_expired_one(world, caplog):
+    world.publish(A, 1)
+    world.wait(TTL_MS + 60_000)
+    world.publish(A, 2)
+    assert (batch(world.options(topics=A)), caplog.text) == (said(A, 2), "")
+
+    world.publish(B, 3)
+    assert batch(world.options(topics=B)) == said(B, 3)
+    assert "the first being 1 to 2" in caplog.text
+
+
 def test_a_late_start_does_not_overtake_the_backlog_of_another_lane(world):
     world.publish(B, 1, 2, 3, 4)
     world.wait(10)

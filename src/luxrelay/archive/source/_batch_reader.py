@@ -35,7 +35,12 @@ from luxrelay.archive.source._partitions import (
     with_policies,
 )
 from luxrelay.archive.source._period import Period
-from luxrelay.archive.source._planning import first_position, newness_at_first, warning_of_doubts
+from luxrelay.archive.source._planning import (
+    first_position,
+    newness_at_first,
+    warning_of_doubts,
+    warning_of_starts,
+)
 from luxrelay.archive.source._ranges import refuse_unconfirmed
 from luxrelay.archive.source._restarts import view_of
 from luxrelay.archive.source._survey import Survey, Surveyor
@@ -84,6 +89,9 @@ class RelayBatchReader(DataSourceReader):
             if not spans and options.ending is None:
                 surveyor.refuse_stalled(survey.down, start)
             if warning := warning_of_doubts(survey, start):
+                _LOG.warning("source luxrelay: %s", warning)
+            reads_all = options.starting == "earliest" and not period
+            if reads_all and (warning := warning_of_starts(survey, start)):
                 _LOG.warning("source luxrelay: %s", warning)
             if options.heads == "contiguous":
                 await_payloads(options, survey.heads, spans, self._clock)

@@ -31,6 +31,18 @@ def warning_of_doubts(survey: Survey, lasts: Mapping[str, int]) -> str:
     )
 
 
+def warning_of_starts(survey: Survey, start: Mapping[str, int]) -> str:
+    """Return a batch read's warning of the holes before the first rows, which it cannot owe."""
+    lanes = {x: y for x, y in survey.reach.items() if start.get(x) == y.earliest - 1}
+    below = {name: reach.before_first for name, reach in lanes.items()}
+    if not (spans := spans_between(below, {name: start[name] for name in lanes})):
+        return ""
+    return (
+        f"no relay has the message of {described(spans, survey.names_of(spans))}, before the first"
+        " rows. A relay may be catching up, or those senders have begun with a higher number"
+    )
+
+
 def first_position(options: SourceOptions, survey: Survey) -> Position:
     """Return where a first read begins."""
     given = replace(options.starting_position, lanes=frozenset())  # a user may have added some
