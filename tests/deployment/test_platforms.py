@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 from tests.interop.test_old_node import source_of
 
+from luxrelay import __version__
+
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
@@ -79,7 +81,7 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     )
     platform.start(shell)
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
-    assert versions(shell) == {"0.4.0"}
+    assert versions(shell) == {"0.5.0"}
     log.touch()
     program = "python", "-P", str(Path(__file__).with_name("traffic.py"))
     submitter, *workers = (
@@ -108,7 +110,7 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     )
     assert [each.returncode for each in (submitter, *workers)] == [0, 0, 0]
     assert not [job for job, times in finished.items() if max(started[job]) > min(times)]
-    assert "0.4.0" not in versions(shell)
+    assert versions(shell) == {__version__}
     assert set(before.values()).isdisjoint(shell.sandbox.call("addresses").values())
     for name in RELAYS if platform is KUBERNETES else ():
         assert "preStop passed" in (shell.sandbox.state / f"{name}.log").read_text()
