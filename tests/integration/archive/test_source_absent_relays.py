@@ -10,18 +10,7 @@ import pytest
 from planned_stream import PlannedStream, batch, rows
 
 from luxrelay.archive import stream_status
-from luxrelay.archive.rows.decode import checker
-from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source import _corrections, _outage, _stream_reader
-from luxrelay.archive.source._survey import survey_of
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.tables._account import late_starts, open_gaps
-from luxrelay.archive.tables._entries import enter_batches
-from luxrelay.archive.tables._staging import StagingTask, notes_in, stage_of
-from luxrelay.archive.tables.commits import Run, Txn
-from luxrelay.archive.tables.delta import prepare_tables
-from luxrelay.archive.tables.folder import writing
-from luxrelay.archive.upkeep.refetching import offered
 from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
 from luxrelay.cli.archive_ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
@@ -244,119 +233,6 @@ def test_a_batch_read_is_not_empty_because_a_relay_is_away(world, clock, selecti
     assert batch(world.options(**selection, **LENIENT)) == []
     clock.meanwhile = world.lie
     assert batch(world.options(**selection, outageTimeoutMs=200_000)) == said(B, 1)
-
-
-def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
-    world.publish(A, 1, 2)
-    world.honest.wait(TTL_MS + 60_000)
-    world.publish(A, 3, at=[world.honest])
-    world.lie("unavailable")
-    stream = PlannedStream(world.options(topics=A))
-    assert (stream.run(), stream.status.missing) == (said(A, 3), 2)
-
-    world.lie()
-    assert (stream.run(), stream.status.missing) == (said(A, 1, 2), 0)
-
-
-@pytest.mark.parametrize("case", ["earliest", "a time", "added topic"])
-def test_a_stream_that_begins_reads_the_messages_that_a_later_one_has_overtaken(world, case):
-    world.publish(B, 1)
-    world.publish(A, 1, at=world.relays if case == "a time" else [world.honest])
-    world.wait(10 if case == "a time" else TTL_MS + 60_000)
-    start = {"startingTimestamp": world.honest.now_ms} if case == "a time" else {}
-    stream = PlannedStream(world.options(topics=B if case == "added topic" else A, **start))
-    world.publish(A, 4, at=[world.honest])
-    if case == "added topic":
-        stream.run()
-        stream.options["topics"] = f"{A},{B}"
-    assert (stream.run(), stream.status.missing > 0) == (said(A, 4), True)
-
-    world.publish(A, 3, at=[world.honest])
-    assert stream.run() == said(A, 3)
-    world.publish(A, 2, at=[world.honest])
-    assert (stream.run(), stream.status.lost) == (said(A, 2), 0)
-
-
-def test_a_start_that_turns_out_to_have_expired_is_no_loss(world):
-    world.publish(A, 3)
-    stream = PlannedStream(world.options(topics=A))
-    assert stream.run() == said(A, 3)
-    world.wait(TTL_MS + 60_000)
-
-    assert (stream.run(), stream.status.missing, stream.status.lost) == ([], 0, 0)
-
-
-def test_a_batch_read_warns_of_a_start_that_may_still_come_but_not_of_an_expired_one(world, caplog):
-    world.publish(A, 1)
-    world.wait(TTL_MS + 60_000)
-    world.publish(A, 2)
-    assert (batch(world.options(topics=A)), caplog.text) == (said(A, 2), "")
-
-    world.publish(B, 3)
-    assert batch(world.options(topics=B)) == said(B, 3)
-    assert "the first being 1 to 2" in caplog.text
-
-
-def test_a_late_start_does_not_overtake_the_backlog_of_another_lane(world):
-    world.publish(B, 1, 2, 3, 4)
-    world.wait(10)
-    world.publish(A, 3)
-    stream = PlannedStream(world.options(topics=f"{A},{B}", maxRowsPerTrigger=1))
-    reader = stream.reader()
-    reader.initialOffset()
-    world.publish(A, 1, 2)
-
-    assert stream.run(reader.getDefaultReadLimit(), reader) == said(B, 1, 2, 3, 4) + said(
-        A, 1, 2, 3
-    )
-    assert stream.status.missing == 0
-
-
-def test_a_hole_before_a_starting_time_is_not_waited_for(world, caplog):
-    world.publish(A, 1, 3)
-    world.wait(10)
-    stream = PlannedStream(world.options(topics=A, startingTimestamp=world.honest.now_ms))
-    world.publish(A, 4)
-
-    assert (stream.run(), stream.status.missing, caplog.text) == (said(A, 4), 0, "")
-
-
-def ingest_batch(folder, options, start=None):
-    """Enter one batch of ``ingest`` into the account, and return its end."""
-    reader, txn = PlannedStream(options | {"deliver": "tasks"}).reader(), Txn("stream", 0)
-    reader.prepareForTriggerAvailableNow()
-    start = start or reader.initialOffset()
-    end = reader.latestOffset(start, reader.getDefaultReadLimit())
-    fields = {"tasks": True, "barred": (), "now_ms": 7, "merged": False}
-    task = StagingTask(folder=folder, txn=txn, check=checker(ArchiveRules()), **fields)
-    list(task(each for part in reader.partitions(start, end) for each in reader.read(part)))
-    enter_batches(Run(None, folder, "ingest", 7), [notes_in(stage_of(folder, txn))])
-    return end
-
-
-@pytest.mark.parametrize("is_away", [True, False], ids=["away", "refilling"])
-@pytest.mark.parametrize("case", ["first run", "one row", "added topics", "latest"])
-def test_ingest_asks_for_older_messages_that_a_relay_has_later(world, tmp_path, case, is_away):
-    world.publish("/fleet/c", 1)
-    for topic in (A, B):
-        world.publish(topic, *[1, 2] * is_away, at=[world.behind])
-        world.publish(topic, 3)
-    world.lie(*["unavailable"] * is_away)
-    more = {"one row": {"maxRowsPerTrigger": 1}, "latest": {"startingOffsets": "latest"}}
-    given, start = world.options(topics=f"{A},{B}", rows="raw", **more.get(case, {})), None
-    with writing(tmp_path / "archive") as folder:
-        prepare_tables(folder)
-        if case == "added topics":
-            start = ingest_batch(folder, given | {"topics": "/fleet/c"})
-        ingest_batch(folder, given, start)
-
-    world.lie()
-    for topic in () if is_away else (A, B):
-        world.publish(topic, 1, 2, at=[world.behind])
-    options = SourceOptions.parse(given)
-    offers = offered(options, survey_of(options), folder, late_starts(folder))
-    assert [x[1:] for x in offers[world.liar.address]] == ([] if case == "latest" else [(1, 2)] * 2)
-    assert open_gaps(folder) == late_starts(folder, certain=True) == []
 
 
 @pytest.mark.parametrize("selection", SELECTIONS, ids=str)

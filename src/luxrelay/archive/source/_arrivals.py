@@ -163,29 +163,33 @@ class ArrivalFinder:
     """The whole messages that the verifier has checked."""
     _room: dict[str, int] = field(default_factory=dict)
 
-    def arrivals(self, spans: Sequence[Span], now_ms: int | None = None) -> list[Arrivals]:
+    def arrivals(
+        self, spans: Sequence[Span], now_ms: int | None = None, *, enough: int | None = None
+    ) -> list[Arrivals]:
         """Return what has arrived of each span; a relay is asked for what those before it lack.
 
         Args:
             spans: Ranges that do not overlap.
             now_ms: For `Arrivals.passage`: look behind a hole at the end of a span, and not far
                 beyond an obstacle that is not due then.
+            enough: Look no further in a span once a relay has shown this many whole messages.
 
         Raises:
             SyncUnreachableError: every relay fails.
 
         """
         found, names = [Arrivals(span) for span in spans], {span.namespace for span in spans}
+        most = MAX_I64 if enough is None else enough
         lanes: dict[bytes, dict[str, PeerHead]] = {name: {} for name in names}
         for relay, held in self.heads.items() if spans else ():
             for stated in (each for each in held if each.namespace_id in names):
                 lanes[stated.namespace_id][relay] = stated
         if self.verifier:
-            self._note_common(found, lanes, now_ms)
+            self._note_common(found, lanes, now_ms, most)
         reported: list[list[int]] = [[] for _ in found]
         for relay in self.heads:
             lacking = [
-                (number, _Question(Arrivals(each.span), head, each))
+                (number, _Question(Arrivals(each.span), head, each, most))
                 for number, each in enumerate(found)
                 if len(each.whole) < each.span.size
                 and (head := lanes[each.span.namespace].get(relay))
@@ -207,6 +211,7 @@ class ArrivalFinder:
         found: Sequence[Arrivals],
         lanes: Mapping[bytes, Mapping[str, PeerHead]],
         now_ms: int | None,
+        enough: int,
     ) -> None:
         """Note the messages that the heads of all relays cover, and that came whole."""
         listed = len(self.options.relays)
@@ -222,7 +227,8 @@ class ArrivalFinder:
             del relays[1:]
         asked = {
             relay: [
-                _Question(Arrivals(x), lanes[x.namespace][relay], Arrivals(x)) for _, x in common
+                _Question(Arrivals(x), lanes[x.namespace][relay], Arrivals(x), enough)
+                for _, x in common
             ]
             for relay in relays
         }
@@ -285,6 +291,8 @@ class _Question:
     head: PeerHead
     known: Arrivals
     """What others have shown before."""
+    enough: int
+    """Whole messages after which no further page is asked for."""
     after: int = 0
     """The next page is of the sequences above this one and up to ``last``, from ``cursor``."""
     reached: int = 0
@@ -324,6 +332,8 @@ class _RelayProbe:
                 first += 1
             if not head.earliest_seq or head.latest_seq < first:
                 continue
+            if self.now_ms is None and head.earliest_seq > last:
+                continue
             dense = head.earliest_seq <= first and head.contiguous_seq >= last
             # With a verifier, another relay may deny that a hole at the end of the span is deleted.
             if self.now_ms is not None and (self.verifier or not dense):
@@ -356,7 +366,8 @@ class _RelayProbe:
             question.room -= question.reached <= before
             if question.room < 0:
                 raise SyncRemoteError("the relay's pages do not move on", where=self.client.address)
-            if question.reached > found.span.last or self._waits(question, messages, before):
+            is_done = question.reached > found.span.last or len(found.whole) >= question.enough
+            if is_done or self._waits(question, messages, before):
                 question.stopped = True
                 continue
             question.cursor = page.status.next_cursor

@@ -118,9 +118,10 @@ class BatchEnd:
                 "source luxrelay: going on without %s; what comes before it expires is read late",
                 described(passed, self.survey.names_of(passed)),
             )
-        owed += unseen_starts(
-            self.options, self.survey, {x: begin[x] for x in begin.keys() - start.lasts.keys()}
-        )
+        moved = {name: last for name, last in begin.items() if last > start.lasts.get(name, 0)}
+        unseen = unseen_starts(self.options, self.survey, moved)
+        unseen = overlap(unseen, spans_between(start.lasts, moved))
+        owed, starts = [*owed, *unseen], joined([*start.owed_starts(), *unseen])
         kept = _newest(joined([*owed, *passed]))
         given_up += beside([*owed, *passed], kept)
         if given_up:
@@ -132,9 +133,12 @@ class BatchEnd:
             given_up, known = ([x for x in each if x.first > 1] for each in (given_up, known))
         if self.survey.down and self.options.heads == "contiguous":
             expired = []  # it is owed, or a relay has served it against its own head
-        lost = sum(span.size for span in beside([*expired, *given_up], kept))
+        lost = sum(span.size for span in beside([*expired, *given_up], [*kept, *starts]))
         unconfirmed = tuple(overlap(kept, [*start.unconfirmed, *known]))
-        return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)
+        began = {span.namespace.hex(): span.last for span in overlap(kept, starts)}
+        return replace(
+            end, owed=tuple(kept), unconfirmed=unconfirmed, began=began, lost=start.lost + lost
+        )
 
     def _before_first(self, name: str, last: int) -> int:
         return min(self.survey.reach[name].earliest - 1, last)
@@ -148,7 +152,7 @@ class BatchEnd:
         other lanes, so they take their turn in time, and do not move Spark's watermark ahead.
         """
         kept, expired, below = list[Span](), list[Span](), Offsets()
-        for found in self.finder.arrivals(start.owed):
+        for found in self.finder.arrivals(start.owed, enough=self.room):
             name = found.span.namespace
             awaited = found.awaited()
             if name.hex() not in self.survey.reach and (

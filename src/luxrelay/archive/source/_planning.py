@@ -73,13 +73,18 @@ def holes_at_time(options: SourceOptions, survey: Survey, begin: Mapping[str, in
 
 
 def unseen_added(
-    options: SourceOptions, survey: Survey, spans: Iterable[Span], newness: Mapping[str, Newness]
+    options: SourceOptions,
+    survey: Survey,
+    start: Position,
+    spans: Iterable[Span],
+    newness: Mapping[str, Newness],
 ) -> list[Span]:
     """Return the same for the account of ``ingest``, also where a relay still expects messages."""
     if options.deliver != "tasks":
         return []
-    new = {span.namespace.hex() for span in spans if span.first == 1} & survey.reach.keys()
-    added = (name for name in new if newness.get(name) is Newness.ADDED)
+    firsts = {span.namespace.hex(): span.first for span in spans}
+    new = {name for name, first in firsts.items() if first == 1 or name not in start.lasts}
+    added = (name for name in new & survey.reach.keys() if newness.get(name) is Newness.ADDED)
     return may_still_come(survey, {name: survey.reach[name].earliest - 1 for name in added})
 
 

@@ -14,6 +14,7 @@ other keys are there only when needed:
     missed:<since>                      end of a time in which lanes may have come and gone unseen
     owed:<namespace>:<first>            last sequence of a range that was passed unread
     open:<namespace>:<first>            the same, if all relays that answered had deleted the range
+    began:<namespace>                   owed sequences up to this one precede the lane's first row
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
     scope:<namespace>                   0; a topic or namespace that the options named
     pattern:<text>                      0; a pattern of the options
@@ -44,6 +45,7 @@ from luxrelay.archive.source.offsets import (
     beside,
     joined,
     lasts_of,
+    overlap,
     spans_between,
 )
 from luxrelay.bus._patterns import TopicPattern
@@ -114,6 +116,9 @@ class Position:
     lanes: frozenset[str] = field(default=frozenset(), compare=False)
     """The namespaces that have proven to be lanes. Any key may sign in another namespace, so a
     relay that denied this could put its own messages in the place of the sender's."""
+    began: Mapping[str, int] = field(default_factory=dict)
+    """Where the query began the lanes that it is owed a start of. That start may have expired
+    before the query began, so it is no loss if it never comes."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -123,18 +128,16 @@ class Position:
             ArchiveArgumentError: a key or a value is none of an offset.
 
         """
-        lasts, dates, restarts, missed = lasts_of(offset), {}, {}, None
-        gone: dict[str, int] = {}
+        lasts, restarts, missed = lasts_of(offset), {}, None
+        marks: dict[str, dict[str, int]] = {"at": {}, "began": {}, "gone": {}}
         ranges: dict[str, list[Span]] = {"owed": [], "open": []}
         named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain")}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
         for key in offset.keys() - lasts.keys():
             value = offset[key]
             match key.split(":"):
-                case ["at", name]:
-                    dates[name] = value
-                case ["gone", name]:
-                    gone[name] = value
+                case ["at" | "began" | "gone" as kind, name]:
+                    marks[kind][name] = value
                 case ["again", name, after, upto]:
                     restarts[name] = Restart(int(after), int(upto), value)
                 case ["missed", since]:
@@ -154,13 +157,14 @@ class Position:
             lost=offset.get("lost", 0),
             patterns=frozenset(named["pattern"]),
             left=frozenset(named["left"]),
-            dates=dates,
+            dates=marks["at"],
             restarts=restarts,
             horizon_ms=offset.get("horizon", 0),
             complete_ms=offset.get("complete", 0),
             missed=missed,
             unconfirmed=tuple(sorted(ranges["open"])),
-            gone=gone,
+            gone=marks["gone"],
+            began=marks["began"],
             policies={x[len("policy:") :]: y for x, y in offset.items() if x.startswith("policy:")},
             status=Status.parse(offset),
             lanes=frozenset(lasts.keys() - named["plain"] if "lanes" in offset else ()),
@@ -179,9 +183,9 @@ class Position:
         for kind, contents in (("late", self.late), ("read", self.read)):
             for (name, seq, content), expires_at in contents.items():
                 keys[f"{kind}:{name.hex()}:{seq}:{content.hex()}"] = expires_at
-        keys |= {f"at:{name}": date for name, date in self.dates.items()}
+        for kind, marks in (("at", self.dates), ("began", self.began), ("gone", self.gone)):
+            keys |= {f"{kind}:{name}": number for name, number in marks.items()}
         keys |= {f"policy:{name}": number for name, number in self.policies.items()}
-        keys |= {f"gone:{name}": last for name, last in self.gone.items()}
         keys |= {
             f"again:{name}:{x.after}:{x.upto}": x.since_ms for name, x in self.restarts.items()
         }
@@ -192,6 +196,10 @@ class Position:
         numbers = {"lost": self.lost, "horizon": self.horizon_ms, "complete": self.complete_ms}
         keys |= {key: number for key, number in numbers.items() if number}
         return dict(sorted({**self.lasts, **keys, **self.status.entries()}.items()))
+
+    def owed_starts(self) -> list[Span]:
+        """Return the owed ranges that lie below where the query began."""
+        return overlap(self.owed, spans_between({}, self.began))
 
     def restarted(self, restarts: Mapping[str, Restart]) -> Position:
         """Return it with these lanes set to where they are read from, unless they were before."""

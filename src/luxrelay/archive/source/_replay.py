@@ -70,7 +70,7 @@ def corrected(
         lost = beside(unheld, holes)
     if start.horizon_ms:  # as in the planning: such a start may have been read, or never was due
         lost = beside(lost, (span for span in late if span.first == 1))
-    total = max(end.lost, start.lost + _count(lost))
+    total = max(end.lost, start.lost + _count(beside(lost, start.owed_starts())))
     return replace(end, lost=total, owed=tuple(joined([*end.owed, *holes])))
 
 

@@ -8,7 +8,7 @@ payload, for ``holePatienceMs``, while the others go on (`_batch_end`).
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -48,6 +48,7 @@ from luxrelay.archive.source._stream_view import REST_TIMES, StreamView
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import (
     Offsets,
+    Span,
     end_offsets,
     spans_between,
 )
@@ -111,7 +112,8 @@ class EndPlanner:
         if (survey.doubted or unseen) and isinstance(self._options.starting, str):
             # Should the other relays confirm these deletions, they were before the query began.
             now_ms = horizon.now_ms if horizon else self._view.now_ms()
-            first = replace(first, horizon_ms=now_ms, owed=tuple(unseen))
+            began = {span.namespace.hex(): span.last for span in unseen}
+            first = replace(first, horizon_ms=now_ms, owed=tuple(unseen), began=began)
         return first
 
     def latest_position(self, survey: Survey) -> Position:
@@ -197,7 +199,8 @@ class EndPlanner:
             end, self.behind = with_gone(end, survey), backlog(survey.reach, end.lasts)
             if self._view.first is not None and options.starting == "earliest":
                 self.first_size = stored_count(begin, end, survey)
-        settled = end == start and not start.owed and not spans_between(start.lasts, target)
+        settled = end == start and not spans_between(start.lasts, target)
+        settled &= not start.owed or (retry and _heads_will_show(start.owed, survey))
         self._idle = (
             _Idle(start, listed, survey) if settled and survey.down == listed.down else None
         )
@@ -287,6 +290,12 @@ class EndPlanner:
             if after.dates.get(name, MAX_I64) <= before.horizon_ms:  # read and dropped
                 found[name] = Restart(after.lasts[name])
         return replace(after, restarts={**after.restarts, **found})
+
+
+def _heads_will_show(owed: Iterable[Span], survey: Survey) -> bool:
+    """Return whether no owed message can come or expire without a change of some relay's heads."""
+    lanes = ((span, survey.reach.get(span.namespace.hex())) for span in owed)
+    return all(reach and reach.held and span.last < reach.earliest for span, reach in lanes)
 
 
 def _limits(options: SourceOptions, limit: ReadLimit | None) -> tuple[int | None, int | None]:

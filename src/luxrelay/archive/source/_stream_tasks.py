@@ -125,7 +125,7 @@ class TaskPlanner:
         ]
         tasks_of = partial(partitions_of, exact=exact, windows=windows, copies=copies)
         tasks = tasks_of(options, survey, spans, newness)
-        unseen = self._unseen_at_first(start) + unseen_added(options, survey, spans, newness)
+        unseen = self._unseen_at_first(start) + unseen_added(options, survey, start, spans, newness)
         if (tasks or unseen) and options.deliver == "tasks":
             tasks = tasks or [RelayPartition(())]
             lanes = (span.namespace.hex() for span in spans)

@@ -43,7 +43,7 @@ LEAP_MAX: Final = 1_000_000
 
 _NAMESPACE: Final = re.compile(r"[0-9a-f]{40}")
 _OF_POSITION: Final = re.compile(
-    r"lost|lanes|horizon|complete|missed:[0-9]{1,20}|(at|gone|scope|left|plain):[0-9a-f]{40}"
+    r"lost|lanes|horizon|complete|missed:[0-9]{1,20}|(at|began|gone|scope|left|plain):[0-9a-f]{40}"
     r"|pattern:(?s:.+)"
     r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
     r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}|policy:[0-9a-f]{40}:[0-9a-f]{40}"
