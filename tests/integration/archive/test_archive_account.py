@@ -78,11 +78,13 @@ def test_the_hand_off_keeps_both_messages_of_a_sequence(spark, relay, tmp_path):
 
 
 @pytest.mark.long
-def test_a_lane_that_begins_above_one_is_named_and_is_no_gap(spark, relay, tmp_path):
+@pytest.mark.parametrize("in_first_run", [False, True])
+def test_a_lane_that_begins_above_one_is_named_and_is_no_gap(spark, relay, tmp_path, in_first_run):
     """Until a relay shows that the lower sequences exist."""
     options = {"relays": [relay.address], "out": tmp_path / "archive"}
     relay.put(A, 1)
-    ingest(spark, **options, derived=False)
+    if not in_first_run:
+        ingest(spark, **options, derived=False)
     relay.put(B, 4)
     assert ingest(spark, **options, hole_patience_ms=1).derived.open_gaps == 0
     report = audit(spark, **options)

@@ -171,7 +171,8 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
                 title="Lanes that begin above 1",
                 head=("Namespace", "First"),
                 rows=tuple((x.namespace.hex(), _count(x.last + 1)) for x in audit.late_starts),
-                note="No relay has had a lower sequence; the key may have published elsewhere.",
+                note="No relay has had a lower sequence. A relay may be catching up, or the key"
+                " may have published elsewhere.",
             )
         )
     if audit.behind:

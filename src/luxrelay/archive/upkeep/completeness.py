@@ -154,7 +154,8 @@ class AuditReport:
     """Relays whose heads were read; without any, an empty `behind` means nothing."""
     late_starts: tuple[ArchiveGap, ...] = ()
     """The first sequences of lanes that no relay has ever had, as when a key has published
-    elsewhere before. They are archived if they come, and do not make the archive incomplete."""
+    elsewhere before, or a relay is catching up. They are archived if they come, and do not make the
+    archive incomplete."""
     unnamed: int | None = None
     """In an archive of patterns, topics at the relays that match none because no relay knows
     their name; None in any other, or when no relay was asked."""
@@ -274,7 +275,9 @@ def audit(
     unseen = beside(late_starts(folder), found.extents.values())
     late = lost_spans(unseen, survey.reach)
     missing = joined([*found.missing, *beside(unseen, late), *_contested(folder, options, heads)])
-    late = overlap(late, late_starts(folder, certain=True))
+    expected = [Span(bytes.fromhex(x), y.expected, y.earliest - 1) for x, y in survey.reach.items()]
+    expected = [span for span in expected if span.first <= span.last]
+    late = overlap(late, [*late_starts(folder, certain=True), *expected])
     recorded = open_gaps(folder)
     gaps = [*_named(_located(_listed(folder, missing), survey.heads), recorded, survey)]
     gaps += [
