@@ -287,6 +287,7 @@ LIES = {
     ),
     "begun again": _all(_each("heads", contiguous_seq=1, latest_seq=1, **_later), _deleted),
     "newer below": _each("heads", newest_timestamp=lambda _: _in_an_hour(), floor_ms=1),
+    "no dates": _each("heads", latest_timestamp=0, newest_timestamp=0, floor_ms=0),
     "no lanes": _no_lanes,
     "invented lanes": _invented_lanes,
     "no parent": _all(_each("heads", parent_id=lambda x: x.namespace_id), _own_rows),

@@ -66,3 +66,8 @@ def last_offset(checkpoint):
     """Return the offset at which the last batch of a Spark checkpoint has ended."""
     batch = max(int(path.name) for path in (checkpoint / "commits").glob("[0-9]*"))
     return json.loads((checkpoint / "offsets" / str(batch)).read_text().splitlines()[-1])
+
+
+def without_dates(offset):
+    """Return an offset without the lanes' dates, which signed messages give where relays differ."""
+    return {key: value for key, value in offset.items() if not key.startswith("at:")}

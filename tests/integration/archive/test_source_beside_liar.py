@@ -173,6 +173,24 @@ def test_what_the_liar_hides_while_the_honest_relay_is_down_is_read_later(world,
     assert is_clean(stream), stream.offset
 
 
+@pytest.mark.parametrize("alone", [False, True], ids=["other relay down", "only relay"])
+def test_what_was_read_under_heads_without_dates_is_not_read_again(world, alone):
+    stream = world.begun(topics=f"{A},{B}", **({"relays": world.liar.address} if alone else {}))
+    world.publish(A, 3, 4)
+    world.honest.stop()
+    world.lie("no dates")
+    assert stream.run() == said(A, 3, 4)
+    # The date shows a restart of the sequence, so one relay of several must not remove it.
+    assert alone or lane_of(A).hex() in stream.position.dates
+
+    world.honest.start()
+    world.lie()
+    assert stream.run() == []
+    world.publish(A, 5)
+    assert stream.run() == said(A, 5)
+    assert is_clean(stream), stream.offset
+
+
 @pytest.mark.parametrize("lie", ["holes closed", "received long ago", "false payloads"])
 def test_a_hole_or_payload_that_the_honest_relay_still_expects_stays_open(world, lie):
     stream, lane = world.begun(), lane_of(A)

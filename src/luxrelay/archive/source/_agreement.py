@@ -85,19 +85,16 @@ def believed(
             shown = {x: proof for x, proof in shown.items() if stated[x].parent_id == parent}
             last = max(proof.last for proof in shown.values())
             date_ms = max(proof.newest_ms for proof in shown.values())
-        is_dated = any(head.newest_ms for head in stated.values())
         for relay, head in stated.items():
             if relay in found and last and (relay in shown or not head.earliest_seq):
-                cut = _cut(head, shown.get(relay), last, date_ms, is_dated=is_dated)
+                cut = _cut(head, shown.get(relay), last, date_ms)
                 found[relay].append(replace(cut, parent_id=parent) if parent else cut)
     return found
 
 
-def _cut(
-    head: PeerHead, proof: Proof | None, last: int, date_ms: int, *, is_dated: bool
-) -> PeerHead:
+def _cut(head: PeerHead, proof: Proof | None, last: int, date_ms: int) -> PeerHead:
     latest_ms = min(head.latest_timestamp, date_ms)
-    if is_dated and proof and proof.last >= min(head.latest_seq, last):
+    if proof and proof.last >= min(head.latest_seq, last):
         latest_ms = proof.last_ms
     newest_ms = min(head.newest_timestamp, date_ms)
     return replace(

@@ -43,7 +43,12 @@ _KEPT_PERCENT: Final = 90
 
 def dated(start: Position, end: Position, survey: Survey) -> Position:
     """Return the end of a batch with the dates of the heads that it has moved by or reached."""
-    dates = {}
+    dates = dict(end.dates)
+    # LP-6421 does not require a date in a head. If a lane that moves without one kept its earlier
+    # date, the messages of this batch would later pass for a restart, and be read again.
+    for name in survey.reach.keys() - survey.dates.keys():
+        if end.lasts.get(name) != start.lasts.get(name):
+            dates.pop(name, None)
     for name, newest_ms in survey.dates.items():
         last, date = end.lasts.get(name), end.dates.get(name, 0)
         if last is not None and newest_ms > date:
@@ -51,7 +56,7 @@ def dated(start: Position, end: Position, survey: Survey) -> Position:
             moved = last != start.lasts.get(name) or not date
             if last == reach.last or (moved and last < reach.last):
                 dates[name] = newest_ms
-    return replace(end, dates={**end.dates, **dates}) if dates else end
+    return end if dates == end.dates else replace(end, dates=dates)
 
 
 def with_gone(end: Position, survey: Survey) -> Position:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from planned_stream import without_dates
 from pyspark.sql.datasource import (
     InputPartition,
 )
@@ -172,7 +173,8 @@ def test_latest_does_not_move_between_plannings(filled: Any, forge: Forge) -> No
     assert _stream(startingOffsets="latest").initialOffset() == start
     assert stream.partitions(start, end) == []
     assert end == {NS.hex(): 3, HOT.hex(): 40}
-    assert stream.latestOffset(end, ReadAllAvailable()) == stream.reportLatestOffset() != end
+    later = stream.latestOffset(end, ReadAllAvailable())
+    assert without_dates(later) == stream.reportLatestOffset() != end
 
 
 def test_forgotten_messages_stop_the_stream(filled: Any) -> None:

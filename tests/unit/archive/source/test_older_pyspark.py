@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pyspark
 import pytest
+from planned_stream import without_dates
 from pyspark.sql.datasource import EqualTo
 from pyspark.sql.streaming.datasource import ReadMaxRows
 from pyspark.sql.types import StructType
@@ -61,7 +62,7 @@ def test_relays_behind_the_checkpoint_cause_no_repetition(memory_relays, forge):
     assert query.batch() == []
     memory_relays.put("a:1", *(forge(NS, seq) for seq in (2, 3, 4)), forge(OTHER, 1))
     assert query.batch() == [(NS, 4)]
-    assert query.offset == {NS.hex(): 4, OTHER.hex(): 1}
+    assert without_dates(query.offset) == {NS.hex(): 4, OTHER.hex(): 1}
 
 
 @pytest.mark.parametrize("committed", [0, 1, 2])

@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from planned_stream import without_dates
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive.source import _batch_end, _stream_reader
@@ -231,4 +232,4 @@ def test_any_order_of_headers_and_payloads_gives_each_message_once(query, seed):
         got += query.run(limit=rng.choice([1, 3, 100])) if rng.random() < 0.4 else []
 
     assert sorted(got + query.run(limit=2)) == sorted(slots)
-    assert query.offset == {M.hex(): 11, N.hex(): 11}
+    assert without_dates(query.offset) == {M.hex(): 11, N.hex(): 11}
