@@ -100,7 +100,7 @@ class Position:
     left: frozenset[str] = frozenset()
     """With patterns, all other lanes are known to match, whether or not their name still is."""
     dates: Mapping[str, int] = field(default_factory=dict)
-    """A checkpoint of an earlier release has none, nor has a lane whose relays state none."""
+    """A checkpoint of an earlier release has none, and a lane may lose its own (`dated`)."""
     restarts: Mapping[str, Restart] = field(default_factory=dict)
     horizon_ms: int = 0
     complete_ms: int = 0
