@@ -104,7 +104,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-links-release": Part(
         "the same beside a relay of the last release",
-        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release 625272d3 "
+        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release e0d429f9 "
         "--faults link,flap,kill,restart'",
         "SEEDS=1",
     ),
@@ -115,7 +115,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-progress-release": Part(
         "the same beside a relay of the last release, with a full disk and refills",
-        "history SEEDS=1-3 'ARGS=--release 625272d3 --faults full-disk,slow-refill,wipe'",
+        "history SEEDS=1-3 'ARGS=--release e0d429f9 --faults full-disk,slow-refill,wipe'",
         "SEEDS=1",
     ),
     "history-progress-fails": Part(
@@ -126,7 +126,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-release": Part(
         "nothing is lost beside a relay of the last release",
-        "history SEEDS=1-5 'ARGS=--workloads messages --release 625272d3'",
+        "history SEEDS=1-5 'ARGS=--workloads messages --release e0d429f9'",
         "SEEDS=1",
     ),
     "history-release-0.1": Part(

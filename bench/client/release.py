@@ -34,7 +34,7 @@ from bench.support.rounds import median_round
 from bench.support.systems import SMALL, Call, Figure, Ours, our_servers, parse_options, timed
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "625272d3")
+RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "e0d429f9")
 LONE_CPU_MAX = 1.05
 """The relay's CPU time for a lone publish, over the release's; rounds vary by about 3 %."""
 TURNS = 12

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from luxrelay.store import RelayStore
     from luxrelay.sync import RelaySyncClient
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "AsyncChannel",

@@ -199,7 +199,7 @@ def fetch(url, body=None, headers=None):
 
 
 @pytest.mark.usefixtures("_dev")
-@pytest.mark.parametrize("release", ["5c3ce7e3", "72fc6e31", "625272d3"])
+@pytest.mark.parametrize("release", ["5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"])
 def test_the_publisher_the_worker_and_the_service(release):
     with started(release, "worker.py") as worker:
         assert run(sys.executable, "publisher.py", "pears") == "stored pears\n"
@@ -209,7 +209,7 @@ def test_the_publisher_the_worker_and_the_service(release):
 
 
 @pytest.mark.usefixtures("_dev")
-@pytest.mark.parametrize("release", ["72fc6e31", "625272d3"])
+@pytest.mark.parametrize("release", ["72fc6e31", "625272d3", "e0d429f9"])
 def test_the_log_shipper(release):
     """Its second run publishes only the new line."""
     Path("ship_log.py").write_bytes(RELEASES[release]["examples/ship_log.py"])
@@ -298,7 +298,7 @@ def test_readme_of_482efbd():
 
 @pytest.mark.usefixtures("_dev")
 @pytest.mark.parametrize(
-    "release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"]
+    "release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"]
 )
 def test_readme_with_dev(release):
     """The program finds the relay of ``luxrelay dev``, and the sample proof still holds."""

@@ -15,7 +15,7 @@ from surface import declared, entries, python_api, releases
 from surface.entries import Entry
 
 RECORDED = releases.recorded()
-LATEST = RECORDED["625272d3"]
+LATEST = RECORDED["e0d429f9"]
 
 
 def breaks(now):

@@ -19,7 +19,7 @@ from luxrelay import __version__
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
-RELEASE = "625272d3"
+RELEASE = "e0d429f9"
 CERTIFICATE = "python -c \"import ssl; print(ssl.get_server_certificate(('{}', 9643)), end='')\""
 
 
@@ -37,7 +37,7 @@ class Platform:
 
 
 COMPOSE = Platform(
-    "Start with Compose", "", "luxrelay:0.6.0", "", "docker compose run --rm secrets",
+    "Start with Compose", "", "luxrelay:0.7.0", "", "docker compose run --rm secrets",
     (
         "docker compose down relay-2",
         "docker volume rm PROJECT_relay-2-data",
@@ -45,7 +45,7 @@ COMPOSE = Platform(
     ),
 )  # fmt: skip
 KUBERNETES = Platform(
-    "Start on Kubernetes", "bus", "example.org/luxrelay:0.6.0", ".luxrelay.bus.svc",
+    "Start on Kubernetes", "bus", "example.org/luxrelay:0.7.0", ".luxrelay.bus.svc",
     "kubectl apply -k .", ("kubectl -n bus delete pvc/data-relay-2 pod/relay-2",),
 )  # fmt: skip
 
@@ -81,7 +81,7 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     )
     platform.start(shell)
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
-    assert versions(shell) == {"0.5.0"}
+    assert versions(shell) == {"0.6.0"}
     log.touch()
     program = "python", "-P", str(Path(__file__).with_name("traffic.py"))
     submitter, *workers = (

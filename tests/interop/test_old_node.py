@@ -72,7 +72,7 @@ OLD = "482efbd"
 frames got their bounds."""
 FIRST_RELEASES = (OLD, "ba98f2a9")
 """The releases without replicas, groups, batches and KZG."""
-LATER_RELEASES = ("e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3")
+LATER_RELEASES = ("e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9")
 RELEASES = (*FIRST_RELEASES, *LATER_RELEASES)
 WITHOUT_PATTERNS = (*FIRST_RELEASES, "e2253339")
 """Also without pages of history."""
@@ -458,7 +458,7 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
     line: list[RuntimeInfo] = []
     # Today's relays are beside those that know no batches.
     earlier = map(source_of, (OLD, "e2253339", "ba98f2a9"))
-    later = map(source_of, ("625272d3", "72fc6e31", "5c3ce7e3", "f31dd203"))
+    later = map(source_of, ("e0d429f9", "625272d3", "72fc6e31", "5c3ce7e3", "f31dd203"))
     for number, source in enumerate((None, *later, None, *earlier, None)):
         node = configured(new_node, f"relay-{number}", source)
         peers = [before.gossip[0] for before in line[-1:]]
@@ -466,16 +466,16 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
         node.sections["sync"] |= {"interval_ms": FAR_MS}
         line.append(node.start())
     topic = topic_for_namespace("test", PARENT)
-    for runtime, peers in zip(line, (1, *[2] * 8, 1), strict=True):
+    for runtime, peers in zip(line, (1, *[2] * 9, 1), strict=True):
         eventually(lambda at=runtime, peers=peers: status(at)["mesh"].get(topic) == peers)
 
-    for number, entry in enumerate((line[0], line[-1], line[6]), 1):
+    for number, entry in enumerate((line[0], line[-1], line[7]), 1):
         publish(entry)
         eventually(lambda due=number * COUNT: all(messages(each) == due for each in line))
 
-    assert metric(line[5], "luxrelay_gossip_batches_total") >= 1
+    assert metric(line[6], "luxrelay_gossip_batches_total") >= 1
     assert metric(line[0], "luxrelay_gossip_resigned_total") == 0
-    for beside_a_release in (line[5], line[-1]):
+    for beside_a_release in (line[6], line[-1]):
         assert metric(beside_a_release, "luxrelay_gossip_resigned_total") == COUNT
     for runtime in line:
         assert metric(runtime, "luxrelay_gossip_rejected_total") == 0
