@@ -69,5 +69,11 @@ PROFILES: Final[dict[str, dict[str, Any]]] = {
         "store.ttl_ms": 60 * MINUTE_MS,
         "store.max_storage_bytes": 8 * 1024 * MIB,
     },
+    "da-operator": {
+        "gossip.role": "da-operator",
+        "gossip.carry": "open",
+        "store.ttl_ms": DAY_MS,
+        "store.max_storage_bytes": 64 * 1024 * MIB,
+    },
 }
 """The defaults that each profile changes (LP-6490); a value in the file takes precedence."""

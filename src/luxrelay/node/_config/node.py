@@ -54,7 +54,7 @@ class NodeConfig:
     profile: str = setting(
         "relay",
         key="node.profile",
-        check=one_of("relay", "store", "light", "messenger", "validator"),
+        check=one_of("relay", "store", "light", "messenger", "validator", "da-operator"),
     )
     """Kind of node; selects the defaults of other keys."""
     network: str = setting(

@@ -111,7 +111,7 @@ def test_every_profile_fits_its_keys() -> None:
 @pytest.mark.parametrize(
     ("profile", "role"),
     [("light", "light"), ("validator", "validator"), ("relay", "relay"), ("store", "relay"),
-     ("messenger", "relay")],
+     ("messenger", "relay"), ("da-operator", "da-operator")],
 )  # fmt: skip
 def test_a_profile_sets_the_role(profile: str, role: str) -> None:
     """A light node is in no mesh and follows no headers of others; a validator follows blocks."""
