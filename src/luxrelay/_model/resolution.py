@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass
 from typing import Any, Final, Literal, get_args
 
-from luxrelay.bus._patterns import TopicPattern, is_name, looks_like_pattern
+from luxrelay.bus._patterns import TopicPattern, Wildcard, is_name, looks_like_pattern
 
 PeriodState = Literal["complete", "lost", "open", "unknown"]
 PERIOD_STATES: Final[tuple[PeriodState, ...]] = get_args(PeriodState)
@@ -39,6 +39,17 @@ class PossibleLoss:
     """``deleted``, ``refused``, ``payload``, ``reset``, ``removed`` or ``silent``."""
 
 
+@dataclass(frozen=True, slots=True)
+class MemberShare:
+    """The part of a question that another member has shared with the relay in the period."""
+
+    name: str
+    topics: tuple[str, ...]
+    """Names and patterns."""
+    excluded: tuple[str, ...] = ()
+    """Parts of those that a limit keeps from that member, or from the relay's firm."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resolution:
     """What a relay knows of a period. It is that relay's word, and is not signed."""
@@ -57,7 +68,21 @@ class Resolution:
     known_since_ms: int = 0
     """A period that begins before this time is ``unknown``."""
     reason: str = ""
-    """Why the state is ``unknown``."""
+    """Why the state is ``unknown``, or what keeps the period open."""
+    since_ms: int = 0
+    """The start of the period that was judged."""
+    until_ms: int = 0
+    """Its end."""
+    relay: str = ""
+    """The peer id of the relay. Release 0.6.0 leaves this and the following fields empty."""
+    firm: str = ""
+    """The name of the relay's own member in the roster."""
+    cluster: tuple[str, ...] = ()
+    """The peer ids of its cluster, with its own; over gRPC also their sync addresses."""
+    topics: tuple[str, ...] = ()
+    """The part of the question that the relay carries, as names, patterns and ids in hex."""
+    members: tuple[MemberShare, ...] = ()
+    """The other members that the answer covers."""
 
     @property
     def complete(self) -> bool:
@@ -74,6 +99,16 @@ class Resolution:
             "expired": self.expired,
             "knownSinceMs": self.known_since_ms,
             "reason": self.reason,
+            "sinceMs": self.since_ms,
+            "untilMs": self.until_ms,
+            "relay": self.relay,
+            "firm": self.firm,
+            "cluster": [*self.cluster],
+            "topics": [*self.topics],
+            "members": [
+                {"name": x.name, "topics": [*x.topics], "excluded": [*x.excluded]}
+                for x in self.members
+            ],
         }
 
     @classmethod
@@ -88,7 +123,21 @@ class Resolution:
             expired=bool(found["expired"]),
             known_since_ms=int(found["knownSinceMs"]),
             reason=str(found["reason"]),
+            since_ms=int(found.get("sinceMs", 0)),
+            until_ms=int(found.get("untilMs", 0)),
+            relay=str(found.get("relay", "")),
+            firm=str(found.get("firm", "")),
+            cluster=_texts(found.get("cluster", ())),
+            topics=_texts(found.get("topics", ())),
+            members=tuple(
+                MemberShare(str(x["name"]), _texts(x["topics"]), _texts(x["excluded"]))
+                for x in found.get("members", ())
+            ),
         )
+
+
+def _texts(values: Any) -> tuple[str, ...]:
+    return tuple(map(str, values))
 
 
 _LOSS_KEYS: Final = {"source": str, "topic": str, "sinceMs": int, "untilMs": int, "reason": str}
@@ -98,6 +147,12 @@ OLDER_RELAY: Final = Resolution(state="unknown", reason="the relay is of a relea
 def state_of(text: object) -> PeriodState:
     """Return a relay's state of a period; one of a later release is ``unknown``."""
     return next((each for each in PERIOD_STATES if each == text), "unknown")
+
+
+def pattern_of(part: str) -> TopicPattern:
+    """Return one of the `Resolution.topics` as a pattern; no text is refused."""
+    wildcards = {each.value: each for each in Wildcard}
+    return TopicPattern(tuple(wildcards.get(each, each) for each in part.split("/")))
 
 
 def topic_or_pattern(text: str) -> TopicPattern:

@@ -1453,6 +1453,13 @@ class Resolved(_message.Message):
     EXPIRED_FIELD_NUMBER: _builtins.int
     KNOWN_SINCE_MS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    RELAY_FIELD_NUMBER: _builtins.int
+    FIRM_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """complete, lost, open or unknown"""
     resolved_ms: _builtins.int
@@ -1462,7 +1469,14 @@ class Resolved(_message.Message):
     known_since_ms: _builtins.int
     """a period that begins earlier is unknown"""
     reason: _builtins.str
-    """why it is unknown"""
+    """why it is unknown, or what keeps it open"""
+    since_ms: _builtins.int
+    """the period that was judged; 0.6.0 sends no field from here on"""
+    until_ms: _builtins.int
+    relay: _builtins.str
+    """its peer id"""
+    firm: _builtins.str
+    """its member's name in the roster"""
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedHolder]:
         """those before until_ms, the furthest behind first"""
@@ -1470,6 +1484,18 @@ class Resolved(_message.Message):
     @_builtins.property
     def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedLoss]:
         """those that overlap the period"""
+
+    @_builtins.property
+    def cluster(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the peer ids and sync addresses of its cluster"""
+
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the part of the question that it carries"""
+
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedMember]:
+        """the other members that the answer covers"""
 
     def __init__(
         self,
@@ -1481,16 +1507,54 @@ class Resolved(_message.Message):
         expired: _builtins.bool = ...,
         known_since_ms: _builtins.int = ...,
         reason: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        relay: _builtins.str = ...,
+        firm: _builtins.str = ...,
+        cluster: _abc.Iterable[_builtins.str] | None = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
+        members: _abc.Iterable[Global___ResolvedMember] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "resolved_ms", b"resolved_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "expired", b"expired", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "reason", b"reason", "resolved_ms", b"resolved_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "cluster", b"cluster", "expired", b"expired", "firm", b"firm", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "members", b"members", "reason", b"reason", "relay", b"relay", "resolved_ms", b"resolved_ms", "since_ms", b"since_ms", "state", b"state", "topics", b"topics", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__resolved_ms: _TypeAlias = _typing.Literal["resolved_ms"]  # noqa: Y015
     _WhichOneofArgType__resolved_ms: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__resolved_ms) -> _WhichOneofReturnType__resolved_ms | None: ...
 
 Global___Resolved: _TypeAlias = Resolved  # noqa: Y015
+
+@_typing.final
+class ResolvedMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    EXCLUDED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the part of the question that it has shared in the period"""
+
+    @_builtins.property
+    def excluded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the parts of those that a limit keeps back"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
+        excluded: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded", b"excluded", "name", b"name", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolvedMember: _TypeAlias = ResolvedMember  # noqa: Y015
 
 @_typing.final
 class ResolvedHolder(_message.Message):

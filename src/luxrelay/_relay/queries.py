@@ -375,10 +375,11 @@ class Queries:
     ) -> Resolution:
         """Return whether a period of a topic, or of the caller's part of a pattern, is complete."""
         try:
-            wanted = [*TopicSelection.of(self._caller, [topic_or_pattern(topic)]).patterns]
+            asked = [topic_or_pattern(topic)]
+            wanted = [*TopicSelection.of(self._caller, asked).patterns]
             if (resolved := self._parts.resolved) is None:
                 return Resolution(state="unknown", reason="this relay keeps no resolved time")
-            ask = partial(resolved.ask, confined=self._caller.topics is not None)
+            ask = partial(resolved.ask, confined=() if self._caller.topics is None else asked)
             return await self._work.run(partial(ask, wanted, period, members))
         except BusArgumentError as error:
             raise GatewayError(error.what, where=error.where, hint=error.hint) from None

@@ -17,7 +17,7 @@ from luxrelay._model.events import (
 )
 from luxrelay._model.groups import Blocked
 from luxrelay._model.record import Record
-from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
 from luxrelay._model.topics import TopicInfo
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.verdict import Receipt
@@ -89,6 +89,7 @@ __all__ = [
     "Last",
     "Live",
     "LogHandler",
+    "MemberShare",
     "Message",
     "Missed",
     "Outgoing",

@@ -208,6 +208,15 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "expired": _FLAG,
             "knownSinceMs": _U64,
             "reason": _TEXT,
+            "sinceMs": _U64,
+            "untilMs": _U64,
+            "relay": _TEXT,
+            "firm": _TEXT,
+            "cluster": list_of(_TEXT),
+            "topics": list_of(_TEXT),
+            "members": list_of(
+                _object({"name": _TEXT, "topics": list_of(_TEXT), "excluded": list_of(_TEXT)})
+            ),
         }
     ),
     "PossibleLoss": _object(

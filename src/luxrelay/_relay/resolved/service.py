@@ -18,7 +18,7 @@ from luxrelay._parsing.text import clean
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved import codec
-from luxrelay._relay.resolved.answer import PeriodQuery, concerns, resolve
+from luxrelay._relay.resolved.answer import PeriodQuery, concerns, confine, resolve, unknown
 from luxrelay._relay.resolved.book import ResolvedBook
 from luxrelay._relay.resolved.firm_share import FirmShare
 from luxrelay._relay.resolved.owed import BEHIND_MS
@@ -26,6 +26,7 @@ from luxrelay._relay.resolved.retention import TopicRetention
 from luxrelay._relay.resolved.sharing import covers, crosses
 from luxrelay._relay.resolved.values import (
     ANY,
+    LossReason,
     LostSpan,
     Mark,
     MarkPosition,
@@ -38,6 +39,7 @@ from luxrelay._relay.resolved.values import (
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.errors import BusArgumentError, StoreError
 from luxrelay.net.addresses import peer_text
 from luxrelay.store import RelayStore
@@ -48,6 +50,8 @@ log = field_log(logging.getLogger("luxrelay.node.resolved"))
 TIMES_KEY: Final = b"times"
 RECORDS_KEY: Final = b"records"
 _RECENT_TABLES: Final = 16
+_STALLED_MS: Final = LIVE_TOLERANCE_MS + 10_000
+"""A row that trails the clock by more gets no marks, not even through a relay of the cluster."""
 _SHARES_CHARS_MAX: Final = 4096
 """A partner whose patterns are longer together counts as sharing everything."""
 
@@ -65,6 +69,7 @@ class ResolvedTime:
         is_open: Whether it gets messages from relays beyond its cluster and its consortium.
         clock_ms: The clock by which it accepts messages.
         rolled_back: Whether the last run was of a release that records no deletions.
+        sync_peers: The sync addresses of the other relays of its cluster.
 
     """
 
@@ -80,7 +85,9 @@ class ResolvedTime:
         is_open: Callable[[], bool],
         clock_ms: Callable[[], int],
         rolled_back: bool = False,
+        sync_peers: Sequence[str] = (),
     ) -> None:
+        self.sync_peers = sync_peers
         self._membership, self._names, self._own = membership, names, own
         self.carried, self.headers_only = carried, headers_only
         self._is_open, self.clock_ms = is_open, clock_ms
@@ -233,11 +240,12 @@ class ResolvedTime:
         period: tuple[int, int],
         members: Collection[str] | None = None,
         *,
-        confined: bool = False,
+        confined: Sequence[NamespaceId | TopicPattern] = (),
     ) -> Resolution:
         """Return whether a period of some topics is complete; an end of 0 is now.
 
-        A caller that is ``confined`` to some topics learns no name that it has not given.
+        If a token has narrowed the question to ``wanted``, ``confined`` is the question as it was
+        put. Such a caller learns no name that it has not given.
 
         Raises:
             BusArgumentError: the period is empty, or a member is not known.
@@ -247,37 +255,50 @@ class ResolvedTime:
         if until_ms and until_ms <= since_ms:
             raise BusArgumentError("the period must end after its start", where="until")
         self._require_members(table, members or ())
-        asked = {self.topic(x) if isinstance(x, bytes) else TopicCover.matching(x) for x in wanted}
+        asked, own = set(map(self._cover, wanted)), self._membership.own_firm
         ttls_ms = {each: self._retention.ttls_ms(each) for each in asked}
-        partial = map(self.topic, self.headers_only)
-        if self.is_open:
-            reason = "this relay is on the open network, where nobody knows all relays"
-            found = Resolution(state="unknown", reason=reason)
-        elif any(each.overlaps(other) for each in partial for other in asked):
-            found = Resolution(state="unknown", reason="this relay keeps only the topic's headers")
-        elif (members is None or members) and any(map(self.firm.crosses_elsewhere, asked)):
-            reason = "only another relay of this cluster has the topic in its consortium.share"
-            found = Resolution(state="unknown", reason=reason)
-        else:
-            longest = {topics: max(each) for topics, each in ttls_ms.items()}
-            question = PeriodQuery(
-                longest, since_ms, until_ms or max(now_ms, since_ms + 1), members
-            )
-            found = resolve(table, question)
-        if confined:
-            given = {each.name for each in asked}
-            losses = (
-                x if x.topic in given else replace(x, topic=ANY.pattern) for x in found.losses
-            )
-            found = replace(found, losses=tuple(dict.fromkeys(losses)))
+        question = PeriodQuery(
+            {topics: max(each) for topics, each in ttls_ms.items()},
+            since_ms,
+            until_ms or max(now_ms, since_ms + 1),
+            None if members is None else set(members) - {own},
+            tuple(map(self._cover, confined)),
+        )
+        reason = self._why_unknown(question)
+        found = unknown(table, question, reason) if reason else resolve(table, question)
+        found = confine(found, asked) if confined else found
+        found = replace(found, firm=own, reason=found.reason or self._unlinked(found, now_ms))
         aged = any(since_ms <= now_ms - min(each) for each in ttls_ms.values())
         return replace(found, expired=aged or self._retention.has_deleted(asked, since_ms))
+
+    def _cover(self, wanted: NamespaceId | TopicPattern) -> TopicCover:
+        return self.topic(wanted) if isinstance(wanted, bytes) else TopicCover.matching(wanted)
+
+    def _why_unknown(self, question: PeriodQuery) -> str:
+        """Return why the table cannot answer a question; empty if it can."""
+        asked, members = question.ttls_ms, question.members
+        if self.is_open:
+            return "this relay is on the open network, where nobody knows all relays"
+        if any(x.overlaps(y) for x in map(self.topic, self.headers_only) for y in asked):
+            return "this relay keeps only the topic's headers"
+        if (members is None or members) and any(map(self.firm.crosses_elsewhere, asked)):
+            return "only another relay of this cluster has the topic in its consortium.share"
+        return ""
+
+    def _unlinked(self, found: Resolution, now_ms: int) -> str:
+        """Return a sentence on the members that hold a period back and have no link; or empty."""
+        stalled = {x.source for x in found.holders if x.resolved_ms < now_ms - _STALLED_MS}
+        stalled |= {x.source for x in found.losses if x.reason == LossReason.SILENT}
+        members = (x for x in self.book.table.rows if x.is_member and x.name in stalled)
+        if not (names := sorted(x.name for x in members if not self.links_through(x))):
+            return ""
+        return f"no link to {', '.join(names)}; firms need a direct link to close a period"
 
     def _require_members(self, table: ResolvedTable, members: Collection[str]) -> None:
         """Refuse a misspelt name, for which the answer would wait for nobody."""
         known = {each.name for each in table.losses if each.is_member}
-        if unknown := set(members) - known - {each.name for each in self._membership.members}:
-            what = f"{clean(min(unknown), 80)!r} is not a member of this relay's consortium"
+        if others := set(members) - known - {each.name for each in self._membership.members}:
+            what = f"{clean(min(others), 80)!r} is not a member of this relay's consortium"
             raise BusArgumentError(what, where="members", hint="see `luxrelay consortium status`")
 
 

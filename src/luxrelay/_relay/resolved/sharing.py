@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.resolved.values import LossReason, LostSpan, Sharing, TopicCover, parsed
+from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Sharing, TopicCover, parsed
 from luxrelay.bus._patterns import TopicPattern
 
 
@@ -46,11 +46,23 @@ def crosses(sharing: Sharing, topics: TopicCover) -> bool:
 
 def crossed(history: Sequence[Sharing], topics: TopicCover, since_ms: int, until_ms: int) -> bool:
     """Return whether any of some topics has crossed at some time of a period."""
+    return any(crosses(each, topics) for each in during(history, since_ms, until_ms))
+
+
+def during(history: Sequence[Sharing], since_ms: int, until_ms: int) -> Iterator[Sharing]:
+    """Yield what was in force at some time of a period."""
     starts = (0, *(each.until_ms for each in history))
-    return any(
-        start_ms < until_ms and not 0 < each.until_ms <= since_ms and crosses(each, topics)
-        for start_ms, each in zip(starts, history, strict=False)
-    )
+    for start_ms, each in zip(starts, history, strict=False):
+        if start_ms < until_ms and not 0 < each.until_ms <= since_ms:
+            yield each
+
+
+def shared_parts(sharing: Sharing, topics: TopicCover) -> Iterator[TopicPattern]:
+    """Yield the parts of some topics that both firms share and no limit covers whole."""
+    for part in _parts(sharing, topics.name, topics.pattern):
+        theirs = (ANY.pattern,) if sharing.theirs is None else sharing.theirs
+        common = filter(None, (part.common(parsed(each)) for each in theirs))
+        yield from (each for each in common if not _is_within(each, sharing.closed))
 
 
 def changes(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:

@@ -52,4 +52,6 @@ def resolved_of(
         is_open=is_open,
         clock_ms=clock_ms,
         rolled_back=rolled_back,
+        # With more of them than the cluster has relays, some belong to another cluster.
+        sync_peers=config.sync_peers if len(config.sync_peers) <= len(config.gossip_peers) else (),
     )

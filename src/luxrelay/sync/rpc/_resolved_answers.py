@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Final, Protocol
 
 from luxrelay._model.resolution import Resolution, topic_or_pattern
@@ -20,13 +20,16 @@ TOPICS_MAX: Final = 256
 class Resolver(Protocol):
     """A relay's resolved time."""
 
+    sync_peers: Sequence[str]
+    """The sync addresses of the other relays of its cluster."""
+
     def ask(
         self,
         wanted: Sequence[NamespaceId | TopicPattern],
         period: tuple[int, int],
         members: Collection[str] | None,
         *,
-        confined: bool,
+        confined: Sequence[NamespaceId | TopicPattern],
     ) -> Resolution:
         """Return whether a period is complete; raises `BusArgumentError`."""
 
@@ -42,18 +45,19 @@ def get_resolved(resolver: Resolver, request: pb.ResolvedRequest) -> pb.Resolved
         check_length("ResolvedRequest.parent_ids", parent)
     try:
         patterns = list(map(topic_or_pattern, request.patterns))
+        if not (patterns or request.parent_ids):
+            patterns = [EVERY_NAME]
+        ids = list(map(NamespaceId, request.parent_ids))
         found = resolver.ask(
-            [
-                *map(NamespaceId, request.parent_ids),
-                *_visible(patterns if patterns or request.parent_ids else [EVERY_NAME]),
-            ],
+            [*ids, *_visible(patterns)],
             (request.since_ms, request.until_ms),
             request.members if request.only_members else None,
-            confined=TOPIC_SCOPE.get() is not None,
+            confined=() if TOPIC_SCOPE.get() is None else [*ids, *patterns],
         )
     except BusArgumentError as error:
         raise SyncArgumentError(error.what, where="ResolvedRequest", hint=error.hint) from None
-    return pb.Resolved(**asdict(found))
+    # By the addresses a reader recognises a listed relay that is down as one of this cluster.
+    return pb.Resolved(**asdict(replace(found, cluster=(*found.cluster, *resolver.sync_peers))))
 
 
 def _visible(patterns: list[TopicPattern]) -> list[TopicPattern]:

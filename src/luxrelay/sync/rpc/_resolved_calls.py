@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from luxrelay._model.resolution import OLDER_RELAY, Holder, PossibleLoss, Resolution, state_of
+from luxrelay._model.resolution import (
+    OLDER_RELAY,
+    Holder,
+    MemberShare,
+    PossibleLoss,
+    Resolution,
+    state_of,
+)
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.errors import SyncRemoteError
@@ -62,4 +69,11 @@ class ResolvedCalls(RelayConnection):
             expired=found.expired,
             known_since_ms=found.known_since_ms,
             reason=found.reason,
+            since_ms=found.since_ms,
+            until_ms=found.until_ms,
+            relay=found.relay,
+            firm=found.firm,
+            cluster=tuple(found.cluster),
+            topics=tuple(found.topics),
+            members=tuple(MemberShare(x.name, (*x.topics,), (*x.excluded,)) for x in found.members),
         )

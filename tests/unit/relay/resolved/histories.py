@@ -106,7 +106,10 @@ class History:
 
     def ask(self, relay, topic, since_ms=0, until_ms=2**62, ttl_ms=TTL_MS):
         question = PeriodQuery(
-            {topic: ttl_ms}, since_ms, until_ms, None if topic == PRIVATE else HONEST
+            {topic: ttl_ms},
+            since_ms,
+            until_ms,
+            None if topic == PRIVATE else {*HONEST} - {relay.firm},
         )
         return resolve(relay.book.table, question)
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from tests.unit.store.test_deletions import NOW, TTL_MS, messages, opened
 
+from luxrelay._model.resolution import MemberShare, Resolution
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.membership import Firm, PeerMembership
 from luxrelay._relay.resolved.keeper import spans_by_source
@@ -23,7 +24,7 @@ from luxrelay._relay.resolved.values import (
 )
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus._patterns import EVERY_NAME, TopicPattern
 from luxrelay.gossip import peer_id_of
 from luxrelay.node._deployment.can_stop import _members_behind
 from luxrelay.store._routes import Provenance
@@ -221,3 +222,62 @@ def test_a_missing_payload_counts_for_each_member_that_may_be_its_author(
     periods = {(TopicCover.named(ORDERS), frozenset([route])): (NOW + after_ms,) * 2}
     found = spans_by_source(relay.resolved, relay.resolved.book.table, periods)
     assert {source.name for source, spans in found if spans and source.is_member} == members
+
+
+def ask_of(relay, topics, members, **more):
+    """Return the answer when North shares everything, and South only the scans."""
+    for firm, shares in zip(FIRMS[1:], (SHARE[0], SCANS), strict=True):
+        say(relay, *firm.peers, shares=(shares,))
+    relay.ask(ORDERS)
+    wanted = list(map(TopicPattern.parse, topics))
+    return relay.resolved.ask(wanted, (NOW, NOW + 1), members, **more)
+
+
+@pytest.mark.parametrize(
+    ("topics", "members", "reason"),
+    [
+        ([SCANS], ["north", "south", "shipper"], ""),
+        (["/freight/*"], ["north", "south"], ""),
+        ([ORDERS], ["north", "south"], f"{ORDERS} was not shared with south then"),
+        ([ORDERS, SCANS], ["south"], f"{ORDERS} was not shared with south then"),
+        (["/freight/*", "/own/*"], ["north"], "/own/* was not shared with north then"),
+    ],
+)
+def test_each_named_member_must_share_each_named_topic(shipper, topics, members, reason):
+    found = ask_of(shipper, topics, members)
+    assert (found.complete, found.reason) == (not reason, reason)
+    assert (found.resolved_ms is None) == bool(reason)  # Spark of 0.6.0 reads only the time
+
+
+def test_an_answer_names_its_relay_its_period_and_what_each_member_shares(shipper):
+    found = ask_of(shipper, ["**"], None)
+    assert (found.firm, found.cluster) == ("shipper", (found.relay,))
+    assert (found.since_ms, found.until_ms, found.topics) == (NOW, NOW + 1, ("**",))
+    assert found.members == (MemberShare("north", (*SHARE,)), MemberShare("south", (SCANS,)))
+    assert Resolution.of(found.to_json()) == found
+
+
+def test_an_answer_shows_what_a_limit_keeps_from_a_member(shipper):
+    (_, south) = shipper.ask("/freight/*/orders").members
+    assert south == MemberShare("south", ("/freight/*/orders",), (OF_NORTH,))
+
+
+def test_a_token_that_narrows_a_pattern_needs_a_part_and_learns_no_name(shipper):
+    found = ask_of(shipper, ["/freight/*", "/own/*"], ["south"], confined=[EVERY_NAME])
+    assert found.complete
+    assert found.members == (MemberShare("south", ("/freight/*",)),)
+
+
+def test_an_answer_says_that_a_stalled_member_needs_a_direct_link(shipper):
+    say(shipper, *FIRMS[1].peers)
+    found = shipper.ask(ORDERS, NOW + 10)
+    assert (found.state, len(found.holders)) == ("open", 2)
+    assert found.reason == "no link to south; firms need a direct link to close a period"
+
+
+def test_a_member_without_marks_hides_no_loss_of_another(shipper):
+    lost = LostSpan(ANY, LossReason.DELETED, NOW, NOW + 1)
+    shipper.resolved.book.lose(MarkSource("south", is_member=True), [lost], NOW)
+    shipper.resolved.unmarked(*FIRMS[1].peers)
+    found = shipper.ask(ORDERS)
+    assert (found.state, [each.source for each in found.losses]) == ("unknown", ["south"])
