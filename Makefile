@@ -354,9 +354,8 @@ nightly: setup  ## the longer runs, in parts of at most 30 minutes; PART="model 
 
 ##@ Packages and generated files
 .PHONY: wheel
-wheel:  ## dist/: the wheels of luxrelay (client) and luxrelay-node (relay); needs only Python with pip
-	rm -f dist/luxrelay*.whl
-	LUXRELAY_PORTABLE_BUILD=1 $(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps --ignore-requires-python --wheel-dir dist . ./packaging/node
+wheel:  ## dist/: the wheels of luxrelay (client) and luxrelay-node (relay); needs only Python
+	sh tools/build_wheels.sh $(PYTHON) $(STAMPS)/wheel
 
 .PHONY: npm
 npm: $(STAMPS)/npm  ## dist/: the npm package of the TypeScript client, after its type check and size limit; needs only Node

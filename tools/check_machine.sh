@@ -15,16 +15,8 @@ case $major in
 esac
 
 if [ "$2" = build ]; then
-    # libp2p needs fastecdsa, which has no wheel for Linux.
-    if ! echo | ${CC:-cc} -E - >/dev/null 2>&1; then
-        lacks "a C compiler, for libp2p" "gcc libc6-dev libgmp-dev" "gcc gmp-devel"
-    elif ! echo '#include <gmp.h>' | ${CC:-cc} $CPPFLAGS $CFLAGS -E - >/dev/null 2>&1; then
-        lacks "the headers of libgmp, for libp2p" libgmp-dev gmp-devel
-    fi
     if "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2>/dev/null; then
         "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3-venv python3
-        [ -e "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))' 2>/dev/null)/Python.h" ] ||
-            lacks "the headers of Python, for libp2p" python3-dev python3-devel
     else
         # Each release of Debian or Ubuntu packages only one version of Python.
         lacks "Python 3.11 to 3.13 as $python" pipx pipx

@@ -6,11 +6,18 @@ python=$1 folder=$2
 shift 2
 export PIP_DISABLE_PIP_VERSION_CHECK=1
 
+with_pip() {
+    "$python" -m pip install --no-compile "$@" && exit
+    echo "pip has failed. Unlike uv, it compiles fastecdsa for the relay, which needs a C compiler and the"
+    echo "headers of libgmp and Python (Debian: gcc libc6-dev libgmp-dev python3-dev)."
+    exit 1
+}
+
 # uv reads none of pip's settings. It gets the index and the links. With any other setting that
 # decides which packages are installed, or from where, pip does the work.
 settings=$("$python" -m pip config list 2>/dev/null | sed -n -E 's/^(global|install|:env:)\.//p')
 if printf '%s\n' "$settings" | grep -q -E '^(no-index|extra-index-url|constraint|no-binary|only-binary|require-hashes)='; then
-    exec "$python" -m pip install --no-compile "$@"
+    with_pip "$@"
 fi
 setting() { printf '%s\n' "$settings" | sed -n "s/^$1='\(.*\)'$/\1/p" | tail -n 1; }
 index=${PIP_INDEX_URL:-$(setting index-url)}
@@ -23,4 +30,4 @@ uv=$(command -v uv) || uv=$folder/bin/uv
 
 [ -x "$uv" ] && "$uv" pip install --python "$python" "$@" && exit
 echo "uv did not install the packages, so pip does; that takes longer."
-exec "$python" -m pip install --no-compile "$@"
+with_pip "$@"

@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from luxrelay._os.files import write_whole
-from luxrelay._os.system import exposes_secret, open_file
+from luxrelay._os.files import keep_secret, write_whole
+from luxrelay._os.system import open_file
 from luxrelay._parsing.textfile import NotTextError, to_utf8
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import SignatureScheme, SigningKey
@@ -261,7 +261,7 @@ def _check_private(descriptor: int, path: Path) -> None:
     status = os.fstat(descriptor)
     if not stat.S_ISREG(status.st_mode):
         raise KeyFileError("not a regular file", where=str(path))
-    if exposes_secret(status):
+    if not keep_secret(descriptor, status, path):
         raise KeyFileError(
             f"other users can read the key (mode {stat.S_IMODE(status.st_mode):04o})",
             where=str(path),

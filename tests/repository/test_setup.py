@@ -4,6 +4,8 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
+from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
@@ -85,9 +87,40 @@ def test_make_names_all_that_the_machine_lacks_before_it_installs(tmp_path, targ
     shutil.copy(ROOT / "Makefile", tmp_path)
     (tmp_path / "tools").symlink_to(ROOT / "tools")
     program(tmp_path / "bin/java", """echo 'openjdk version "1.8.0_402"' >&2""")
-    without_gmp = program(tmp_path / "cc", "! grep -q gmp")
+    without_venv = program(tmp_path / "python", '[ "$2" != "import ensurepip" ]')
 
-    done = run("make", target, folder=tmp_path, JAVA_HOME=str(tmp_path), CC=str(without_gmp))
+    done = run(
+        "make",
+        target,
+        f"PYTHON={without_venv}",
+        folder=tmp_path,
+        JAVA_HOME=str(tmp_path),
+        CC="false",
+    )
 
-    assert "apt-get install default-jre-headless libgmp-dev" in done.stdout
+    assert "apt-get install default-jre-headless python3-venv\n" in done.stdout
     assert (done.returncode, (tmp_path / ".venv").exists()) == (2, False)
+
+
+@pytest.mark.parametrize(("has_uv", "builder"), [(True, "uv build"), (False, "own -m pip wheel")])
+def test_wheels_are_built_in_an_environment_without_pip(tmp_path, has_uv, builder):
+    program(tmp_path / "wheel/bin/python", 'echo "own $*"')
+    python = program(tmp_path / "python", '[ "$2" = venv ]')
+    program(tmp_path / "bin/rm", "")
+    if has_uv:
+        program(tmp_path / "bin/uv", 'echo "uv $*"')
+    script, path = ROOT / "tools/build_wheels.sh", str(tmp_path / "bin")
+
+    done = run(shutil.which("sh"), script, python, "wheel", folder=tmp_path, PATH=path)
+
+    assert (done.returncode, done.stdout.startswith(builder)) == (0, True)
+    assert "packaging/node" in done.stdout
+
+
+def test_the_image_and_the_clone_replace_libp2ps_pin_alike():
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    (override,) = settings["tool"]["uv"]["override-dependencies"]
+    (pin,) = (each.partition(";")[0] for each in requires("libp2p") if "fastecdsa" in each)
+
+    replacement = f"s/^Requires-Dist: {pin}/Requires-Dist: {override}/"
+    assert replacement in (ROOT / "deploy/container/Containerfile").read_text()

@@ -46,7 +46,7 @@ def test_never_replaces_a_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-@pytest.mark.parametrize("mode", [0o640, 0o604, 0o610, 0o601, 0o660, 0o644])
+@pytest.mark.parametrize("mode", [0o604, 0o601, 0o662, 0o644])
 def test_refuse_key_that_others_may_read(tmp_path: Path, mode: int) -> None:
     """A key with open permissions is not used, and the error says how to close them."""
     path = tmp_path / "alice.pem"
@@ -55,6 +55,33 @@ def test_refuse_key_that_others_may_read(tmp_path: Path, mode: int) -> None:
 
     with pytest.raises(KeyFileError, match="chmod 600"):
         read_key_file(path)
+
+
+@pytest.mark.parametrize("mode", [0o640, 0o610, 0o660])
+def test_an_own_key_that_is_open_to_an_own_group_is_closed(tmp_path, caplog, mode):
+    create_key_file(path := tmp_path / "alice.pem", key := SigningKey.generate())
+    path.chmod(mode)
+
+    assert [read_key_file(path).public_field for _ in range(2)] == [key.public_field] * 2
+    assert path.stat().st_mode & 0o777 == 0o600
+    (warning,) = caplog.messages
+    assert f"{path} was open to group {os.getegid()} (mode {mode:04o})" in warning
+
+
+@pytest.mark.parametrize(
+    ("call", "replacement"),
+    [("geteuid", lambda: 54321), ("getegid", lambda: 54321), ("fchmod", lambda *_: None)],
+    ids=["another user's", "another group's", "modes are ignored"],
+)
+def test_any_other_key_that_is_open_to_a_group_is_refused(tmp_path, monkeypatch, call, replacement):
+    create_key_file(path := tmp_path / "alice.pem", SigningKey.generate())
+    path.chmod(0o660)
+    monkeypatch.setattr(os, "getgroups", list)
+    monkeypatch.setattr(os, call, replacement)
+
+    with pytest.raises(KeyFileError, match="chmod 600"):
+        read_key_file(path)
+    assert path.stat().st_mode & 0o777 == 0o660
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a file of root")

@@ -15,6 +15,7 @@ Source: docs/development/attacks.md.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import re
 import secrets
@@ -35,6 +36,7 @@ from luxrelay._os.system import (
     sync,
 )
 
+_LOG: Final = logging.getLogger("luxrelay.client")
 LOCK_WAIT_S: Final = 5.0
 """Seconds to wait for a lock."""
 PRIVATE_UMASK: Final = 0o077
@@ -188,6 +190,28 @@ def sync_folder(folder: Path) -> None:
     DISK.sync_folder(folder)
 
 
+def keep_secret(handle: int, status: os.stat_result, path: Path) -> bool:
+    """Return whether an open file is private enough for a key or a token, after one kind of repair.
+
+    With ``fsGroup``, Kubernetes opens every file of a volume to that group at each mount. So this
+    process's own file that is open only to one of its groups is set to 0600, with a warning.
+    """
+    if not exposes_secret(status):
+        return True
+    is_ours = status.st_uid == os.geteuid() and status.st_gid in {os.getegid(), *os.getgroups()}
+    if not is_ours or status.st_mode & stat.S_IRWXO:
+        return False
+    try:
+        os.fchmod(handle, 0o600)
+    except OSError:  # a read-only volume
+        return False
+    if exposes_secret(os.fstat(handle)):  # some file systems ignore modes
+        return False
+    words = "%s was open to group %d (mode %04o), and now has mode 0600"
+    _LOG.warning(words, path, status.st_gid, stat.S_IMODE(status.st_mode))
+    return True
+
+
 def read_bounded(
     path: Path,
     bytes_max: int,
@@ -199,7 +223,7 @@ def read_bounded(
     Args:
         path: The file.
         bytes_max: The largest allowed size.
-        private: Refuse a file that others may open, as ssh does with keys.
+        private: Refuse a file that others may open, as ssh does with keys; see `keep_secret`.
 
     Raises:
         OSError: It cannot be read, is no regular file, too large, or open to others.
@@ -212,7 +236,7 @@ def read_bounded(
             raise IsADirectoryError(errno.EISDIR, "it is a folder", str(path))
         if not stat.S_ISREG(found.st_mode):
             raise OSError(errno.EINVAL, "it is not a regular file", str(path))
-        if private and exposes_secret(found):
+        if private and not keep_secret(handle, found, path):
             shown = (
                 f"other users can open it (mode {stat.S_IMODE(found.st_mode):04o}): chmod 600 it"
             )

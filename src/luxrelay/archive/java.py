@@ -35,7 +35,7 @@ def find_java(environ: Mapping[str, str] | None = None) -> Java:
     """Return the Java that Spark will run on: of JAVA_HOME when it is set, else of PATH.
 
     Raises:
-        ArchiveError: there is none, it does not answer, or it is too old.
+        ArchiveError: there is none, it does not answer, it is too old, or the user has no name.
 
     """
     given = os.environ if environ is None else environ
@@ -56,7 +56,24 @@ def find_java(environ: Mapping[str, str] | None = None) -> Java:
         raise ArchiveError(
             f"Java {major} is too old, Spark needs {JAVA_MIN}", where=str(path), hint=_HINT
         )
+    _require_user_name()
     return Java(path, major)
+
+
+def _require_user_name() -> None:
+    """Raise if the user is not in the password file: Hadoop's login would fail in the JVM."""
+    try:
+        import pwd  # noqa: PLC0415  Windows lacks it
+
+        pwd.getpwuid(os.getuid())
+    except ImportError:
+        return
+    except KeyError:
+        raise ArchiveError(
+            f"Spark needs a user name, and user id {os.getuid()} has none",
+            where="/etc/passwd",
+            hint="run as a user that this file lists, or mount one that has a line for this id",
+        ) from None
 
 
 def _major_version(path: Path) -> int:

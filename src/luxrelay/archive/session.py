@@ -26,6 +26,7 @@ from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
+from luxrelay._os.installation import install_command
 from luxrelay.archive._error_text import keep_texts
 from luxrelay.archive._locale import jvm_locale
 from luxrelay.archive._secrets import without_secrets
@@ -68,7 +69,7 @@ _REACH_S: Final = 10
 _END_S: Final = 30
 """Longest wait for the JVM to end, seconds."""
 _LOG_TAIL: Final = 600
-_INSTALL: Final = "pip install 'luxrelay-node[archive]'"
+_EXTRA: Final = "luxrelay-node[archive]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -296,7 +297,7 @@ def _connect(config: SessionConfig) -> SparkSession:
         raise ArchiveError(
             f"Spark Connect needs more packages: {error}",
             where=sys.prefix,
-            hint="pip install 'luxrelay-node[archive,connect]'",
+            hint=install_command("luxrelay-node[archive,connect]"),
         ) from None
     except PySparkException as error:
         lines = _hidden(str(error), config.master).strip().splitlines() or [type(error).__name__]
@@ -446,7 +447,9 @@ def _require_pyspark() -> None:
         import pyspark  # noqa: F401, PLC0415
     except ImportError as error:
         raise ArchiveError(
-            f"Python package {error.name} is not installed", where=sys.prefix, hint=_INSTALL
+            f"Python package {error.name} is not installed",
+            where=sys.prefix,
+            hint=install_command(_EXTRA),
         ) from None
     _require_version()
 
@@ -468,7 +471,7 @@ def _require_own_spark() -> None:
 def _require_version() -> None:
     from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
 
-    require_pyspark(SOURCES, "the archive", f"{_INSTALL} in an environment of its own")
+    require_pyspark(SOURCES, "the archive", f"pip install '{_EXTRA}' in an environment of its own")
 
 
 def _stop(context: SparkContext) -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
-import os
 import sys
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -54,6 +53,7 @@ from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client import Checks, Retry
 from luxrelay.client._io.transport import in_background
+from luxrelay.client.connection import _user_folder
 from luxrelay.errors import ChannelError, InputError, LuxRelayError, MessagingError
 from luxrelay.keyfile import read_shared_key
 
@@ -209,8 +209,7 @@ def _state_folder(arguments: argparse.Namespace) -> Path | None:
     """Return the user's default state folder; None with --state or --no-state."""
     if arguments.no_state or arguments.state is not None:
         return None
-    home = os.environ.get("XDG_DATA_HOME") or "~/.local/share"
-    return Path(home).expanduser() / "luxrelay" / "channels"
+    return _user_folder("XDG_DATA_HOME", "~/.local/share") / "channels"
 
 
 def _note(text: str) -> None:

@@ -22,7 +22,7 @@ from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus._patterns import EVERY_NAME
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.loading import lasting_imports
-from luxrelay.client.connection import Contexts, RelayContext, file_errors
+from luxrelay.client.connection import Contexts, RelayContext, _user_folder, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.gate import is_loopback
 from luxrelay.keyfile import read_or_create
@@ -112,8 +112,10 @@ def _run(arguments: argparse.Namespace) -> int:
         from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
 
     Contexts.read().put(arguments.name, RelayContext("localhost"))  # fails before anything is made
-    home = Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share").expanduser()
-    path = (arguments.dir or home / "luxrelay" / "relays" / arguments.name) / "relay.toml"
+    folder = arguments.dir or (
+        _user_folder("XDG_DATA_HOME", "~/.local/share") / "relays" / arguments.name
+    )
+    path = folder / "relay.toml"
     with file_errors(path, "the configuration"):
         _configure(path, arguments.port)
 

@@ -9,12 +9,12 @@ import argparse
 import importlib.util
 import socket
 import sys
-import sysconfig
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from luxrelay._os.installation import install_command
 from luxrelay.bus import _ed25519
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.diagnosis import Finding
@@ -119,6 +119,7 @@ def _libraries() -> Iterator[Finding]:
     for name, extra in (
         ("rocksdict", ""),
         ("libp2p", ""),
+        ("fastecdsa", ""),
         ("grpc", ""),
         ("nacl", ""),
         ("pyspark", "archive"),
@@ -128,7 +129,7 @@ def _libraries() -> Iterator[Finding]:
         if importlib.util.find_spec(name) is not None:
             yield Finding(name, "ok", "installed")
         elif extra:
-            yield Finding(name, "note", "missing", f"pip install '{NODE}[{extra}]'")
+            yield Finding(name, "note", "missing", install_command(f"{NODE}[{extra}]"))
         else:
             yield Finding(name, "fail", "missing", install)
 
@@ -147,22 +148,6 @@ def _signatures() -> Iterator[Finding]:
     if _ed25519.is_cofactored():
         found = "accepts signatures that other relays reject"
         yield Finding("libsodium", "fail", found, "install the wheel of PyNaCl 1.6.2")
-
-
-def _compiler() -> Iterator[Finding]:
-    """libp2p's fastecdsa compiles at installation; once it is there nothing is missing."""
-    if not has_node():
-        return
-    if importlib.util.find_spec("fastecdsa") is not None:
-        yield Finding("fastecdsa", "ok", "installed")
-        return
-    header = Path(sysconfig.get_paths()["include"]).parent / "gmp.h"
-    yield Finding(
-        "fastecdsa",
-        "fail",
-        "missing" if header.exists() else "missing; so is gmp.h",
-        "install a C compiler and libgmp's headers (gcc, libgmp-dev), then luxrelay-node again",
-    )
 
 
 def _ports() -> Iterator[Finding]:
@@ -225,7 +210,6 @@ _CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
     _python,
     _libraries,
     _signatures,
-    _compiler,
     _folder,
     _ports,
     _java_and_jars,

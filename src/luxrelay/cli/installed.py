@@ -5,6 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Final
 
+from luxrelay._os.installation import install_command
 from luxrelay.errors import NotInstalledError
 
 NODE: Final = "luxrelay-node"
@@ -83,5 +84,5 @@ def not_installed(error: ImportError, command: str = "") -> NotInstalledError:
     return NotInstalledError(
         f"this needs {wanted}, which is not installed",
         where=f"no module {error.name}",
-        hint=None if wanted == NODE else f"pip install '{wanted}'",
+        hint=None if wanted == NODE else install_command(wanted),
     )

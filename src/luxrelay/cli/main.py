@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from luxrelay import __version__
+from luxrelay._os.first_process import fork_if_first_process
 from luxrelay._os.signals import early_signals
 from luxrelay.cli._commands import COMMANDS, overview
 from luxrelay.cli._stopping import Terminated
@@ -108,7 +109,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
     _open_streams()
     prepare_output()
-    words = sys.argv[1:] if argv is None else argv
+    words = _start_as_program() if argv is None else argv
     if list(words) == ["--version"]:
         print(f"luxrelay {__version__}")
         return 0
@@ -149,6 +150,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"luxrelay: the output cannot be written: {error.strerror}", file=sys.stderr)
         return 1
     return code
+
+
+def _start_as_program() -> Sequence[str]:
+    """Return the command line. Unlike a call of `main` with arguments, this owns the process."""
+    fork_if_first_process()
+    return sys.argv[1:]
 
 
 def _topics(arguments: argparse.Namespace) -> Sequence[str]:

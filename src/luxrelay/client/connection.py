@@ -300,8 +300,24 @@ def explain_token(error: BaseException, source: str) -> None:
 
 
 def config_folder() -> Path:
-    """Return the user's folder for contexts and the default key; it may not exist."""
-    return Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "luxrelay"
+    """Return the user's folder for contexts and the default key; it may not exist.
+
+    Raises:
+        ClientFileError: the user has no home, and ``XDG_CONFIG_HOME`` is not set.
+
+    """
+    return _user_folder("XDG_CONFIG_HOME", "~/.config")
+
+
+def _user_folder(variable: str, default: str) -> Path:
+    try:
+        return Path(os.environ.get(variable) or default).expanduser() / "luxrelay"
+    except RuntimeError:  # HOME is not set, and the user id is not in the password file
+        raise ClientFileError(
+            "this user has no home folder",
+            where=f"{default}/luxrelay",
+            hint=f"set HOME or {variable} to a writable folder",
+        ) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,10 +395,14 @@ class Contexts:
             ClientFileError: the file is damaged, or others may open it.
 
         """
-        with file_errors(cls.path(), "contexts"):
-            if not os.access(cls.path(), os.F_OK):
+        try:
+            path = cls.path()
+        except ClientFileError:  # a user without a home has no contexts
+            return cls()
+        with file_errors(path, "contexts"):
+            if not os.access(path, os.F_OK):
                 return cls()
-            parsed = parse_json(read_text(cls.path(), _FILE_BYTES_MAX, private=True))
+            parsed = parse_json(read_text(path, _FILE_BYTES_MAX, private=True))
             named = {
                 name: RelayContext(
                     str(each["url"]),

@@ -129,14 +129,16 @@ def test_reads_are_bounded_and_may_ask_for_privacy(tmp_path: Path) -> None:
     """A byte too many, or a bit of the mode."""
     path = tmp_path / "a"
     path.write_bytes(b"12345")
-    path.chmod(0o640)
+    path.chmod(0o644)
     assert read_bounded(path, 5) == b"12345"
     with pytest.raises(OSError, match="larger than 4 bytes"):
         read_bounded(path, 4)
-    with pytest.raises(PermissionError, match=r"0640.*chmod 600"):
+    with pytest.raises(PermissionError, match=r"0644.*chmod 600"):
         read_bounded(path, 5, private=True)
-    path.chmod(0o600)
-    assert read_bounded(path, 5, private=True) == b"12345"
+    for mode in (0o600, 0o660):
+        path.chmod(mode)
+        assert read_bounded(path, 5, private=True) == b"12345"
+        assert path.stat().st_mode & 0o777 == 0o600
 
 
 HOLD = (

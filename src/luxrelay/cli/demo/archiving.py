@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from luxrelay._os.installation import install_command
 from luxrelay.cli.demo.outcome import ArchiveOutcome
 from luxrelay.cli.output import ProgressDisplay
 
@@ -40,7 +41,7 @@ def missing_extra() -> str:
         return ""
     return (
         f"not made: its extra is not installed (there is no {', '.join(missing)}); "
-        "pip install 'luxrelay-node[archive]', then python -m luxrelay.archive.jars"
+        f"{install_command('luxrelay-node[archive]')}, then python -m luxrelay.archive.jars"
     )
 
 
