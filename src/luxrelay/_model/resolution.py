@@ -142,6 +142,8 @@ def _texts(values: Any) -> tuple[str, ...]:
 
 _LOSS_KEYS: Final = {"source": str, "topic": str, "sinceMs": int, "untilMs": int, "reason": str}
 OLDER_RELAY: Final = Resolution(state="unknown", reason="the relay is of a release before 0.6.0")
+NOT_CARRIED: Final = "this relay does not carry the topic in full"
+"""The reason by which a relay of release 0.6.0 says that it has no part of a question."""
 
 
 def state_of(text: object) -> PeriodState:

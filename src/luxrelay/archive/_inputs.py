@@ -75,6 +75,7 @@ class RelayInput:
     patterns: Sequence[str] = ()
     network: str | None = None
     """That of `ArchiveRules`."""
+    members: Sequence[str] | None = None
     _surveyor: Surveyor = field(init=False)
     _closer: DayCloser = field(init=False)
     _checked: SourceOptions = field(init=False)
@@ -86,7 +87,7 @@ class RelayInput:
     def __post_init__(self) -> None:
         self._checked = SourceOptions.parse(self._options())
         self._surveyor = Surveyor(self._checked)
-        self._closer = DayCloser(self._surveyor)
+        self._closer = DayCloser(self._surveyor, self.members)
 
     def _options(self) -> dict[str, str]:
         chosen = {"topicPattern": json.dumps(list(self.patterns))} if self.patterns else {}

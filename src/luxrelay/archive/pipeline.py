@@ -139,6 +139,7 @@ def ingest(
     pattern: str | Sequence[str] = (),
     bytes_per_batch: int = BYTES_PER_BATCH,
     compare_payloads: bool = False,
+    members: Sequence[str] | None = None,
 ) -> IngestReport:
     """Read everything the relays hold and the archive has not read; return what was done.
 
@@ -176,6 +177,8 @@ def ingest(
             least one message, however large.
         compare_payloads: Fetch every payload from every relay, to find all bad copies. Otherwise
             most payloads above 4 KiB come from the first relay that has a valid one.
+        members: Close a day when these members of a consortium and the relays' own cluster have
+            reported; None for all members. The messages of the others are archived too.
         derived: Bring the derived tables up to date at the end; without, `derive` does it later.
 
     Raises:
@@ -202,6 +205,7 @@ def ingest(
         handoff=handoff,
         patterns=[pattern] if isinstance(pattern, str) else pattern,
         network=rules.network if rules else None,
+        members=[members] if isinstance(members, str) else members,
     )
     return _once(
         session, source, out, progress, rules, derived=derived, stop=stop, statements=statements

@@ -61,6 +61,13 @@ def register_ingest(actions: SubParsers) -> None:
         "%(default)s)",
     )
     ingest.add_argument(
+        "--member",
+        action="append",
+        metavar="NAME",
+        help="close a day once this member and the relays' own cluster have reported; repeatable "
+        "(default: all members)",
+    )
+    ingest.add_argument(
         "--read-mode",
         choices=("all", "any"),
         default="all",
@@ -301,6 +308,7 @@ def _input_of(arguments: argparse.Namespace, network: str | None = None) -> Inpu
         handoff=arguments.handoff,
         patterns=arguments.pattern,
         network=network,
+        members=arguments.member,
     )
 
 

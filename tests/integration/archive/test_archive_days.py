@@ -36,14 +36,20 @@ TODAY = bare_relay.SIGNED_MS // MS_PER_DAY * MS_PER_DAY
 
 
 def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, capsys):
-    resolver, out = Mock(), tmp_path / "archive"
+    resolver, out = Mock(sync_peers=()), tmp_path / "archive"
     monkeypatch.setattr(bare_relay, "RelaySyncServer", partial(RelaySyncServer, resolver=resolver))
     monkeypatch.setattr("luxrelay.cli.archive_audit.open_session", lambda _: nullcontext(spark))
-    said = partial(Resolution, state="open", known_since_ms=TODAY - 2 * MS_PER_DAY)
     loss = PossibleLoss("carrier\x1b[2J", TOPIC, TODAY - 9, TODAY, "deleted")
 
-    def run(seq, **answer):
-        resolver.ask.return_value = said(**answer)
+    def run(seq, resolved_ms, losses=()):
+        def ask(_topics, period, *_, **__):
+            own = losses if period[1] == TODAY else ()
+            state = "open" if resolved_ms < period[1] else "lost" if own else "complete"
+            if period[0] < TODAY - 2 * MS_PER_DAY:
+                state = "unknown"
+            return Resolution(state=state, resolved_ms=resolved_ms, losses=own)
+
+        resolver.ask = ask
         relay.signed_ms, relay.now_ms = TODAY - MS_PER_DAY - 1, time.time_ns() // 1_000_000 - 1
         relay.publish([TOPIC], seq)
         assert ingest(spark, relays=[relay.address], out=out).messages == 1

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from planned_stream import PlannedStream, batch, rows
 
-from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay._model.resolution import NOT_CARRIED, Holder, PossibleLoss, Resolution
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._client import SourceClient
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
@@ -25,20 +25,34 @@ LOSS = PossibleLoss("carrier", A, 1_000, 2_000, "deleted")
 
 @pytest.fixture
 def state(world, monkeypatch):
-    """Sets the answer of both relays, or ``at`` one, for all or ``only`` a topic."""
-    answers = {}
+    """Sets the answer of both relays, or ``at`` one, for all or ``only`` a topic.
 
-    def resolved(client, _ids, names, **_):
-        answer, only = answers[client.address]
-        return UNKNOWN if only and names != [only] else answer
+    They are one cluster, and know each other by id but not by the listed addresses.
+    """
+    answers, ids = {}, {world.honest.address: "honest", world.liar.address: "liar"}
+    real = SourceClient.resolved
+
+    def resolved(client, _ids, names, *, since_ms, until_ms, **_):
+        real(client)  # fails if the relay is down
+        time_ms, only, more = answers[client.address]
+        whose = {"relay": ids[client.address], "cluster": (*ids.values(),)}
+        if only and names != [only]:
+            return Resolution(state="unknown", reason=NOT_CARRIED, **whose)
+        found = replace(UNKNOWN, since_ms=since_ms, until_ms=until_ms, topics=(*names,), **whose)
+        if time_ms is not None:
+            closed = "lost" if "losses" in more else "complete"
+            found = replace(
+                found,
+                state=closed if 0 < until_ms <= time_ms else "open",
+                reason="",
+                resolved_ms=time_ms,
+                holders=(Holder("carrier", time_ms),),
+            )
+        return replace(found, **more)
 
     def set_to(time_ms, at=None, only=None, **more):
-        holders = (Holder("carrier", time_ms),)
         for each in [at] if at else [world.honest, world.liar]:
-            answers[each.address] = (
-                replace(UNKNOWN, resolved_ms=time_ms, holders=holders, **more),
-                only,
-            )
+            answers[each.address] = time_ms, only, more
 
     monkeypatch.setattr(SourceClient, "resolved", resolved)
     return set_to
@@ -80,7 +94,7 @@ def test_a_period_that_may_lack_rows_fails_unless_that_is_accepted(world, state,
     for time_ms, more, words in (
         (until_ms, {"losses": (LOSS,)}, "messages of carrier in /fleet/a"),
         (until_ms, {"expired": True}, "has expired"),
-        (until_ms, {"known_since_ms": until_ms - 999}, "no records"),
+        (until_ms, {"state": "unknown", "reason": "no records"}, "no records"),
         (None, {}, "it runs 0.5.0"),
     ):
         state(time_ms, **more)
@@ -90,6 +104,63 @@ def test_a_period_that_may_lack_rows_fails_unless_that_is_accepted(world, state,
         assert words in caplog.text
         state(until_ms, at=world.honest)
         assert "losses" in more or batch(options) == said(A, 2, 3, 5)
+
+
+@pytest.mark.usefixtures("clock")
+def test_a_period_needs_each_listed_cluster(world, state, day, caplog):
+    options, until_ms = day
+    state(until_ms)
+    state(None, at=world.liar, cluster=("liar",))
+    with pytest.raises(ArchiveError, match=f"unknown: {world.liar.address}: it runs"):
+        batch(options)
+
+    state(until_ms)
+    world.honest.stop()
+    with pytest.raises(SyncUnreachableError, match="may belong to another cluster"):
+        batch(options)
+    assert batch(options | LENIENT) == said(A, 2, 3, 5)
+    assert "may belong to another cluster" in caplog.text
+
+    state(until_ms, cluster=("liar", "honest", world.honest.address))
+    assert batch(options) == said(A, 2, 3, 5)
+
+
+def test_a_period_has_its_rows_below_which_the_sender_has_begun_again(world, state):
+    since_ms = world.honest.now_ms - 100_000
+    for seq, after_ms in (3, 0), (4, 1), (1, 90_000), (2, 90_001), (5, 90_002):
+        publish_at(world, since_ms + after_ms, A, seq)
+    state(since_ms + 1_000)
+    period = {"startingTimestamp": since_ms, "endingTimestamp": since_ms + 1_000}
+
+    assert batch(world.options(subscribe=A, **period)) == said(A, 3, 4)
+
+
+def test_a_stream_waits_for_a_relay_that_may_be_of_another_cluster(world, state):
+    now_ms = world.honest.now_ms
+    publish_at(world, now_ms, A, 1)
+    stream = PlannedStream(world.options(subscribe=A, waitForResolved="true"))
+    state(now_ms)
+    assert stream.run() == []
+    state(now_ms + 1)
+    world.honest.stop()
+    assert stream.run() == []
+    world.honest.start()
+    assert stream.run() == said(A, 1)
+
+
+def test_a_stream_warns_of_an_added_topic_with_rows_behind_the_watermark(world, state, caplog):
+    now_ms = world.honest.now_ms
+    for topic in A, B:
+        publish_at(world, now_ms, topic, 1)
+    state(now_ms + 1)
+    stream = PlannedStream(world.options(subscribe=A, waitForResolved="true"))
+    assert (stream.run(), stream.run(), "watermark" in caplog.text) == (said(A, 1), [], False)
+
+    stream.options |= {"subscribe": f"{A},{B}"}
+
+    assert (stream.run(), stream.run()) == (said(B, 1), [])
+    (warning,) = (each for each in caplog.messages if "behind the watermark" in each)
+    assert warning.endswith(f"Added topics: {B}")
 
 
 def test_a_period_that_expires_before_its_tasks_run_fails(world, state, day):
@@ -109,9 +180,7 @@ def test_each_topic_needs_a_time_from_some_relay(world, state):
     publish_at(world, now_ms, B, 1, [world.behind])
     stream = PlannedStream(world.options(subscribe=f"{A},{B}", waitForResolved="true"))
     state(now_ms + 1, only=A)
-    with pytest.raises(
-        SyncUnreachableError, match="no relay states a resolved time for '/fleet/b'"
-    ):
+    with pytest.raises(SyncUnreachableError, match=r"has no resolved time: .* does not carry"):
         stream.run()
 
     state(now_ms + 1, at=world.liar, only=B)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Final
 
 import pyarrow as pa
@@ -11,16 +12,29 @@ import pyarrow.compute as pc
 
 from luxrelay.archive._times import period_text
 from luxrelay.archive.source._agreement import SKEW_MS
+from luxrelay.archive.source._asking import ask_each
 from luxrelay.archive.source._bounds import firsts_at_relays
+from luxrelay.archive.source._headers import HEADERS_ONLY
 from luxrelay.archive.source._outage import Outage
-from luxrelay.archive.source._resolved import Answers, ask_resolved, loss_text
+from luxrelay.archive.source._resolved import (
+    ResolvedQuestions,
+    Said,
+    loss_text,
+    printable,
+    waiting_text,
+)
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import Offsets
 from luxrelay.archive.source.options import OUTAGE_MS, SourceOptions
 from luxrelay.bus import constants as c
 from luxrelay.errors import ArchiveError, SyncUnreachableError
+from luxrelay.sync.messages import LaneRange
+from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.sync.rpc.config import LANES_MAX
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
+_PAGES_MAX: Final = 10_000
+"""Pages of a search for late numbers, after which the remaining lanes are read whole."""
 
 
 class Period:
@@ -29,7 +43,9 @@ class Period:
     def __init__(self, options: SourceOptions, until_ms: int) -> None:
         self._options, self._since_ms, self._until_ms = options, options.starting_ms or 0, until_ms
         self._text = f"the period {period_text(self._since_ms, until_ms)}"
-        self._closed_at: set[str] = set()
+        self._questions, self._closed_at = ResolvedQuestions(options), set[str]()
+        # Without a start, the read asks only for what the relays still have.
+        self._judged = until_ms - 1 if options.starting_ms is None else self._since_ms, until_ms
 
     def await_close(self) -> None:
         """Return when no further message of the period can arrive, or no relay can know that.
@@ -41,18 +57,20 @@ class Period:
         options, outage = self._options, Outage(0)
 
         def ask() -> None:
-            answers = ask_resolved(options, options.relays, self._since_ms, self._until_ms)
+            (said,) = self._questions.ask(options.relays, self._judged)
             outage.allow(OUTAGE_MS if options.outage_ms is None else options.outage_ms)
-            unknown = answers.unknown()
-            if unknown and answers.faults and options.fail_on_data_loss:
-                raise unknown  # an absent relay may carry the topic
-            if answers.resolved_ms < self._until_ms and (answers.resolved_ms or not unknown):
+            found = said.verdict()
+            if said.faults and options.fail_on_data_loss and (found.strays or found.untimed):
+                # An absent relay may have what the others lack.
+                raise said.error(f"{self._text} cannot be closed", found.reason or found.untimed)
+            is_behind = found.resolved_ms is not None and found.resolved_ms < self._until_ms
+            if found.state == "open" or is_behind:
                 raise SyncUnreachableError(
-                    f"{self._text} is still open: {answers.waiting()}",
+                    f"{self._text} is still open: {waiting_text(found)}",
                     where="endingTimestamp",
                     hint="run again later, or name the members that count in the option members",
                 )
-            self._closed_at = {*options.relays} - answers.faults.keys()
+            self._closed_at = {*options.relays} - said.faults.keys()
 
         outage.outlast(ask)
 
@@ -63,7 +81,26 @@ class Period:
         lanes = {name for name in heads if survey.dates.get(name, after_ms) >= after_ms}
         firsts, _ = firsts_at_relays(self._options, survey.heads, lanes, after_ms)
         shown = {x: [y.seq - 1 for y in found if y.message] for x, found in firsts.items()}
-        return {name: min([last, *shown.get(name, ())]) for name, last in heads.items()}
+        ends = {name: min([last, *shown.get(name, ())]) for name, last in heads.items()}
+        cut = {name: end for name, end in ends.items() if end < heads[name]}
+        return ends | {name: heads[name] for name in self._continued(survey, cut)}
+
+    def _continued(self, survey: Survey, ends: Mapping[str, int]) -> set[str]:
+        """Return the lanes that may have messages of the period above their ends.
+
+        A sender that has lost its state signs 1, 2, 3 today, below the 50 and 51 of yesterday.
+        """
+
+        def ask(relay: str, client: RelaySyncClient) -> set[str]:
+            lanes = [
+                LaneRange(namespace_id=x.namespace_id, from_seq=end, to_seq=x.latest_seq)
+                for x in survey.heads[relay]
+                if (end := ends.get(x.namespace_id.hex(), x.latest_seq)) < x.latest_seq
+            ]
+            return _with_messages(client, lanes, self._since_ms, self._until_ms)
+
+        found, faults = ask_each(self._options, survey.heads if ends else (), ask, len(ends))
+        return {*ends} if faults else set[str]().union(*found.values())
 
     def check(self, survey: Survey) -> None:
         """Fail or warn unless the period is whole; last, since messages expire all the time.
@@ -74,8 +111,9 @@ class Period:
 
         """
         relays = [relay for relay in survey.heads if relay in self._closed_at]
-        answers = ask_resolved(self._options, relays, self._since_ms, self._until_ms)
-        if first := next(self._doubts(answers), ""):
+        periods = dict.fromkeys([self._judged, (self._since_ms, self._until_ms)])
+        said = self._questions.ask(relays, *periods)
+        if first := next(self._doubts(said[0], said[-1]), ""):
             what = f"{self._text} may be incomplete: {first}"
             if self._options.fail_on_data_loss:
                 hint = "narrow it with startingTimestamp or members, or give failOnDataLoss=false"
@@ -84,21 +122,32 @@ class Period:
                 )
             _LOG.warning("source luxrelay: %s", what)
 
-    def _doubts(self, answers: Answers) -> Iterator[str]:
-        if unknown := answers.unknown():
-            yield unknown.what
-        yield from map(loss_text, answers.losses)
-        # Without a start, the read asks only for what the relays still have.
-        has_start = self._options.starting_ms is not None
-        first_ms = self._since_ms if has_start else self._until_ms - 1
-        for subject, said in answers.said.items():
-            closed = (x for x in said.values() if (x.resolved_ms or 0) >= self._until_ms)
-            if not (knowing := [x for x in closed if x.known_since_ms <= first_ms]):
-                since_ms = min((each.known_since_ms for each in said.values()), default=0)
-                earlier = period_text(0, since_ms)
-                yield f"its state is unknown: the relays have no records from {earlier}"
-            elif has_start and all(each.expired for each in knowing):
-                yield f"part of {subject} has expired, or was evicted"
+    def _doubts(self, judged: Said, whole: Said) -> Iterator[str]:
+        yield from map(loss_text, whole.verdict().losses)
+        if (found := judged.verdict()).state != "complete":
+            yield printable(f"its state is {found.state}", [found.reason])
+        if found.expired and self._options.starting_ms is not None:
+            yield "part of it has expired, or was evicted"
+
+
+def _with_messages(
+    client: RelaySyncClient, lanes: list[LaneRange], since_ms: int, until_ms: int
+) -> set[str]:
+    """Return those of some ranges that have a message of a period, or were not searched."""
+    found = set[str]()
+    for _ in range(_PAGES_MAX):
+        if not (some := lanes[:LANES_MAX]):
+            break
+        pages = client.sync_lanes(
+            some, LANES_MAX, from_time=since_ms, to_time=until_ms - 1, held=True, flow=HEADERS_ONLY
+        )
+        del lanes[: len(pages)]
+        for lane, page in zip(some, pages, strict=False):
+            if page.messages:
+                found.add(lane.namespace_id.hex())
+            elif page.status.has_more:
+                lanes.insert(0, replace(lane, cursor=page.status.next_cursor))
+    return found | {lane.namespace_id.hex() for lane in lanes}
 
 
 def within(rows: pa.RecordBatch, since_ms: int, until_ms: int) -> pa.RecordBatch:

@@ -1,121 +1,146 @@
 """Asks the relays for their resolved times, before which no honest message can still arrive.
 
-A time is a relay's word about its own store. So it is taken before that relay's heads, and the
-earliest one counts: a relay that lies can then delay a read, but cannot end it early. Relays may
-carry different topics, so each topic or pattern needs a time from at least one of them.
+A time is a relay's word about its own store, so it is taken before that relay's heads.
+`_model.verdict` has the rule by which the answers count together.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from functools import partial
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from luxrelay._model.resolution import PossibleLoss, Resolution
+from luxrelay._model.verdict import Answers, PeriodQuestion, PeriodVerdict, judge
 from luxrelay.archive._times import period_text
-from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._patterns import is_name, looks_like_pattern
+from luxrelay.bus._patterns import EVERY_NAME, is_name, looks_like_pattern
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.faults import is_denied
 
+_TOPICS_MAX: Final = 256
+"""Topics that a relay takes in one question."""
+_Selection = tuple[list[bytes], list[str]]
 
-class Answers(NamedTuple):
-    """What the relays say of a period."""
 
-    said: Mapping[str, Mapping[str, Resolution]]
-    """By topic or pattern, and by relay."""
+class Said(NamedTuple):
+    """What the relays say of one period."""
+
+    question: PeriodQuestion
+    answers: Answers
+    peers: Mapping[str, str]
+    """Every listed address, with the peer id that it has given last; empty without one."""
     faults: Faults
 
-    def among(self, relays: Collection[str]) -> Answers:
-        """Return the answers of some relays."""
-        said = {x: {y: z for y, z in each.items() if y in relays} for x, each in self.said.items()}
-        return Answers(said, self.faults)
+    def verdict(self, among: Collection[str] | None = None) -> PeriodVerdict:
+        """Return it by all answers, or by those of some relays; the others count as absent."""
+        answers = {
+            subject: {x: y for x, y in by_relay.items() if among is None or x in among}
+            for subject, by_relay in self.answers.items()
+        }
+        present = {relay for by_relay in answers.values() for relay in by_relay}
+        absent = {relay: peer for relay, peer in self.peers.items() if relay not in present}
+        return judge(self.question, answers, absent)
 
-    @property
-    def resolved_ms(self) -> int:
-        """The earliest time that is stated; 0 if none is."""
-        return min((min(x.resolved_ms or 0, MAX_I64) for x in self._timed()), default=0)
-
-    @property
-    def losses(self) -> list[PossibleLoss]:
-        """Those that any relay reports."""
-        return [*dict.fromkeys(loss for each in self._timed() for loss in each.losses)]
-
-    def unknown(self) -> SyncUnreachableError | None:
-        """Return the error for a topic for which no relay states a time, if there is one."""
-        for subject, said in self.said.items():
-            if all(each.resolved_ms is None for each in said.values()):
-                reasons = [
-                    *(x.reason for x in said.values()),
-                    *(x.what for x in self.faults.values()),
-                ]
-                return SyncUnreachableError(
-                    printable(f"no relay states a resolved time for {subject}", reasons),
-                    where=", ".join([*said, *self.faults]),
-                    hint="it needs a cluster or consortium whose relays all run 0.6.0 or later",
-                )
-        return None
-
-    def waiting(self) -> str:
-        """Return in words how far the time has come, and who holds it back."""
-        holders = sorted((x.resolved_ms, x.source) for y in self._timed() for x in y.holders)
-        what = f"only messages from {period_text(0, self.resolved_ms)} are known to have arrived"
-        return printable(f"{what}; waiting for", (x for _, x in holders)) if holders else what
-
-    def _timed(self) -> list[Resolution]:
-        return [
-            x for each in self.said.values() for x in each.values() if x.resolved_ms is not None
-        ]
+    def error(self, what: str, reason: str) -> SyncUnreachableError:
+        """Return an error with a verdict's reason, and with the faults of the absent relays."""
+        return SyncUnreachableError(
+            printable(what, [reason, *(each.what for each in self.faults.values())]),
+            where=", ".join(self.faults or self.peers),
+            hint="`luxrelay resolved` shows what one relay knows",
+        )
 
 
-def ask_resolved(
-    options: SourceOptions, relays: Collection[str], since_ms: int, until_ms: int = 0
-) -> Answers:
-    """Ask some relays about a period of all that is read.
+class ResolvedQuestions:
+    """Asks about all that some options read, and remembers who has answered at each address.
 
-    Raises:
-        SyncUnreachableError: no relay answers.
-
+    With ``tolerant``, a relay that refuses the question counts as one that cannot tell.
     """
+
+    def __init__(self, options: SourceOptions, *, tolerant: bool = False) -> None:
+        self._options, self._tolerant = options, tolerant
+        self._subjects = _subjects(options)
+        self._peers = dict.fromkeys(options.relays, "")
+
+    def ask(self, relays: Collection[str], *periods: tuple[int, int]) -> list[Said]:
+        """Return the answers for each period; an end of 0 is the present.
+
+        Raises:
+            SyncUnreachableError: no relay answers.
+
+        """
+        questions = [PeriodQuestion(*each, self._options.members) for each in periods]
+
+        def ask(relay: str, client: RelaySyncClient) -> list[dict[str, Resolution]]:
+            return [self._by_subject(relay, client, each) for each in questions]
+
+        found, faults = ask_each(self._options, relays, ask, len(self._subjects) * len(periods))
+        if not found and faults:
+            raise no_relay_answers(faults)
+        for relay, answers in found.items():
+            named = (each.relay for by_subject in answers for each in by_subject.values())
+            self._peers = self._peers | {relay: next(named, "")}
+
+        def answers_to(number: int) -> Answers:
+            return {x: {y: said[number][x] for y, said in found.items()} for x in self._subjects}
+
+        return [Said(x, answers_to(n), self._peers, faults) for n, x in enumerate(questions)]
+
+    def _by_subject(
+        self, relay: str, client: RelaySyncClient, question: PeriodQuestion
+    ) -> dict[str, Resolution]:
+        """Ask about all subjects at once, and about each only if another relay may know more."""
+
+        def about(selections: Collection[_Selection]) -> Resolution:
+            try:
+                return client.resolved(
+                    [each for ids, _ in selections for each in ids],
+                    [each for _, texts in selections for each in texts],
+                    since_ms=question.since_ms,
+                    until_ms=question.until_ms,
+                    members=self._options.members,
+                )
+            except SyncRemoteError as error:
+                if is_denied(error):  # nothing of it is read there, as if it were not carried
+                    return Resolution(state="unknown", reason=error.what, relay=relay)
+                if self._tolerant:
+                    return Resolution(state="unknown", reason=error.what)
+                raise
+
+        subjects = self._subjects
+        whole = about(subjects.values())
+        is_doubtful = question.until_ms and (whole.expired or whole.state == "unknown")
+        if len(subjects) == 1 or not (whole.resolved_ms is None or is_doubtful):
+            return dict.fromkeys(subjects, whole)
+        return {subject: about([selection]) for subject, selection in subjects.items()}
+
+
+def _subjects(options: SourceOptions) -> dict[str, _Selection]:
+    """Return the topics and patterns that are read, each with the ids and texts to ask for."""
     names = {bytes(topic_namespace(name)): name for name in options.topics}
-    subjects: dict[str, tuple[list[bytes], list[str]]] = {}
+    subjects: dict[str, _Selection] = {text: ([], [text]) for text in sorted(options.pattern_texts)}
     for parent in options.parents:
         # By name where possible: a relay learns the name of an id only with its first message.
-        name = names.get(parent, "")
-        is_plain = is_name(name) and not looks_like_pattern(name)
-        subjects[repr(name or parent.hex())] = ([], [name]) if is_plain else ([parent], [])
-    subjects |= {repr(text): ([], [text]) for text in sorted(options.pattern_texts)}
-    subjects = subjects or {"all topics": ([], [])}
-    all_ids = [each for ids, _ in subjects.values() for each in ids]
-    all_texts = [each for _, texts in subjects.values() for each in texts]
+        if is_name(name := names.get(parent, "")) and not looks_like_pattern(name):
+            subjects[name] = [], [name]
+        else:
+            subjects[parent.hex()] = [parent], []
+    if not subjects or options.namespaces or len(options.parents) > _TOPICS_MAX:
+        return {EVERY_NAME.text: ([], [])}  # all that a relay carries
+    return subjects
 
-    def about(client: RelaySyncClient, parents: list[bytes], patterns: list[str]) -> Resolution:
-        try:
-            return client.resolved(
-                parents, patterns, since_ms=since_ms, until_ms=until_ms, members=options.members
-            )
-        except SyncRemoteError as error:
-            if not is_denied(error):
-                raise
-            return Resolution(state="unknown", reason=error.what)
 
-    def ask(_relay: str, client: RelaySyncClient) -> dict[str, Resolution]:
-        of = partial(about, client)
-        whole = of(all_ids, all_texts)
-        if len(subjects) == 1 or (
-            whole.resolved_ms is not None and not (until_ms and whole.expired)
-        ):
-            return dict.fromkeys(subjects, whole)
-        return {subject: of(*selection) for subject, selection in subjects.items()}
-
-    answers, faults = ask_each(options, relays, ask, len(subjects))
-    if not answers and faults:
-        raise no_relay_answers(faults)
-    return Answers({x: {y: said[x] for y, said in answers.items()} for x in subjects}, faults)
+def waiting_text(verdict: PeriodVerdict) -> str:
+    """Return in words how far the time has come, and who holds it back."""
+    known = period_text(0, verdict.resolved_ms or 0)
+    what = f"only messages from {known} are known to have arrived"
+    if verdict.resolved_ms is None:
+        what = "no relay states a resolved time yet"
+    names: Sequence[str] = [*verdict.strays, *(each.source for each in verdict.holders)]
+    text = printable(f"{what}; waiting for", names) if names else what
+    return printable(text, [verdict.reason] if verdict.state == "open" and verdict.reason else [])
 
 
 def loss_text(loss: PossibleLoss) -> str:

@@ -11,17 +11,25 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from luxrelay._model.resolution import PossibleLoss
+from luxrelay.archive._times import period_text
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import SKEW_MS
 from luxrelay.archive.source._asking import Faults
 from luxrelay.archive.source._bounds import firsts_at_relays
 from luxrelay.archive.source._headers import First
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._resolved import Answers, ask_resolved, loss_text
+from luxrelay.archive.source._position import Newness, Position
+from luxrelay.archive.source._resolved import (
+    ResolvedQuestions,
+    Said,
+    loss_text,
+    printable,
+    waiting_text,
+)
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import Offsets
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import due_ms
+from luxrelay.bus import topic_namespace
 from luxrelay.errors import ArchiveError
 
 _ASK_EVERY_MS: Final = 1_000
@@ -36,9 +44,11 @@ class ResolvedBound:
 
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
-        self._answers = Answers({}, {})
+        self._questions = ResolvedQuestions(options)
+        self._said: Said | None = None
+        self._is_new = True
         self._asked_ms = self._warned_ms = 0
-        self._losses: list[PossibleLoss] = []
+        self._losses: Sequence[PossibleLoss] = ()
         self.resolved_ms = 0
         """As of the last `limit`."""
 
@@ -58,21 +68,22 @@ class ResolvedBound:
         """
         relays = [x for x in self._options.relays if x not in resting] or self._options.relays
         # A relay refuses a period that begins in its future, and the saved time may be false.
-        answers = ask_resolved(self._options, relays, min(since_ms, now_ms - SKEW_MS))
-        error = answers.unknown()
-        is_away = bool(resting or answers.faults) and answers.resolved_ms > 0
-        if error and (self._options.fail_on_data_loss or not is_away):
-            raise error
+        (said,) = self._questions.ask(relays, (min(since_ms, now_ms - SKEW_MS), 0))
+        found = said.verdict()
+        is_away = bool(resting or said.faults) and bool(found.resolved_ms)
+        if found.untimed and (self._options.fail_on_data_loss or not is_away):
+            raise said.error("a topic has no resolved time", found.untimed)
         # A partner's word ends no stream; only a read of a period fails for it.
         known = {(x.source, x.topic, x.since_ms) for x in self._losses}
-        for loss in answers.losses:
+        for loss in found.losses:
             if (loss.source, loss.topic, loss.since_ms) not in known:
                 _LOG.warning("source luxrelay: %s", loss_text(loss))
-        if now_ms - max(answers.resolved_ms, self._warned_ms) >= _STALL_MS:
+        moved_ms = since_ms if found.strays else found.resolved_ms or 0
+        if now_ms - max(moved_ms, self._warned_ms) >= _STALL_MS:
             self._warned_ms = now_ms
-            _LOG.warning("source luxrelay: %s", answers.waiting())
-        self._answers, self._losses, self._asked_ms = answers, answers.losses, now_ms
-        return answers.faults
+            _LOG.warning("source luxrelay: %s", waiting_text(found))
+        self._said, self._losses, self._asked_ms = said, found.losses, now_ms
+        return said.faults
 
     def limit(
         self, start: Position, target: Offsets, survey: Survey, absent: Collection[str], now_ms: int
@@ -84,22 +95,43 @@ class ResolvedBound:
             SyncUnreachableError: every relay fails.
 
         """
-        answers = self._answers.among(survey.heads.keys() - absent)
-        if answers.unknown() and (self._options.fail_on_data_loss or not answers.resolved_ms):
+        is_strict = self._options.fail_on_data_loss
+        found = self._said and self._said.verdict(survey.heads.keys() - absent)
+        if not found or (found.untimed and (is_strict or not found.resolved_ms)):
             return {}, 0  # the relay that stated the time has gone since
-        until_ms = self.resolved_ms = answers.resolved_ms
+        until_ms = min(found.resolved_ms or 0, MAX_I64)
+        if found.strays and is_strict:  # the rows of their cluster would come behind the watermark
+            until_ms = min(until_ms, start.status.resolved_ms)
+        self.resolved_ms = until_ms
+        self._warn_of_added(start, survey)
         unread = (name for name, last in target.items() if last > start.lasts.get(name, 0))
         lanes = {name for name in unread if survey.dates.get(name, until_ms) >= until_ms}
         firsts, _ = firsts_at_relays(self._options, survey.heads, lanes, until_ms)
         if not _is_overdue(firsts.values(), now_ms):
-            shown = {x: [y.seq - 1 for y in found if y.message] for x, found in firsts.items()}
+            shown = {x: [y.seq - 1 for y in some if y.message] for x, some in firsts.items()}
             return {x: min([last, *shown.get(x, ())]) for x, last in target.items()}, until_ms
-        what = f"rows have waited for half of their time to live; {answers.waiting()}"
-        if self._options.fail_on_data_loss:
+        what = f"rows have waited for half of their time to live; {waiting_text(found)}"
+        if is_strict:
             hint = "leave that member out with the option members, or give failOnDataLoss=false"
             raise ArchiveError(what, where="waitForResolved", hint=hint, code="archive.data_loss")
         _LOG.warning("source luxrelay: %s. They are delivered, and older rows may follow", what)
         return target, None
+
+    def _warn_of_added(self, start: Position, survey: Survey) -> None:
+        """Warn once if the options have gained topics since the checkpoint was written."""
+        is_new, self._is_new, options = self._is_new, False, self._options
+        if not (is_new and start.status.resolved_ms and (start.scope or start.patterns)):
+            return
+        newness = start.newness(survey.parents, survey.topics, scoped=True)
+        ids = {bytes.fromhex(survey.parents[x]) for x, y in newness.items() if y is Newness.ADDED}
+        if ids:
+            names = {bytes(topic_namespace(each)): each for each in options.topics}
+            added = sorted(names.get(x) or survey.topics.get(x) or x.hex() for x in ids)
+            what = (
+                f"rows from {period_text(0, start.status.resolved_ms)} come behind the watermark, "
+                "and Spark may drop them as late; use a new checkpoint to count them. Added topics"
+            )
+            _LOG.warning("source luxrelay: %s", printable(what, added))
 
 
 def _is_overdue(lanes: Iterable[Sequence[First]], now_ms: int) -> bool:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import date, timedelta
 from typing import Final, NamedTuple
 
-from luxrelay._model.resolution import Resolution
+from luxrelay._model.verdict import PeriodVerdict
 from luxrelay.archive.rows._days import (
     RECORDED_DAYS,
-    Answers,
     day_of,
     days_between,
     judged,
@@ -21,8 +20,9 @@ from luxrelay.archive.rows._days import (
     unknown,
 )
 from luxrelay.archive.rows.schema import DAYS, Row
-from luxrelay.archive.source._asking import ask_each, no_relay_answers
+from luxrelay.archive.source._asking import no_relay_answers
 from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._resolved import ResolvedQuestions
 from luxrelay.archive.source._restarts import as_planned, current
 from luxrelay.archive.source._survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import end_offsets
@@ -30,35 +30,39 @@ from luxrelay.archive.tables.commits import Run, change_rows
 from luxrelay.archive.tables.delta import all_rows, erased
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
-from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.errors import LuxRelayError, SyncUnreachableError
 
-_TOPICS_MAX: Final = 256
-"""Topics that a relay takes in one question."""
 _PATIENCE_MS: Final = 3_600_000
 """Heads that the archive has not reached in this time may be gone, and are listed again."""
 _PARTLY_READ: Final = "the archive has not read the same topics for the whole day"
 
 
 class _Statement(NamedTuple):
-    """The relays' answers from a day on, and the heads that they listed afterwards."""
+    """The relays' verdicts from a day on, and the heads that they listed afterwards."""
 
     first: date
-    answers: Answers
+    verdicts: Mapping[date, PeriodVerdict]
     survey: Survey
     at_ms: int
 
 
 class DayCloser:
-    """Asks the relays before batches are read, and saves their answers afterwards."""
+    """Asks the relays before batches are read, and saves their answers afterwards.
 
-    def __init__(self, surveyor: Surveyor) -> None:
+    A day waits for ``members`` and for the relays' own clusters; with None, for all members.
+    """
+
+    def __init__(self, surveyor: Surveyor, members: Sequence[str] | None = None) -> None:
         self._surveyor, self._options = surveyor, surveyor.options
+        self._members = None if members is None else tuple(members)
+        asked = replace(self._options, members=self._members)
+        # A relay that refuses the question may be readable all the same.
+        self._questions = ResolvedQuestions(asked, tolerant=True)
         self._statement: _Statement | None = None
         self._reads_all = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._surveyor,)
+        return type(self), (self._surveyor, self._members)
 
     def begin(self, run: Run, *, is_first: bool) -> None:
         """Ask the relays; if other topics are read from now on, give up the days that are open."""
@@ -66,7 +70,7 @@ class DayCloser:
         if rows and not self._is_in_scope(run, rows[max(rows)]):
             days = [day for day, row in rows.items() if row["closed_at"] is None]
             days += days_between(max(rows) + timedelta(1), day_of(run.now_ms))
-            partly = dict.fromkeys(days, unknown(_PARTLY_READ, run.now_ms))
+            partly = {x: unknown(_PARTLY_READ, run.now_ms, rows.get(x)) for x in days}
             self._write(run, rows, {max(rows): rows[max(rows)]} | partly)
         self.ask(run)
         # A first run without one of the relays begins above what only that relay still has.
@@ -82,11 +86,12 @@ class DayCloser:
         pending = (day for day, row in rows.items() if day >= oldest and may_change(row))
         first = min(today, max(rows) + timedelta(1), *pending) if rows else oldest
         with suppress(SyncUnreachableError):  # the days stay open until all relays answer
-            answers = self._answers(period_of(first)[0])
-            # An archive of an open network gets no rows.
-            is_wanted = rows or any(each.resolved_ms is not None for each in answers.values())
+            verdicts = self._verdicts(first, today)
+            # An archive of an open network gets no rows; one with a misspelt member has the reason.
+            is_timed = any(each.resolved_ms is not None for each in verdicts.values())
+            is_wanted = rows or is_timed or self._members is not None
             if is_wanted and not (survey := self._surveyor.survey()).down:
-                self._statement = _Statement(first, answers, survey, run.now_ms)
+                self._statement = _Statement(first, verdicts, survey, run.now_ms)
 
     def save(self, run: Run, position: Position) -> None:
         """Save the statement, if ``position`` and the account have reached its heads."""
@@ -99,14 +104,14 @@ class DayCloser:
                 first = self._first_whole_day(said)
                 changes[today] = unknown(_PARTLY_READ, run.now_ms)
             gone = set(erased(run.folder))
-            answers = {x: _without_names(y, gone) for x, y in said.answers.items()}
             for day in days_between(first, today):
                 # The answers say nothing of a day that was closed for other topics.
                 if day not in rows or (may_change(rows[day]) and self._is_in_scope(run, rows[day])):
-                    changes[day] = judged(day, answers, run.now_ms, rows.get(day))
+                    verdict = _without_names(said.verdicts[day], gone)
+                    changes[day] = judged(day, verdict, self._members, run.now_ms, rows.get(day))
             for day, row in rows.items():
                 if day < first and row["state"] == "open":
-                    changes[day] = unknown("the relays no longer have its records", run.now_ms)
+                    changes[day] = unknown("the relays no longer have its records", run.now_ms, row)
             self._write(run, rows, changes)
             self._statement = None
 
@@ -121,33 +126,22 @@ class DayCloser:
     def _first_whole_day(self, said: _Statement) -> date:
         """Return from which day on a new archive has read all; later, what expires is a gap."""
         first = day_of(said.at_ms) + timedelta(1)
-        while self._reads_all and first > said.first:
-            answers = self._answers(*period_of(first - timedelta(1))).values()
-            if any(each.expired or each.resolved_ms is None for each in answers):
+        # Asked again, because messages may have expired while the archive was reading.
+        verdicts = self._verdicts(said.first, day_of(said.at_ms)) if self._reads_all else {}
+        for day, verdict in reversed(verdicts.items()):
+            if verdict.expired or verdict.resolved_ms is None:
                 break
-            first -= timedelta(1)
-            if any(each.state == "unknown" for each in answers):
+            first = day
+            if verdict.state == "unknown":
                 break
         return first
 
-    def _answers(self, since_ms: int, until_ms: int = 0) -> Answers:
-        options = self._options
-        # By name where possible: a relay does not know the id of a topic that has had no message.
-        ids = sorted(set(options.parents).difference(map(topic_namespace, options.topics)))
-        names = [*options.topics, *sorted(options.pattern_texts)]
-        if options.namespaces or len(options.parents) > _TOPICS_MAX:
-            ids, names = [], []  # it then answers for all that it carries
-
-        def ask(_relay: str, client: RelaySyncClient) -> Resolution:
-            try:
-                return client.resolved(ids, names, since_ms=since_ms, until_ms=until_ms)
-            except SyncRemoteError as error:  # the relay may be readable all the same
-                return Resolution(state="unknown", reason=error.what)
-
-        answers, faults = ask_each(options, options.relays, ask)
-        if faults:
+    def _verdicts(self, first: date, last: date) -> dict[date, PeriodVerdict]:
+        days = [*days_between(first, last)]
+        said = self._questions.ask(self._options.relays, *map(period_of, days))
+        if faults := said[0].faults:
             raise no_relay_answers(faults)
-        return answers
+        return {day: each.verdict() for day, each in zip(days, said, strict=True)}
 
     def _scope(self, run: Run) -> Row:
         """Return what must stay the same for the archive to notice every message that it misses."""
@@ -177,9 +171,9 @@ def erase_names(run: Run, namespaces: Collection[bytes]) -> None:
     change_rows(run, DAYS, rows, (row | {"losses": unnamed(row["losses"])} for row in rows))
 
 
-def _without_names(answer: Resolution, namespaces: Collection[bytes]) -> Resolution:
-    losses = (replace(x, topic=_unless_erased(x.topic, namespaces)) for x in answer.losses)
-    return replace(answer, losses=tuple(losses))
+def _without_names(verdict: PeriodVerdict, namespaces: Collection[bytes]) -> PeriodVerdict:
+    losses = (replace(x, topic=_unless_erased(x.topic, namespaces)) for x in verdict.losses)
+    return verdict._replace(losses=tuple(losses))
 
 
 def _unless_erased(topic: str, namespaces: Collection[bytes]) -> str:

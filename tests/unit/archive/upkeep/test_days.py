@@ -1,5 +1,6 @@
 """A day is complete only if every relay has resolved it and the archive has read all of it."""
 
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -39,16 +40,25 @@ class Archive:
         prepare_tables(self.run.folder)
         self.said, self.expired_ms = {}, 0
 
-    def resolved(self, relay, since_ms):
+    def resolved(self, relay, since_ms, until_ms, members):
         if (said := self.said if relay == "b:1" else {}) is None:
             raise SyncUnreachableError("down")
         healthy = {"resolved_ms": self.run.now_ms - 35_000, "known_since_ms": at(0.5)}
-        state = "unknown" if since_ms < at(0.5) else "open"
-        return Resolution(state=state, expired=since_ms < self.expired_ms, **healthy | said)
+        found = Resolution(state="unknown", expired=since_ms < self.expired_ms, **healthy | said)
+        losses = (*(x for x in found.losses if x.since_ms < until_ms and since_ms < x.until_ms),)
+        if members is not None:
+            found = replace(found, **healthy, holders=())
+        if found.resolved_ms is None or since_ms < found.known_since_ms:
+            return replace(found, losses=losses, reason="no records")
+        closed = "lost" if losses else "complete"
+        return replace(
+            found, losses=losses, state="open" if found.resolved_ms < until_ms else closed
+        )
 
-    def ingest(self, day, read_to=9, **options):
+    def ingest(self, day, read_to=9, members=None, **options):
         is_first, self.run.now_ms = not self.run.now_ms, at(day)
-        self.closer = DayCloser(Surveyor(SourceOptions.parse({"relays": "a:1,b:1"} | options)))
+        surveyor = Surveyor(SourceOptions.parse({"relays": "a:1,b:1"} | options))
+        self.closer = DayCloser(surveyor, members)
         self.closer.begin(self.run, is_first=is_first)
         self.closer.save(self.run, Position({LANE.hex(): read_to}))
         return self.states()
@@ -73,7 +83,7 @@ def archive(tmp_path, forge, memory_relays, monkeypatch):
     monkeypatch.setattr(
         kind,
         "resolved",
-        lambda client, *_, since_ms, **__: made.resolved(client.address, since_ms),
+        lambda client, *_, **question: made.resolved(client.address, **question),
         raising=False,
     )
     return made
@@ -90,9 +100,9 @@ def test_a_day_closes_when_all_relays_have_resolved_it_and_their_heads_are_read(
     archive.said = {"resolved_ms": at(3) - 1, "holders": (Holder("carrier", at(3) - 1),)}
     assert (archive.ingest(3.2), archive.days()[2].reason) == ("ucoo", "waiting for carrier")
     archive.said = {"resolved_ms": None}
-    assert archive.ingest(3.3) == "ucuu"
+    assert archive.ingest(3.3) == "ucuo"
     archive.said = {"resolved_ms": 2**64 - 1}
-    assert archive.ingest(3.4, read_to=8) == "ucuu"
+    assert archive.ingest(3.4, read_to=8) == "ucuo"
     assert archive.ingest(3.5) == "ucco"
 
 
@@ -138,6 +148,31 @@ def test_a_loss_outlasts_the_relays_records_unless_they_withdraw_a_silence(archi
 
     erase_names(archive.run, {topic_namespace(deleted.topic)})
     assert archive.days()[1].losses[0].topic == "**"
+
+
+def test_a_loss_is_saved_although_another_relay_cannot_tell(archive, monkeypatch):
+    archive.ingest(1.2)
+    reset, honest = PossibleLoss("b", "**", at(1.5), at(1.6), "reset"), archive.resolved
+
+    def beside_a_wiped_one(relay, **question):
+        archive.said = {"losses": (reset,)}
+        found = honest("b:1", **question)
+        return found if relay == "a:1" else replace(found, state="unknown", losses=(), reason="new")
+
+    monkeypatch.setattr(archive, "resolved", beside_a_wiped_one)
+    assert (archive.ingest(2.5), archive.days()[1].losses) == ("ulo", (reset,))
+
+    monkeypatch.setattr(archive, "resolved", honest)
+    archive.said = {}
+    assert (archive.ingest(2.6), archive.days()[1].losses) == ("ulo", (reset,))
+
+
+def test_a_day_waits_only_for_the_named_members_and_says_so(archive):
+    archive.ingest(1.5)
+    archive.said = {"resolved_ms": at(1.6), "holders": (Holder("port", at(1.6)),)}
+    assert archive.ingest(2.5) == "uoo"
+    assert archive.ingest(2.6, members=["carrier"]) == "uco"
+    assert archive.days()[1].reason.endswith("covers only: carrier")
 
 
 def test_a_gap_counts_for_the_days_on_which_it_may_lie(archive):

@@ -1,0 +1,184 @@
+"""Whether a period is complete, from the answers of the relays that a reader lists. Pure.
+
+The command, the client, Spark and the archive all decide with `judge`. A relay's answer holds for
+its own store and for the topics that it carries, so the whole question is covered only if
+
+- each listed relay answers, or is known to belong to a cluster of which another relay does;
+- some cluster carries each topic and pattern;
+- in each such cluster, the relays that have closed the period carry all that any of them does.
+
+Any relay may lie. The earliest time and the losses of all count, so a liar can delay a reader or
+make it fail, but cannot close a period that another relay holds open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from luxrelay._model.resolution import (
+    NOT_CARRIED,
+    Holder,
+    PeriodState,
+    PossibleLoss,
+    Resolution,
+    pattern_of,
+)
+from luxrelay.bus._patterns import looks_like_pattern
+
+_PATTERNS_MAX: Final = 256
+"""Patterns of a cluster that are searched for one that is wider than another relay's."""
+
+Answers = Mapping[str, Mapping[str, Resolution]]
+"""By topic or pattern, and by the address of the relay."""
+_Cluster = dict[str, Resolution]
+
+
+class PeriodQuestion(NamedTuple):
+    """A period in Unix milliseconds, and the named members; an end of 0 is the present."""
+
+    since_ms: int
+    until_ms: int
+    members: Collection[str] | None = None
+
+
+class PeriodVerdict(NamedTuple):
+    """What all answers say together; the first fields are those of a `Resolution`."""
+
+    state: PeriodState
+    reason: str
+    resolved_ms: int | None
+    """The earliest time that any relay states."""
+    holders: tuple[Holder, ...]
+    losses: tuple[PossibleLoss, ...]
+    expired: bool
+    untimed: str
+    """Why `resolved_ms` does not hold for some part that the answering relays carry, or lack."""
+    strays: tuple[str, ...]
+    """The absent relays that may be of a further cluster."""
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether all parts are closed; a known loss is ``lost`` also beside an unknown part."""
+        return self.state in {"complete", "lost"} and not self.reason
+
+
+def judge(
+    question: PeriodQuestion, answers: Answers, absent: Mapping[str, str] = MappingProxyType({})
+) -> PeriodVerdict:
+    """Return the verdict; ``absent`` has the other listed addresses, with a peer id if known."""
+    said = [each for by_relay in answers.values() for each in by_relay.values()]
+    untimed, uncovered, expired = list[str](), list[str](), False
+    for subject, by_relay in answers.items():
+        clusters = [x for cluster in _clusters(by_relay) if (x := _carriers(cluster))]
+        if not clusters:
+            untimed.append(_reasons(by_relay, by_relay) or f"no relay carries {subject}")
+        for cluster in clusters:
+            timed = {k: v for k, v in cluster.items() if v.resolved_ms is not None}
+            closed = {k: v for k, v in timed.items() if _has_closed(v, question)}
+            for known, faults in (timed, untimed), (closed, uncovered):
+                if not _covers(known.values(), cluster, subject):
+                    others = {k: v for k, v in cluster.items() if k not in known}
+                    faults.append(_reasons(others, by_relay) or "the answer lacks a part")
+            kept = [each for each in (closed or timed).values() if not each.expired]
+            expired |= any(x.expired for x in cluster.values()) and not _covers(
+                kept, cluster, subject
+            )
+    strays = tuple(_strays(answers, absent))
+    gaps = [f"{x} does not answer, and may belong to another cluster" for x in strays]
+    gaps += untimed or uncovered
+    losses = tuple(dict.fromkeys(loss for each in said for loss in each.losses))
+    waiting = [each for each in said if _is_open(each, question)]
+    state: PeriodState
+    if waiting:
+        state, gaps = "open", [each.reason for each in waiting]
+    elif any(each.state == "lost" for each in said) or (losses and not gaps):
+        state = "lost"
+    else:
+        state = "unknown" if gaps or not said else "complete"
+    holders = {holder for each in said for holder in each.holders}
+    return PeriodVerdict(
+        state,
+        _joined(gaps),
+        min((each.resolved_ms for each in said if each.resolved_ms is not None), default=None),
+        tuple(sorted(holders, key=lambda each: (each.resolved_ms, each.source))),
+        losses,
+        expired,
+        _joined(untimed),
+        strays,
+    )
+
+
+def _is_open(answer: Resolution, question: PeriodQuestion) -> bool:
+    """Return whether a relay holds the period open, by its state or by its time."""
+    is_behind = answer.resolved_ms is not None and answer.resolved_ms < question.until_ms
+    return answer.state == "open" or (is_behind and answer.state != "unknown")
+
+
+def _has_closed(answer: Resolution, question: PeriodQuestion) -> bool:
+    """Return whether an answer closes the whole period, for all named members."""
+    if answer.state not in {"complete", "lost"}:
+        return False
+    if not answer.relay:  # release 0.6.0 does not say what it covers
+        return True
+    covered = {answer.firm, *(each.name for each in answer.members)}
+    is_whole = answer.since_ms <= question.since_ms and question.until_ms <= answer.until_ms
+    return is_whole and covered.issuperset(question.members or ())
+
+
+def _clusters(by_relay: Mapping[str, Resolution]) -> list[_Cluster]:
+    """Return the answers by cluster; two relays are of one only if each lists the other."""
+    clusters: list[_Cluster] = []
+    for address, answer in by_relay.items():
+        own = (x for x in clusters if any(_are_peers(answer, each) for each in x.values()))
+        if (cluster := next(own, None)) is None:
+            clusters.append(cluster := {})
+        cluster[address] = answer
+    return clusters
+
+
+def _are_peers(one: Resolution, other: Resolution) -> bool:
+    return one.relay in other.cluster and other.relay in one.cluster
+
+
+def _carriers(cluster: _Cluster) -> _Cluster:
+    """Return the answers of the relays that carry some part of the question."""
+    return {
+        address: each
+        for address, each in cluster.items()
+        if (each.topics if each.relay else each.reason != NOT_CARRIED)
+    }
+
+
+def _covers(answers: Collection[Resolution], cluster: _Cluster, subject: str) -> bool:
+    """Return whether some relays carry all parts of a subject that their cluster carries."""
+    if not answers or not looks_like_pattern(subject):
+        return bool(answers)
+    known = {part for each in answers for part in each.topics}
+    wide = [*map(pattern_of, islice(filter(looks_like_pattern, sorted(known)), _PATTERNS_MAX))]
+    others = {part for each in cluster.values() for part in each.topics} - known
+    needed = filter(pattern_of(subject).overlaps, map(pattern_of, others))
+    return all(any(each.covers(part) for each in wide) for part in needed)
+
+
+def _strays(answers: Answers, absent: Mapping[str, str]) -> Iterator[str]:
+    """Yield the absent relays for whose cluster no relay has answered."""
+    said: Sequence[Resolution] = [x for by_relay in answers.values() for x in by_relay.values()]
+    # Release 0.6.0 names no cluster. One topic is then taken to be in one cluster, as it was there.
+    if all(each.relay for each in said) or any(map(looks_like_pattern, answers)):
+        known = {name for each in said for name in each.cluster} if absent else set()
+        yield from (
+            address for address, peer in absent.items() if known.isdisjoint((address, peer))
+        )
+
+
+def _reasons(some: Mapping[str, Resolution], of: Collection[str]) -> str:
+    """Return the reasons of some answers, with their addresses if there are several relays."""
+    reasons = ((address, each.reason) for address, each in some.items() if each.reason)
+    return _joined(f"{address}: {reason}" if len(of) > 1 else reason for address, reason in reasons)
+
+
+def _joined(texts: Iterable[str]) -> str:
+    return "; ".join(dict.fromkeys(filter(None, texts)))
