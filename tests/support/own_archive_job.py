@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 from bare_relay import bare_relay, lane_of
 from pyspark.sql import SparkSession
+from shared_session import check_isolation
 
 from luxrelay.archive import (
     ArchiveReader,
@@ -108,6 +109,7 @@ def main(version, out):
         interrupted_runs(session, (one, two), where)
         service(session, (one, two), where)
         upkeep(session, where)
+    check_isolation(spark, Path.cwd())
     assert spark.conf.get("spark.sql.parquet.columnarReaderBatchSize") == "4096"
     assert not spark.streams.active
 

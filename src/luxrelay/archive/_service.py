@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 from luxrelay.archive._batch_reports import BatchReports, report_to
 from luxrelay.archive._inputs import Input
 from luxrelay.archive._locale import require_nameable
+from luxrelay.archive._own_session import own_session, query_session
 from luxrelay.archive._steps import step
 from luxrelay.archive._timers import Timers
 from luxrelay.archive.continuous import _PASSING, follow
@@ -43,7 +44,7 @@ from luxrelay.archive.tables.delta import version_of
 from luxrelay.archive.tables.folder import ArchiveFolder, _claiming, writing
 from luxrelay.archive.tables.root import Root, locate
 from luxrelay.archive.upkeep._small_files import merge_small_files, remove_old_files
-from luxrelay.archive.upkeep.maintenance import VACUUM_HOURS, RetentionConfig, _retain
+from luxrelay.archive.upkeep.maintenance import RetentionConfig, _retain
 from luxrelay.archive.upkeep.statements import Statements
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
 
@@ -171,7 +172,8 @@ class _Query:
     def __init__(self, service: IngestService, stack: ExitStack) -> None:
         from pyspark.sql.utils import is_remote  # noqa: PLC0415  # heavy; a session is here
 
-        self._service, self._spark = service, service.session.spark
+        self._service = service
+        self._spark = stack.enter_context(own_session(service.session.spark))
         self._source, self._config = service.source, service.config
         self._arrived = queue.SimpleQueue[BatchCounts]()
         self._files: BatchReports | None = None
@@ -200,7 +202,8 @@ class _Query:
     def _start(self, options: dict[str, str], write: _BatchInTurn) -> StreamingQuery:
         from luxrelay.archive._paced import TRIGGER_S, paced  # noqa: PLC0415  # PySpark
 
-        reader = paced(self._spark, self._source.format, self._config.every_s).options(**options)
+        spark = query_session(self._service.session.spark, self._spark)
+        reader = paced(spark, self._source.format, self._config.every_s).options(**options)
         writer = _writing_to(reader, self._checkpoint, write)
         return writer.trigger(processingTime=f"{TRIGGER_S} seconds").start()
 
@@ -310,7 +313,7 @@ class _Query:
             _recording(self._spark, folder, "retain" if job == "retain" else "compact") as run,
         ):
             if job == "retain":
-                _retain(run, self._config.retention, VACUUM_HOURS)
+                _retain(run, self._config.retention)
             elif job == "compact":
                 merge_small_files(run)
             else:

@@ -48,11 +48,13 @@ WRITING: Final = {
     "spark.sql.maxConcurrentOutputFileWriters": "3",
 }
 """Spark settings for writing the rows of batches."""
+TXN: Final = ("spark.databricks.delta.write.txnAppId", "spark.databricks.delta.write.txnVersion")
+"""The settings that give every Delta write of a session a transaction identifier."""
 
 
 @contextmanager
 def configured(spark: SparkSession, settings: Mapping[str, str]) -> Iterator[None]:
-    """Apply settings to a session for the block only, because it may be the application's."""
+    """Apply settings for the block, to a session that no other thread uses (`_own_session`)."""
     kept = {name: spark.conf.get(name, None) for name in settings}
     for name, value in settings.items():
         spark.conf.set(name, value)

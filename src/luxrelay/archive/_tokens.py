@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import time
 from functools import lru_cache
 from pathlib import Path
@@ -23,6 +24,8 @@ _REWRITE_S: Final = 5.0
 """How long a rewrite may take. A new Python worker has no last token, and waits as long."""
 _POLL_S: Final = 0.1
 _MAKE_ONE: Final = "`luxrelay node token new` makes a token"
+_REDACTED: Final = re.compile(r"secret|password|token|access[.]?key", re.IGNORECASE)
+"""The default of ``spark.redaction.regex``: the names of settings whose values Spark hides."""
 
 
 class TokenFileReader:
@@ -80,8 +83,24 @@ def token_file(path: Path, where: str) -> TokenFileReader:
 
 def variable_token(name: str, where: str) -> str:
     """Return the token in an environment variable; raises `ArchiveArgumentError`."""
-    hint = "set it for the driver, and with spark.executorEnv.NAME for the executors"
-    return _checked(os.environ.get(name, "").strip(), "the variable of tokenVariable", where, hint)
+    hint = (
+        "set it for the driver, and with spark.executorEnv.NAME for the executors; "
+        "Spark hides the value if NAME contains TOKEN"
+    )
+    token = _checked(os.environ.get(name, "").strip(), "the variable of tokenVariable", where, hint)
+    if not _REDACTED.search(name):
+        _warn_of_name(name)
+    return token
+
+
+@lru_cache(_FILES_MAX)
+def _warn_of_name(name: str) -> None:
+    """Warn once in a process; a Python worker cannot see how its variables were set."""
+    logging.getLogger("luxrelay.archive").warning(
+        "tokenVariable: if %s is set with spark.executorEnv, Spark shows the token in its UI and "
+        "event log; choose a name that contains TOKEN",
+        name,
+    )
 
 
 def _checked(text: str, origin: str, where: str, hint: str) -> str:

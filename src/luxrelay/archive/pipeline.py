@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final
 from luxrelay.archive._batch_reports import BatchReports, ReportingTables
 from luxrelay.archive._handoff import HandoffReport
 from luxrelay.archive._inputs import BYTES_PER_BATCH, Input, RelayInput, SegmentInput
+from luxrelay.archive._own_session import is_connect, query_session, server_version
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.rules import ArchiveRules
@@ -268,9 +269,9 @@ def _once(
         options = source.begin(run)
         writer = source.writer(run.folder, rules or ArchiveRules())
         writer.progress, writer.stop = progress, stop
-        stream = _reader(session.spark, source.format).options(**options)
+        spark = query_session(session.spark, run.spark)
         with step(f"looking for new messages in the {source.stream}"):
-            _run(stream, source.checkpoint(run.folder), writer)
+            _run(spark, source.format, options, source.checkpoint(run.folder), writer)
         report = _finish(run, source, writer, statements, derived=derived)
     return replace(report, standings=source.standings(), seconds=time.monotonic() - began)
 
@@ -337,26 +338,31 @@ def _finish(
     )
 
 
-def _has_available_now() -> bool:
-    """Return whether Spark itself runs a Python source's bounded batches up to a fixed end."""
-    from luxrelay.archive.source._pyspark import READ_LIMITS, has_pyspark  # noqa: PLC0415  # heavy
+def _has_available_now(spark: SparkSession) -> bool:
+    """Return whether Spark itself runs a Python source's bounded batches up to a fixed end.
 
-    return has_pyspark(READ_LIMITS)
+    An older one ends after the first batch, with success. With Spark Connect, the server decides.
+    """
+    from luxrelay.archive.source._pyspark import READ_LIMITS  # noqa: PLC0415  # heavy
+
+    return server_version(spark) >= READ_LIMITS
 
 
-def _reader(spark: SparkSession, source: str) -> DataStreamReader:
+def _run(
+    spark: SparkSession,
+    source: str,
+    options: Mapping[str, str],
+    checkpoint: Location,
+    writer: BatchWriter,
+) -> None:
     from luxrelay.archive._paced import paced  # noqa: PLC0415  # imports PySpark
 
-    return spark.readStream.format(source) if _has_available_now() else paced(spark, source)
-
-
-def _run(reader: DataStreamReader, checkpoint: Location, writer: BatchWriter) -> None:
-    from pyspark.sql.utils import is_remote  # noqa: PLC0415  # heavy; a session is here
-
-    if not is_remote():
+    available_now = _has_available_now(spark)
+    reader = spark.readStream.format(source) if available_now else paced(spark, source)
+    stream = partial(_stream, reader.options(**options), checkpoint, available_now=available_now)
+    if not is_connect(spark):
         run_when_started(
-            lambda: _stream(reader, checkpoint, writer.write, writer.stopped.is_set),
-            lambda: bool(writer.batches),
+            partial(stream, writer.write, writer.stopped.is_set), lambda: bool(writer.batches)
         )
         return
     with BatchReports(writer.folder, writer.take) as reports:
@@ -370,7 +376,7 @@ def _run(reader: DataStreamReader, checkpoint: Location, writer: BatchWriter) ->
             return bool(writer.batches)
 
         write = ReportingTables(writer.tables)
-        run_when_started(lambda: _stream(reader, checkpoint, write, stopped), begun)
+        run_when_started(partial(stream, write, stopped), begun)
         reports.take()
 
 
@@ -411,6 +417,8 @@ def _stream(
     checkpoint: Location,
     write: Callable[[DataFrame, int], None],
     stopped: Callable[[], bool],
+    *,
+    available_now: bool,
 ) -> None:
     from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
 
@@ -418,7 +426,7 @@ def _stream(
     has_ended: Callable[[], bool | None]
     try:
         writer = _writing_to(reader, checkpoint, write)
-        if _has_available_now():
+        if available_now:
             query = writer.trigger(availableNow=True).start()
             has_ended = partial(query.awaitTermination, _POLL_S)
         else:

@@ -215,12 +215,14 @@ class ArchiveSession:
 
     def _submit(self) -> SparkSession:
         """Return the session of a job of spark-submit, when it has what an archive needs."""
-        from pyspark.sql import SparkSession  # noqa: PLC0415  # heavy; its absence was reported
+        from pyspark import SparkContext  # noqa: PLC0415  # heavy; its absence was reported
+        from pyspark.sql import SparkSession  # noqa: PLC0415  # as above
 
         os.environ["PYSPARK_PYTHON"] = sys.executable
+        is_new = SparkContext._active_spark_context is None  # noqa: SLF001  # no public way to ask
         spark = SparkSession.builder.appName("luxrelay").getOrCreate()
         try:
-            _prepare(spark, self.config, "spark-submit")
+            _prepare(spark, self.config, "spark-submit", is_new=is_new)
         except BaseException:
             spark.stop()
             raise
@@ -309,7 +311,9 @@ def _connect(config: SessionConfig) -> SparkSession:
     return spark
 
 
-def _prepare(spark: SparkSession, config: SessionConfig, whose: str) -> None:
+def _prepare(
+    spark: SparkSession, config: SessionConfig, whose: str, *, is_new: bool = True
+) -> None:
     """Check that an external session has Delta, then apply our settings and register the source."""
     if _DELTA not in (spark.conf.get("spark.sql.extensions", "") or ""):
         raise ArchiveError(
@@ -317,7 +321,8 @@ def _prepare(spark: SparkSession, config: SessionConfig, whose: str) -> None:
             where=_server(config.master) if config.remote else "spark.sql.extensions",
             hint=f"start it with spark.sql.extensions={_DELTA}, its catalog and its jars",
         )
-    for key, value in (*session_settings(config), *config.options):
+    # A session that the job already had keeps its time zone, for example.
+    for key, value in (*(session_settings(config) if is_new else ()), *config.options):
         spark.conf.set(key, value)
     register_source(spark)
 

@@ -366,6 +366,21 @@ def test_a_standing_query_runs_on_a_spark_connect_server(
     assert sum(each["messages"] for each in receipts) == len(relays.corpus.expected.messages) + 2
 
 
+@pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
+def test_a_client_of_spark_connect_keeps_its_session_to_itself(
+    server: str, tmp_path: Path, version: str
+) -> None:
+    """A server before 4.1 cannot clone a session."""
+    program = f"""
+import pathlib, pyspark.sql, shared_session
+spark = pyspark.sql.SparkSession.builder.remote({server!r}).create()
+type(spark).version = {version!r}
+shared_session.check_isolation(spark, pathlib.Path({str(tmp_path)!r}))
+"""
+    support = Path(__file__).parents[2] / "support"
+    subprocess.run([sys.executable, "-c", program], cwd=support, check=True, timeout=WAIT_S)
+
+
 def _live_on(server: str, relays: Relays, tmp_path: Path) -> None:
     """Audit, compaction, refetching, finality, deletion and report do there what they do here."""
     expected = relays.corpus.expected

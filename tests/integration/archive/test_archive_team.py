@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -18,6 +19,7 @@ from archives import derived_differences
 from deltalake import DeltaTable
 from object_store import ObjectStore
 from pyspark.sql.readwriter import DataFrameWriter
+from shared_session import check_isolation
 
 from luxrelay.archive import ArchiveSession, compact, ingest, retain
 from luxrelay.archive.pipeline import IngestReport, derive
@@ -243,3 +245,53 @@ def test_everything_is_made_anew_without_a_feed_or_a_table(team: Team, loss: str
 
     assert done is not None
     assert (done.days, done.remade, derived_differences(out)) == (None, 2, [])
+
+
+@pytest.mark.long
+def test_old_files_stay_as_long_as_their_table_says(team: Team) -> None:
+    """Only ``vacuum_hours`` overrules the table."""
+    out = Path(str(team.out))
+    team.say(A, 1)
+    team.ingest(derived=False)
+    team.alter("SET TBLPROPERTIES (delta.deletedFileRetentionDuration = 'interval 20 days')")
+    live = next((out / "messages").rglob("part-*.parquet"))
+    for days in (2, 10, 30):
+        stray = shutil.copy(live, live.with_name(f"stray-{days}.parquet"))
+        os.utime(stray, (time.time() - days * 86_400,) * 2)
+
+    def left(**hours: int) -> set[str]:
+        compact(team.session, out=out, **hours)
+        return {file.stem for file in live.parent.glob("stray-*")}
+
+    assert left(vacuum_hours=40 * 24) == {"stray-2", "stray-10", "stray-30"}
+    assert left() == {"stray-2", "stray-10"}
+    assert left(vacuum_hours=3 * 24) == {"stray-2"}
+
+
+@pytest.mark.long
+def test_a_table_that_was_restored_from_its_shallow_clone_stays_whole(team: Team) -> None:
+    """Its log names the files by absolute paths."""
+    out, sql = Path(str(team.out)), team.session.spark.sql
+    team.say(A, 1, at=NOW - 1)
+    team.say(B, 1, key=BEN)
+    team.ingest()
+    table, clone = f"delta.`{out}/messages`", f"delta.`{out.with_name('clone')}`"
+    sql(f"CREATE TABLE {clone} SHALLOW CLONE {table}")
+    sql(f"DELETE FROM {table}")  # noqa: S608
+    sql(f"CREATE OR REPLACE TABLE {table} SHALLOW CLONE {clone}")
+
+    assert erase(team.session, out=out, senders=[sender_address(BEN.public_field)]).messages == 1
+
+    team.say(A, 2)
+    team.ingest()
+    assert ArchiveReader(out).rows(["blob"])["blob"].to_pylist() == [b"of ann"] * 2
+    files = [x for x in (out / "messages").rglob("*.parquet") if x.parent.name != "_delta_log"]
+    assert {x.as_py() for file in files for x in pq.ParquetFile(file).read()["blob"]} == {b"of ann"}
+
+
+def test_the_application_keeps_its_session_to_itself(spark: ArchiveSession, tmp_path: Path) -> None:
+    """Frames that it makes of RDDs are not in the archive's session either."""
+    check_isolation(spark.spark, tmp_path)
+
+    frame = spark.spark.sparkContext.emptyRDD().toDF("a INT")
+    assert frame.sparkSession._jsparkSession == spark.spark._jsparkSession

@@ -755,7 +755,7 @@ def test_how_to_archive(terminal: Terminal, eventually: Callable[..., Any]) -> N
         (ingest,) = map(terminal.moved, blocks(first, "python"))
         (over_http,) = map(terminal.moved, blocks("docs/reference/archive.md", "python"))
         assert terminal.python("-c", ingest, output="ingested").wait(600) == 0
-        assert "0 messages, 0 rejected\ncomplete\n" in (terminal.folder / "ingested").read_text()
+        assert "0 messages, 0 rejected\nno gaps\n" in (terminal.folder / "ingested").read_text()
         ports = f"{terminal.port('9651')} --query-port {terminal.port('9652')}"
         serving = terminal.begin(serve.replace("9651", ports))
         address = f"127.0.0.1:{terminal.port('9651')}"

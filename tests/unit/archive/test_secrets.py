@@ -4,6 +4,7 @@ import pytest
 
 from luxrelay.archive import ArchiveReader
 from luxrelay.archive._secrets import without_secrets
+from luxrelay.archive._tokens import variable_token
 from luxrelay.archive.jvm_errors import carry, failure
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveError, LuxRelayError
@@ -69,3 +70,12 @@ def test_a_mistyped_address_is_not_repeated_with_its_credentials(call):
         call()
 
     assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("name", "warnings"), [("RELAY_AUTH", 1), ("relay_token", 0)])
+def test_a_variable_that_spark_would_show_is_named_once(name, warnings, monkeypatch, caplog):
+    monkeypatch.setenv(name, "lrt_0123456789")
+
+    assert {variable_token(name, "source") for _ in range(2)} == {"lrt_0123456789"}
+
+    assert (caplog.text.count(name), "lrt_" in caplog.text) == (warnings, False)

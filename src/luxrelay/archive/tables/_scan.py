@@ -8,6 +8,7 @@ row group whole, and one of well-compressed logs may have a gigabyte.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -36,13 +37,24 @@ SMALL_ROWS: Final = 100_000
 _BATCH_ROWS: Final = 4_096
 _FILES_AT_ONCE: Final = 8
 """Files of an object store that `TableScan.rows` reads side by side."""
+_NOT_PLAIN: Final = r"^[A-Za-z][A-Za-z0-9+.-]*:|^/|//|(^|/)\.\.?/"
+
+
+def is_plain_path(uri: str) -> bool:
+    """Return whether a log names a file by its path below the table; a clone's are absolute."""
+    return re.search(_NOT_PLAIN, uri) is None
+
+
+def _has_plain_paths(table: DeltaTable) -> bool:
+    paths = pa.chunked_array(table.get_add_actions(flatten=False).column("path"))
+    return not pc.any(pc.match_substring_regex(paths.cast(pa.string()), _NOT_PLAIN)).as_py()
 
 
 class TableScan:
     """One version of a table, for questions in Arrow's expressions.
 
-    Arrow knows neither deletion vectors nor column mapping. Such a table is read by delta-rs's own
-    engine, which takes no expression of Arrow: no file is skipped then.
+    Arrow knows no deletion vectors, column mapping or absolute paths. Such a table is read by
+    delta-rs's own engine, which takes no expression of Arrow: no file is skipped then.
 
     Args:
         table: The version.
@@ -56,7 +68,7 @@ class TableScan:
         """Its columns."""
         self._dataset: ds.FileSystemDataset | None = None
         self._native = False
-        if table.protocol().min_reader_version == 1:
+        if table.protocol().min_reader_version == 1 and _has_plain_paths(table):
             local = None
             if isinstance(place, Path):
                 local = fs.SubTreeFileSystem(str(place.resolve()), fs.LocalFileSystem())

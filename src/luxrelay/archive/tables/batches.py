@@ -27,6 +27,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive._own_session import release_rdds
 from luxrelay.archive._policies import current_rules, require_versions
 from luxrelay.archive._settings import WRITING, bounded, configured
 from luxrelay.archive._steps import step
@@ -213,6 +214,7 @@ class BatchTables:
                 bounded(raw.sparkSession),
                 configured(raw.sparkSession, WRITING),
             ):
+                release_rdds(raw.sparkSession)
                 # The batch's range is fixed by now, so its relays have every version that it needs.
                 rules = current_rules(self.rules, self.folder, self.relays)
                 notes, messages = replace(self, rules=rules)._write(raw, batch)  # noqa: SLF001

@@ -30,7 +30,8 @@ import pyarrow as pa
 
 from luxrelay import __version__
 from luxrelay.archive._locale import require_nameable
-from luxrelay.archive._settings import FEW_ROWS, bounded, configured
+from luxrelay.archive._own_session import own_session
+from luxrelay.archive._settings import FEW_ROWS, TXN, bounded, configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.schema import ACCOUNT, DAYS, DERIVED, RUNS, TABLES, Row, Table
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
 _METADATA: Final = "spark.databricks.delta.commitInfo.userMetadata"
-_TXN: Final = ("spark.databricks.delta.write.txnAppId", "spark.databricks.delta.write.txnVersion")
 
 
 class Txn(NamedTuple):
@@ -65,7 +65,7 @@ class Run:
     """One command at work on an archive that it holds for writing."""
 
     spark: SparkSession
-    """A running Spark with Delta."""
+    """The run's own session, whose settings it may change."""
     folder: ArchiveFolder
     """The archive."""
     kind: str
@@ -127,7 +127,12 @@ def running(
         require_nameable(spark, locate(out))
     if not create:
         open_folder(out)
-    with writing(out) as folder, _recording(spark, folder, kind, now_ms=now_ms) as run:
+    with (
+        writing(out) as folder,
+        spark_errors(kind),
+        own_session(spark) as own,
+        _recording(own, folder, kind, now_ms=now_ms) as run,
+    ):
         yield run
 
 
@@ -140,7 +145,7 @@ def _recording(
     now_ms: int | None = None,
     since: Mapping[str, int] | None = None,
 ) -> Iterator[Run]:
-    """As `running`, with the lock already held; ``since`` has versions from before its batches."""
+    """As `running`, given the lock and an `own_session`; ``since`` has the earlier versions."""
     began, now = time.monotonic(), time.time_ns() // 1_000_000 if now_ms is None else now_ms
     with spark_errors(kind), step(f"running {kind}"), bounded(spark):
         before = prepare_tables(folder) | dict(since or {})
@@ -276,7 +281,7 @@ def merge(
     target = table_name(folder, table).replace("{", "{{").replace("}", "}}")
     same = " AND ".join([*within, *(f"t.{name} <=> s.{name}" for name in table.key)])
     statement = f"MERGE INTO {target} AS t USING {{source}} AS s ON {same} {clauses}"
-    identified = dict(zip(_TXN, map(str, txn or ()), strict=False))
+    identified = dict(zip(TXN, map(str, txn or ()), strict=False))
     with configured(source.sparkSession, identified):
         execute(source.sparkSession, folder, statement, source=source)
 

@@ -14,7 +14,7 @@ from luxrelay.archive.tables._finality import reconcile_states
 from luxrelay.archive.tables.commits import Run, execute, on_days, table_name
 from luxrelay.archive.tables.delta import file_counts
 from luxrelay.archive.upkeep._old_files import vacuum
-from luxrelay.archive.upkeep.maintenance import FILE_BYTES, VACUUM_HOURS
+from luxrelay.archive.upkeep.maintenance import FILE_BYTES
 
 SMALL_BYTES: Final = 8 * 1024 * 1024
 """A file of this size is left alone."""
@@ -39,6 +39,6 @@ def merge_small_files(run: Run) -> None:
 
 
 def remove_old_files(run: Run) -> None:
-    """Remove the files that no version of the last week needs."""
+    """Remove the files that are past each table's own retention."""
     for table in TABLES:
-        vacuum(run, table, VACUUM_HOURS)
+        vacuum(run, table)

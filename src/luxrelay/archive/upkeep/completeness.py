@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 import pyarrow.compute as pc
 
 from luxrelay._model.resolution import PossibleLoss
+from luxrelay.archive._own_session import own_session
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive._settings import bounded
 from luxrelay.archive.rows.gaps import GapRow, above
@@ -251,11 +252,11 @@ def audit(
         raise ArchiveArgumentError(what, where=", ".join(unreachable), hint="name the live relays")
     saved = saved_days(folder)
     _drain_if_staged(session, folder)
-    with spark_errors("audit"), bounded(session.spark):
-        found = counted(session.spark, folder)
-        by_relays = _by_relays(session.spark, folder)
-        rejected = _rejected(session.spark, folder)
-        late_messages = late_counts(session.spark, folder, saved)
+    with spark_errors("audit"), own_session(session.spark) as spark, bounded(spark):
+        found = counted(spark, folder)
+        by_relays = _by_relays(spark, folder)
+        rejected = _rejected(spark, folder)
+        late_messages = late_counts(spark, folder, saved)
     namespaces = [NamespaceAudit(**row) for row in found.namespaces]
     read = {
         bytes.fromhex(x): seq for x, seq in position.lasts.items()

@@ -100,8 +100,6 @@ FILES_MIN: Final = 4
 """A day of a table with this many files is compacted."""
 FILE_BYTES: Final = 64 * 1024 * 1024
 """Size that compaction aims at: small enough that bounds of files rule most of them out."""
-VACUUM_HOURS: Final = 168
-"""Files that no version of the last week needs are removed."""
 KEEP_DAYS: Final[Mapping[int, int | None]] = {
     RetentionClass.STANDARD: 30,
     RetentionClass.ARCHIVE: 365,
@@ -178,24 +176,25 @@ def compact(
     *,
     out: Root,
     files_min: int = FILES_MIN,
-    vacuum_hours: int = VACUUM_HOURS,
+    vacuum_hours: int | None = None,
 ) -> CompactReport:
     """Merge the files of days that have many, ordered by `Table.cluster_by`, and remove old files.
 
-    Changes no row. May run again at any time; readers of older versions have ``vacuum_hours``.
+    Changes no row. May run again at any time.
 
     Args:
         session: A running Spark.
         out: The archive folder.
         files_min: Days with this many files are rewritten, 2 or more.
-        vacuum_hours: Age of files that no version needs, after which they are removed; 24 or more,
-            because a reader or another writer may still be using them.
+        vacuum_hours: Keep the files of all versions of the last so many hours; 24 or more, because
+            a reader or another writer may still be using them. It holds for this call. When not
+            given, each table's ``delta.deletedFileRetentionDuration`` does, by default a week.
 
     Raises:
         ArchiveArgumentError: a value is out of range.
         ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
     """
-    if files_min < 2 or vacuum_hours < 24:
+    if files_min < 2 or (vacuum_hours is not None and vacuum_hours < COMMIT_HOURS):
         raise ArchiveArgumentError(
             "files_min must be 2 or more, vacuum_hours 24 or more", where="compact"
         )
@@ -235,7 +234,7 @@ def retain(
     out: Root,
     now_ms: int | None = None,
     config: RetentionConfig | None = None,
-    vacuum_hours: int = VACUUM_HOURS,
+    vacuum_hours: int | None = None,
 ) -> RetainReport:
     """Delete messages past their retention class by both the sender's and the relay's clock.
 
@@ -250,13 +249,13 @@ def retain(
         ArchiveArgumentError: a value is out of range.
         ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
     """
-    if vacuum_hours < 24:
+    if vacuum_hours is not None and vacuum_hours < COMMIT_HOURS:
         raise ArchiveArgumentError("vacuum_hours must be 24 or more", where="retain")
     with running(session.spark, out, "retain", now_ms=now_ms) as run:
         return _retain(run, config or RetentionConfig(), vacuum_hours)
 
 
-def _retain(run: Run, given: RetentionConfig, vacuum_hours: int) -> RetainReport:
+def _retain(run: Run, given: RetentionConfig, vacuum_hours: int | None = None) -> RetainReport:
     began = time.monotonic()
     drain(run)
     past = past_condition(given, run.now_ms) or "false"

@@ -1,8 +1,10 @@
-"""An erasure removes the files that a table has replaced, and none that is about to join it."""
+"""Only files that a table has replaced are removed: none that it has, or is about to get."""
 
+import json
 import os
 import shutil
 import time
+from urllib.parse import quote
 
 import pyarrow as pa
 import pytest
@@ -13,7 +15,7 @@ from luxrelay.archive.tables import delta
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.archive.upkeep import _old_files
-from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, purge
+from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, purge, vacuum
 
 
 def add(run, name):
@@ -74,3 +76,58 @@ def test_a_file_that_is_committed_meanwhile_stays(run, monkeypatch, call):
     purge(run, PEOPLE)
 
     assert [row["name"] for row in delta.all_rows(run.folder, PEOPLE)] == added != []
+
+
+def age(run, days):
+    """Let so many days pass for all files."""
+    for file in run.folder.path.rglob("*"):
+        os.utime(file, (file.stat().st_mtime - days * 86_400,) * 2)
+
+
+def names(run, version=None):
+    table = DeltaTable(run.folder.table(PEOPLE), version=version)
+    return table.to_pyarrow_table()["name"].to_pylist()
+
+
+@pytest.mark.parametrize(("hours", "kept"), [(24, False), (200, False), (300, True), (720, True)])
+def test_the_hours_count_from_when_a_file_was_replaced(run, hours, kept):
+    """Bob's file is 50 days old, and was replaced 10 days ago: past the table's own week."""
+    place = run.folder.table(PEOPLE)
+    add(run, "bob")
+    version = DeltaTable(place).version()
+    age(run, 40)
+    DeltaTable(place).delete("name = 'bob'")
+    add(run, "eve")
+    DeltaTable(place).create_checkpoint()
+    age(run, 10)
+    (place / "theirs-new.parquet").touch()
+
+    vacuum(run, PEOPLE, hours)
+
+    assert names(run) == ["eve"]
+    assert files(run) & {"theirs.parquet", "theirs-new.parquet"} == {"theirs-new.parquet"}
+    if kept:
+        assert names(run, version) == ["bob"]
+    else:
+        assert len(files(run)) == 2
+
+
+@pytest.mark.parametrize("form", ["file:{}", "file://{}", "{}", "file:{}/../people", "link", "."])
+@pytest.mark.parametrize("remove", [purge, lambda *given: vacuum(*given, 24)], ids=["purge", "age"])
+def test_a_live_file_stays_however_the_log_spells_its_path(run, form, remove, tmp_path_factory):
+    place = run.folder.table(PEOPLE)
+    add(run, "bob")
+    (link := tmp_path_factory.mktemp("other") / "a link").symlink_to(place)
+    prefix = f"file:{quote(str(link))}" if form == "link" else form.format(quote(str(place)))
+    commit = max(place.glob("_delta_log/*.json"))
+    actions = [*map(json.loads, commit.read_text().splitlines())]
+    (added,) = (each["add"] for each in actions if "add" in each)
+    live, added["path"] = added["path"], f"{prefix}/{added['path']}"
+    commit.write_text("\n".join(map(json.dumps, actions)))
+    age(run, 2)
+    os.utime(max(run.folder.table(RUNS).glob("_delta_log/*.json")))
+
+    remove(run, PEOPLE)
+
+    assert files(run) == {live}
+    assert [row["name"] for row in delta.all_rows(run.folder, PEOPLE)] == ["bob"]
