@@ -21,8 +21,8 @@ from luxrelay.client import Place
 SRC = Path(__file__).resolve().parents[2] / "src" / "luxrelay"
 EXCUSED = {
     "archive/rows/rules.py: self.parents": "a tuple",
-    "archive/source/_listing.py: self._options.parents": "a tuple",
-    "archive/source/_reading.py: answers": "nothing is deleted from it",
+    "archive/source/_relays/listing.py: self._options.parents": "a tuple",
+    "archive/source/_tasks/reading.py: answers": "nothing is deleted from it",
     "channel/clock.py: origins": "small: clock_witnesses_max",
     "channel/segmentation.py: found.parity": "small: the parity of one set",
     "client/_core/client.py: self._peer_ids": "small: one entry for each listed relay",

@@ -4,7 +4,7 @@ import json
 
 from luxrelay.archive import stream_status
 from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._checkpoint.position import Position
 
 
 class PlannedStream:

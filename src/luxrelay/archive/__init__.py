@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from luxrelay.archive.query.reader import ArchiveReader
     from luxrelay.archive.query.reporting import report
     from luxrelay.archive.session import ArchiveSession, register_source
-    from luxrelay.archive.source._progress import StreamStatus, stream_status
+    from luxrelay.archive.source._checkpoint.progress import StreamStatus, stream_status
     from luxrelay.archive.upkeep.completeness import audit
     from luxrelay.archive.upkeep.maintenance import compact, erase, retain
     from luxrelay.archive.upkeep.recovery import restore
@@ -40,7 +40,7 @@ __all__ = [
 _HOMES = {
     "ArchiveReader": "query.reader",
     "ArchiveSession": "session",
-    "StreamStatus": "source._progress",
+    "StreamStatus": "source._checkpoint.progress",
     "audit": "upkeep.completeness",
     "compact": "upkeep.maintenance",
     "create_views": "query.names",
@@ -51,7 +51,7 @@ _HOMES = {
     "report": "query.reporting",
     "restore": "upkeep.recovery",
     "retain": "upkeep.maintenance",
-    "stream_status": "source._progress",
+    "stream_status": "source._checkpoint.progress",
     "task_key": "_sink.keys",
 }
 

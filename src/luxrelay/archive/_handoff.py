@@ -22,9 +22,9 @@ from typing import Final
 
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._restarts import as_planned
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._relays.restarts import as_planned
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.bus import NamespaceId

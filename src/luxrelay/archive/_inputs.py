@@ -17,11 +17,11 @@ from luxrelay.archive._resume import resume
 from luxrelay.archive.query.names import note_topics
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import PASSED
-from luxrelay.archive.source._absence import Coverage, saved_servers
-from luxrelay.archive.source._forgetting import expected
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._standings import relay_standings
-from luxrelay.archive.source._survey import Survey, Surveyor
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._planning.forgetting import expected
+from luxrelay.archive.source._relays.absence import Coverage, saved_servers
+from luxrelay.archive.source._relays.standings import relay_standings
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import RelayStanding
 from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions
 from luxrelay.archive.tables._account import fillable_gaps

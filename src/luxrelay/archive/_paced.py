@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pyspark.sql.datasource import DataSource, DataSourceStreamReader, InputPartition
 
-from luxrelay.archive.source._older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
 from luxrelay.archive.source._pyspark import READ_LIMITS, has_pyspark
-from luxrelay.archive.source._stream_reader import RelayStreamReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.segments import SegmentOptions, SegmentSource, SegmentStreamReader
 from luxrelay.archive.source.task_source import TASKS_DDL

@@ -12,8 +12,8 @@ import pyarrow.compute as pc
 
 from luxrelay.archive.rows.finished_rows import runs_of
 from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, PASSED
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.offsets import Offsets, Reach
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables._account import dates_of, restarts_of

@@ -15,7 +15,7 @@ from planned_stream import last_offset
 
 from luxrelay.archive import audit, compact, create_views, erase, ingest
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.tables.root import files_below, locate, write_whole
 from luxrelay.archive.upkeep.statements import Statements, apply_finality
 from luxrelay.bus import MsgHeader, topic_namespace

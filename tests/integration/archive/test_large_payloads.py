@@ -13,8 +13,8 @@ from luxrelay import DeadLetter
 from luxrelay.archive.rows import decode
 from luxrelay.archive.rows.finished_rows import admitted, messages_of
 from luxrelay.archive.rows.rules import CODE_ERASED, ArchiveRules
-from luxrelay.archive.source import _groups, _large_payloads
-from luxrelay.archive.source._reading import read_spans
+from luxrelay.archive.source._tasks import groups, large_payloads
+from luxrelay.archive.source._tasks.reading import read_spans
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
@@ -27,8 +27,8 @@ SAMPLE = 2
 
 @pytest.fixture
 def relays(tmp_path, monkeypatch):
-    monkeypatch.setattr(_groups, "_FIRST_SEQUENCES", SAMPLE)
-    monkeypatch.setattr(_groups, "GROUP_BYTES", 40_000)
+    monkeypatch.setattr(groups, "_FIRST_SEQUENCES", SAMPLE)
+    monkeypatch.setattr(groups, "GROUP_BYTES", 40_000)
     with ExitStack() as stack:
         yield [stack.enter_context(bare_relay(tmp_path / name)) for name in "abc"]
 
@@ -50,7 +50,7 @@ def test_payloads_are_fetched_from_each_relay_in_turn_and_hashed_once(
     for relay in relays:
         relay.publish(TOPICS, *SEQS, payload=LARGE)
     counted = Mock(wraps=hashlib)
-    for module in (decode, _large_payloads):
+    for module in (decode, large_payloads):
         monkeypatch.setattr(module, "hashlib", counted)
     monkeypatch.setattr(blobs, "blob_of", read_from_disk := Mock(wraps=blobs.blob_of))
 

@@ -10,7 +10,9 @@ import pytest
 from planned_stream import PlannedStream, batch, rows
 
 from luxrelay.archive import stream_status
-from luxrelay.archive.source import _corrections, _outage, _stream_reader
+from luxrelay.archive.source import _outage
+from luxrelay.archive.source._planning import corrections as _corrections
+from luxrelay.archive.source._planning import stream_reader
 from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
 from luxrelay.cli.archive_ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
@@ -498,7 +500,7 @@ def test_the_lag_falls_with_each_batch_and_rises_while_a_lane_waits(world):
     assert [PlannedStream({}, end).status.lag for _, end in stream.batches] == [3, 1, 0]
 
     world.publish(A, 7, 8)
-    _stream_reader.time.monotonic = lambda: 10.0  # the world's clock
+    stream_reader.time.monotonic = lambda: 10.0  # the world's clock
     assert (stream.run(reader=reader), stream.status.lag) == ([], 3)
 
 

@@ -11,14 +11,10 @@ from lying_sync_port import LIES, STALLS, LyingSyncPort
 from planned_stream import PlannedStream, batch, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive.source import (
-    LuxRelaySource,
-    _arrivals,
-    _reading,
-    _stream_reader,
-    _survey,
-    _verifier,
-)
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source._planning import stream_reader
+from luxrelay.archive.source._relays import arrivals, survey, verifier
+from luxrelay.archive.source._tasks import reading
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.errors import ArchiveError
@@ -42,8 +38,8 @@ class World:
         self.honest, self.behind = self.relays
         self.liar = stack.enter_context(LyingSyncPort(self.behind.address))
         now = SimpleNamespace(time_ns=lambda: self.honest.now_ms * 10**6, monotonic=lambda: 0.0)
-        monkeypatch.setattr(_stream_reader, "time", now)
-        monkeypatch.setattr(_survey, "time", now)
+        monkeypatch.setattr(stream_reader, "time", now)
+        monkeypatch.setattr(survey, "time", now)
 
     def publish(self, topic, *seqs, at=None):
         for relay in at or self.relays:
@@ -149,7 +145,7 @@ def test_the_offset_of_raw_rows_follows_signed_messages_too(world, lie):
 
 
 def test_raw_rows_of_a_bound_network_need_no_name(world, monkeypatch):
-    monkeypatch.setattr(_verifier, "verify_headers", lambda headers, *_: [False for _ in headers])
+    monkeypatch.setattr(verifier, "verify_headers", lambda headers, *_: [False for _ in headers])
     world.publish(A, 1)
     world.publish(A, 2, at=[world.honest])
     source = LuxRelaySource(world.options(rows="raw"))
@@ -221,7 +217,7 @@ def test_a_message_that_only_the_planner_was_shown_is_delivered(world, lie):
 
 
 def test_beyond_the_planners_copies_a_task_waits_for_the_honest_relay(world, monkeypatch):
-    monkeypatch.setattr(_arrivals, "COPIES_BYTES", 0)
+    monkeypatch.setattr(arrivals, "COPIES_BYTES", 0)
     stream = world.begun()
     world.publish(A, 3, at=[world.behind])
     reader = stream.reader()
@@ -230,7 +226,7 @@ def test_beyond_the_planners_copies_a_task_waits_for_the_honest_relay(world, mon
     clock = SimpleNamespace(
         monotonic=lambda: 0.0, sleep=lambda _: world.publish(A, 3, at=[world.honest])
     )
-    monkeypatch.setattr(_reading, "time", clock)
+    monkeypatch.setattr(reading, "time", clock)
 
     assert rows(reader, tasks) == said(A, 3)
 
@@ -327,8 +323,8 @@ def test_a_liar_that_denies_an_erasure_fails_no_stream_that_passes_erasures(worl
 
 def test_honest_relays_that_agree_cost_the_planner_no_signature(world, monkeypatch):
     """And a backlog is planned with the pages of one of them."""
-    monkeypatch.setattr(_verifier, "verify_headers", None)
-    monkeypatch.setattr(_arrivals, "CHUNK_ALONE", 5)
+    monkeypatch.setattr(verifier, "verify_headers", None)
+    monkeypatch.setattr(arrivals, "CHUNK_ALONE", 5)
     world.publish(A, *range(1, 9))
     reader = PlannedStream(world.options(liar_first=False)).reader()
 

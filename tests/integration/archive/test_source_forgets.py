@@ -13,9 +13,11 @@ from planned_stream import PlannedStream, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source import LuxRelaySource, _forgetting, _stream_reader, _survey
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._planning import forgetting, stream_reader
+from luxrelay.archive.source._relays import survey
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveError, SyncRemoteError
 from luxrelay.store import RelayStoreConfig
@@ -45,7 +47,7 @@ def relay(tmp_path):
 @pytest.fixture
 def holes_are_due(relay, monkeypatch):
     clock = SimpleNamespace(time_ns=lambda: (relay.now_ms + 10) * 10**6, monotonic=lambda: 0.0)
-    monkeypatch.setattr(_stream_reader, "time", clock)
+    monkeypatch.setattr(stream_reader, "time", clock)
 
 
 def options_of(*relays, **more):
@@ -78,7 +80,7 @@ def wait(time_ms, *relays):
 
 @pytest.mark.parametrize("options", [{}, {"topicPattern": None}], ids=["pattern", "all"])
 def test_the_offset_and_the_names_follow_the_lanes_that_are_alive(relay, options, monkeypatch):
-    monkeypatch.setattr(_survey, "NAMES_SLACK", 5)
+    monkeypatch.setattr(survey, "NAMES_SLACK", 5)
     stream, sizes = Stream(relay, **options), []
     reader = stream.reader()
     for wave in range(12):
@@ -120,7 +122,7 @@ def test_a_lane_stays_while_a_relay_is_down_or_has_a_message_of_it(relays):
 @pytest.mark.parametrize("told", [True, False], ids=["horizon", "relay down"])
 def test_a_checkpoint_of_an_earlier_release_goes_on_and_shrinks(relays, told, monkeypatch):
     """Beyond the limit it shrinks even without the word of all relays."""
-    monkeypatch.setattr(_forgetting, "NAMESPACES_MAX", 100)
+    monkeypatch.setattr(forgetting, "NAMESPACES_MAX", 100)
     relays[0].publish([A], 1, 2)
     stream = Stream(*relays)
     stream.offset = {f"{number:040x}": 1 for number in range(200)}

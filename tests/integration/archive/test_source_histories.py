@@ -14,7 +14,7 @@ import pytest
 from lying_sync_port import LIES, LyingSyncPort
 from planned_stream import rows
 
-from luxrelay.archive.source._older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.errors import ArchiveError, SyncRemoteError, SyncUnreachableError
 
 from .test_source_beside_liar import PATIENCE_MS, SELECTIONS, A, B, said, world  # noqa: F401

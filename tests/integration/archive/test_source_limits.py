@@ -7,7 +7,7 @@ import pytest
 from bare_relay import SIGNED_MS, bare_relay
 from planned_stream import PlannedStream, rows
 
-from luxrelay.archive.source import _batch_size, _stream_ends
+from luxrelay.archive.source._planning import batch_size, stream_ends
 
 pytestmark = pytest.mark.slow
 TOPICS = ["/logs/a", "/logs/b", "/logs/c"]
@@ -43,7 +43,7 @@ def batches(stream):
 
 @pytest.mark.parametrize(("heads", "page"), [("contiguous", 1), ("latest", 1_000)])
 def test_batches_keep_to_the_bytes_and_to_the_order_in_time(relays, heads, page, monkeypatch):
-    monkeypatch.setattr(_batch_size, "_CANDIDATES_MIN", page)
+    monkeypatch.setattr(batch_size, "_CANDIDATES_MIN", page)
     rng = Random(1)
     sizes = [20] * 15 + [rng.choice([20, 9_000, 30_000]) for _ in range(11)] + [90_000, 20, 20]
     sent = [publish(relays, TOPICS[n % 3], n // 3 + 1, size) for n, size in enumerate(sizes)]
@@ -56,7 +56,7 @@ def test_batches_keep_to_the_bytes_and_to_the_order_in_time(relays, heads, page,
 
 
 def test_messages_that_come_late_count_too(relays, monkeypatch):
-    monkeypatch.setattr(_stream_ends, "_QUICK_S", 0)  # as on a slow machine
+    monkeypatch.setattr(stream_ends, "_QUICK_S", 0)  # as on a slow machine
     stream = stream_of(relays, maxBytesPerTrigger="25000", holePatienceMs="1")
     for seq in (1, 7):
         publish(relays, TOPICS[0], seq, 20)

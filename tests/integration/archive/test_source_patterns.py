@@ -9,8 +9,9 @@ from bare_relay import bare_relay, lane_of, rivals
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source import LuxRelaySource, _stream_reader
-from luxrelay.archive.source._survey import Surveyor, survey_of
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source._planning import stream_reader
+from luxrelay.archive.source._relays.survey import Surveyor, survey_of
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -101,7 +102,7 @@ def test_a_topic_matches_once_any_relay_knows_its_name(relays):
 def test_raw_and_contested_rows_name_their_topic(relays, monkeypatch):
     # By the machine's clock, the loser has expired if this test runs late.
     now = SimpleNamespace(time_ns=lambda: relays[0].now_ms * 10**6, monotonic=lambda: 0.0)
-    monkeypatch.setattr(_stream_reader, "time", now)
+    monkeypatch.setattr(stream_reader, "time", now)
     for payload in rivals(lane_of("/fleet/1"), 1):
         relays[0].publish(["/fleet/1"], 1, payload=payload)
 

@@ -9,9 +9,10 @@ from planned_stream import PlannedStream, batch
 from luxrelay.archive import _resume
 from luxrelay.archive.rows.decode import checker
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source import _arrivals, _batch_end
+from luxrelay.archive.source._planning import batch_end
 from luxrelay.archive.source._pyspark import ReadMaxRows
-from luxrelay.archive.source._survey import survey_of
+from luxrelay.archive.source._relays import arrivals
+from luxrelay.archive.source._relays.survey import survey_of
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables._account import late_starts, open_gaps
 from luxrelay.archive.tables._entries import enter_batches
@@ -226,7 +227,7 @@ def test_a_start_that_does_not_come_leaves_the_stream_idle(world, listed):
     reader = stream.reader()
     assert stream.run(reader=reader) == said(A, 3)
     listed.clear()
-    with patch.object(_batch_end.BatchEnd, "position", side_effect=AssertionError):
+    with patch.object(batch_end.BatchEnd, "position", side_effect=AssertionError):
         assert stream.run(reader=reader) == []
 
     world.publish(A, 4)
@@ -240,7 +241,7 @@ def test_a_start_that_does_not_come_leaves_the_stream_idle(world, listed):
 def test_a_batch_lists_no_more_of_a_large_late_start_than_it_needs(
     world, listed, monkeypatch, has_read
 ):
-    monkeypatch.setattr(_arrivals, "CHUNK_ALONE", 10)
+    monkeypatch.setattr(arrivals, "CHUNK_ALONE", 10)
     world.publish(A, 201)
     stream = PlannedStream(world.options(topics=A))
     reader = stream.reader()

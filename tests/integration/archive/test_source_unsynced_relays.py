@@ -7,7 +7,7 @@ import pytest
 from bare_relay import bare_relay, lane_of
 from planned_stream import PlannedStream
 
-from luxrelay.archive.source import _stream_reader
+from luxrelay.archive.source._planning import stream_reader
 from luxrelay.bus import topic_namespace
 from luxrelay.store import RelayStoreConfig
 
@@ -23,7 +23,7 @@ def relays(tmp_path, monkeypatch):
     with ExitStack() as stack:
         own, partner = (stack.enter_context(bare_relay(tmp_path / x, config)) for x in "ab")
         now = SimpleNamespace(time_ns=lambda: own.now_ms * 10**6, monotonic=lambda: 0.0)
-        monkeypatch.setattr(_stream_reader, "time", now)
+        monkeypatch.setattr(stream_reader, "time", now)
         yield own, partner
 
 

@@ -21,7 +21,7 @@ from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.commit.startup import HELD_MAX
 from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main

@@ -13,8 +13,8 @@ from ports import held_port
 
 from luxrelay import Channel, Publisher, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
-from luxrelay.archive.source._standings import relay_standings
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._relays.standings import relay_standings
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main

@@ -356,7 +356,7 @@ def test_a_pattern_does_not_hide_that_new_tokens_lack_a_topic(relay, count):
 
 
 def test_some_topics_that_the_relay_has_forgotten_are_checked_with_each_token(relay, monkeypatch):
-    monkeypatch.setattr("luxrelay.archive.source._token_topics.QUIET_MAX", 1)
+    monkeypatch.setattr("luxrelay.archive.source._relays.token_topics.QUIET_MAX", 1)
     stand = relay()
     options = {"relays": stand.grpc, "tokenFile": token_file(stand, topic_prefixes=["/freight/"])}
     stream = PlannedStream(options | {"subscribePattern": "/freight/**", "outageTimeoutMs": "0"})

@@ -166,6 +166,6 @@ def test_a_read_that_a_rate_leaves_empty_fails_and_names_the_rate(new_node, tmp_
 
 @pytest.mark.long
 def test_the_planner_waits_for_a_rate_as_long_as_the_timeout(new_node, tmp_path, monkeypatch):
-    monkeypatch.setattr("luxrelay.archive.source._arrivals._WHOLE", PageFlow(silence_s=0.1))
+    monkeypatch.setattr("luxrelay.archive.source._relays.arrivals._WHOLE", PageFlow(silence_s=0.1))
     with beside_empty_relay(new_node, tmp_path, MIB // 2, timeoutMs="60000") as options:
         assert [seq for seq, _ in available_now(options)] == [1, 2]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from luxrelay.archive._paced import OnceReader, PacedReader
-from luxrelay.archive.source._older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source.data_source import RelayStreamReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.sync import WireMessage

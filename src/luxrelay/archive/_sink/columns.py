@@ -15,7 +15,7 @@ from luxrelay.archive._sink.envelopes import EnvelopeCells, EnvelopeColumns, env
 from luxrelay.archive._sink.options import SinkOptions, refusal
 from luxrelay.archive._sink.publishing import MessageContent
 from luxrelay.archive._sink.unpublishable import Unpublishable
-from luxrelay.archive.source._columns import UNWRAPPED
+from luxrelay.archive.source._tasks.columns import UNWRAPPED
 from luxrelay.bus._envelope import MARKER, MessageEnvelope
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES

@@ -12,5 +12,5 @@ def __getattr__(name: str) -> object:
     """Load the source when one of its names is first used."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    home = "_partitions" if name == "RelayPartition" else "data_source"
+    home = "_tasks.partitions" if name == "RelayPartition" else "data_source"
     return getattr(import_module(f"{__name__}.{home}"), name)

@@ -1,12 +1,12 @@
 """The Spark data source ``luxrelay``, which reads relays as a stream or a batch.
 
 It is also the entry of the sink (`luxrelay.archive._sink`), since Spark has one class for a format.
-It yields raw, unverified rows (``schema.RAW``), verified messages (`_messages`), or descriptions of
-what to read (`task_source`). `offsets` plans the reads and `_partitions` performs them.
+It yields raw, unverified rows (``schema.RAW``), verified messages (`messages`), or descriptions of
+what to read (`task_source`). `offsets` plans the reads and `partitions` performs them.
 
-Spark runs the planner (`_batch_reader` or `_stream_reader`) in its own Python process and the tasks
+Spark runs the planner (`batch_reader` or `stream_reader`) in its own Python process and the tasks
 (`read`) on executors, so a reader pickles as its options and `read` is stateless and repeatable. A
-task keeps one page of one relay and one Arrow batch in memory. `_agreement` decides which of the
+task keeps one page of one relay and one Arrow batch in memory. `agreement` decides which of the
 relays' statements count.
 
 Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
@@ -31,15 +31,15 @@ from pyspark.sql.types import StructType
 
 from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.source._batch_reader import FilteringBatchReader, RelayBatchReader
-from luxrelay.archive.source._columns import UNWRAPPED, chosen_columns, offered_columns
-from luxrelay.archive.source._older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.batch_reader import FilteringBatchReader, RelayBatchReader
+from luxrelay.archive.source._planning.older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
+from luxrelay.archive.source._planning.stream_view import REST_MAX_S, REST_TIMES, SLOW_S, WATCH_S
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
     has_pyspark,
 )
-from luxrelay.archive.source._stream_reader import RelayStreamReader
-from luxrelay.archive.source._stream_view import REST_MAX_S, REST_TIMES, SLOW_S, WATCH_S
+from luxrelay.archive.source._tasks.columns import UNWRAPPED, chosen_columns, offered_columns
 from luxrelay.archive.source.options import SourceOptions, table_options
 from luxrelay.archive.source.task_source import TASKS_DDL
 

@@ -19,7 +19,7 @@ from uuid import uuid4
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.wire import from_hex
 from luxrelay.archive._secret_forms import without_secret_forms
-from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source.offsets import Offsets, parse_offsets
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import PATTERNS_MAX, TopicPattern

@@ -26,7 +26,7 @@ from pyspark.sql.types import StructType
 from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.schema import RAW, Table
-from luxrelay.archive.source._older_stream import OlderStreamReader
+from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
     ReadLimit,

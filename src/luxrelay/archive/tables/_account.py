@@ -33,7 +33,7 @@ import pyarrow.compute as pc
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow, above, hulls, settle, with_rejected
 from luxrelay.archive.rows.schema import ACCOUNT, ERASED, GAPS, MESSAGES, RETIRED, RUNS, Row
-from luxrelay.archive.source._survey import Survey
+from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import Span, beside
 from luxrelay.archive.tables.commits import Run, change_rows, read_table
 from luxrelay.archive.tables.delta import all_rows, erased, is_in, open_table, retired, rows_of

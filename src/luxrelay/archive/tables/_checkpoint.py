@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from luxrelay.archive.rows.schema import PASSED, WRITTEN
-from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import Location, files_below, names_in

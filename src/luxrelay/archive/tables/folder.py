@@ -25,7 +25,7 @@ from typing import Final
 
 from luxrelay._os.formats import check_version
 from luxrelay.archive.rows.schema import Table
-from luxrelay.archive.source._position import Position
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source.offsets import Offsets
 from luxrelay.archive.tables._turns import LOCK as LOCK  # noqa: PLC0414  # public here
 from luxrelay.archive.tables._turns import Pause, claim, turn

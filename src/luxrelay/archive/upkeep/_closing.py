@@ -20,11 +20,11 @@ from luxrelay.archive.rows._days import (
     unknown,
 )
 from luxrelay.archive.rows.schema import DAYS, Row
-from luxrelay.archive.source._asking import no_relay_answers
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._resolved import ResolvedQuestions
-from luxrelay.archive.source._restarts import as_planned, current
-from luxrelay.archive.source._survey import Survey, Surveyor
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._relays.asking import no_relay_answers
+from luxrelay.archive.source._relays.resolved import ResolvedQuestions
+from luxrelay.archive.source._relays.restarts import as_planned, current
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import end_offsets
 from luxrelay.archive.tables.commits import Run, change_rows
 from luxrelay.archive.tables.delta import all_rows, erased

@@ -6,8 +6,8 @@ import pyarrow.compute as pc
 
 from luxrelay.archive.rows.gaps import above
 from luxrelay.archive.rows.schema import MESSAGES
-from luxrelay.archive.source._contests import Contests, Offer
-from luxrelay.archive.source._late_contents import within
+from luxrelay.archive.source._relays.contests import Contests, Offer
+from luxrelay.archive.source._tasks.late_contents import within
 from luxrelay.archive.source.offsets import beside
 from luxrelay.archive.tables._account import extents_of
 from luxrelay.archive.tables.delta import is_in, retired, table_rows

@@ -43,7 +43,7 @@ from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, RAW
-from luxrelay.archive.source._contests import content_of
+from luxrelay.archive.source._relays.contests import content_of
 from luxrelay.archive.source.offsets import Span, joined
 from luxrelay.archive.source.relays import CONTENTS_MAX, PAGE_BYTES
 from luxrelay.archive.upkeep.expected_contents import (

@@ -29,10 +29,10 @@ from luxrelay.archive.rows.gaps import GapRow, above
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source._contests import Contests
-from luxrelay.archive.source._position import Position, Restart
-from luxrelay.archive.source._restarts import as_planned, current
-from luxrelay.archive.source._survey import Survey, Surveyor
+from luxrelay.archive.source._checkpoint.position import Position, Restart
+from luxrelay.archive.source._relays.contests import Contests
+from luxrelay.archive.source._relays.restarts import as_planned, current
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
     Span,
     beside,

@@ -25,11 +25,11 @@ from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, PASSED
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source._arrivals import ArrivalFinder
-from luxrelay.archive.source._contests import Contests, Offer
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._reading import Window
-from luxrelay.archive.source._survey import Survey, Surveyor, survey_of
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._relays.arrivals import ArrivalFinder
+from luxrelay.archive.source._relays.contests import Contests, Offer
+from luxrelay.archive.source._relays.survey import Survey, Surveyor, survey_of
+from luxrelay.archive.source._tasks.reading import Window
 from luxrelay.archive.source.offsets import Span, beside, expired_spans, joined, lost_spans, split
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.task_source import deliver

@@ -305,8 +305,8 @@ def test_a_relay_that_hung_rests_unless_it_is_needed(
     filled: Any, forge: Forge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For REST_MAX_S at most; a range that it alone has, or the silence of the others, ends it."""
-    monkeypatch.setattr("luxrelay.archive.source._stream_view.SLOW_S", -1)
-    monkeypatch.setattr("luxrelay.archive.source._stream_view.REST_TIMES", 10**9)
+    monkeypatch.setattr("luxrelay.archive.source._planning.stream_view.SLOW_S", -1)
+    monkeypatch.setattr("luxrelay.archive.source._planning.stream_view.REST_TIMES", 10**9)
     filled.put("b:1", forge(NS, 4))
 
     def after_a_silence() -> RelayStreamReader:
@@ -321,5 +321,5 @@ def test_a_relay_that_hung_rests_unless_it_is_needed(
     stream = after_a_silence()
     filled.down = {"a:1"}
     assert stream.latestOffset({}, ReadAllAvailable())[NS.hex()] == 4
-    monkeypatch.setattr("luxrelay.archive.source._stream_view.REST_MAX_S", -1)
+    monkeypatch.setattr("luxrelay.archive.source._planning.stream_view.REST_MAX_S", -1)
     assert after_a_silence().latestOffset({}, ReadAllAvailable())[NS.hex()] == 4

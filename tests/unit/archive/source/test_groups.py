@@ -9,8 +9,9 @@ import pytest
 
 from luxrelay.archive.rows import decode
 from luxrelay.archive.rows.finished_rows import admitted, messages_of
-from luxrelay.archive.source import _groups, _raw_rows
-from luxrelay.archive.source._reading import read_spans
+from luxrelay.archive.source._tasks import groups as _groups
+from luxrelay.archive.source._tasks import raw_rows
+from luxrelay.archive.source._tasks.reading import read_spans
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.sync import WireMessage
@@ -23,7 +24,7 @@ RELAYS = ["c:1", "a:1", "b:1"]
 def small_limits(monkeypatch):
     monkeypatch.setattr(_groups, "GROUP_BYTES", 10_000)
     monkeypatch.setattr(_groups, "GROUP_BYTES_MAX", 40_000)
-    monkeypatch.setattr(_raw_rows, "BATCH_BYTES", 5_000)
+    monkeypatch.setattr(raw_rows, "BATCH_BYTES", 5_000)
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -11,7 +11,7 @@ import pytest
 from enveloped_blobs import blobs, columns, pack_blobs, record_rows
 from pyspark.sql.types import StructType
 
-from luxrelay.archive.source import _records
+from luxrelay.archive.source._tasks import records
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
 from luxrelay.client import LaneSigner
@@ -68,7 +68,7 @@ def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch, caplog
     relays.parents[bytes(signer.namespace_id)] = bytes(topic_namespace("/e"))
     for one in (signer.sign(blob, T0) for blob in pack_blobs()):
         relays.put("a:1", WireMessage(header=one.header, blob=one.blob, received_at=T0))
-    monkeypatch.setattr(_records, "BATCH_BYTES", 500)
+    monkeypatch.setattr(records, "BATCH_BYTES", 500)
     made = source(topics="/e", rows="records", includeAttributes="true", numPartitions="1")
     reader = made.reader(made.schema())
 

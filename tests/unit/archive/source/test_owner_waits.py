@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay.archive.source import _owners
 from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.source._relays import owners as _owners
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 

@@ -10,11 +10,12 @@ from typing import Any, Self
 import pytest
 
 from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source import _raw_rows, _reading, _standings
 from luxrelay.archive.source import relays as module
-from luxrelay.archive.source._reading import read_spans
-from luxrelay.archive.source._standings import relay_standings
-from luxrelay.archive.source._survey import Surveyor, survey_of
+from luxrelay.archive.source._relays import standings
+from luxrelay.archive.source._relays.standings import relay_standings
+from luxrelay.archive.source._relays.survey import Surveyor, survey_of
+from luxrelay.archive.source._tasks import raw_rows, reading
+from luxrelay.archive.source._tasks.reading import read_spans
 from luxrelay.archive.source.offsets import LEAP_MAX, RelayStanding, Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import (
@@ -218,7 +219,7 @@ def test_namespaces_that_a_relay_knows_and_does_not_list_are_no_arrears(
     memory_relays: Any, forge: Forge
 ) -> None:
     """UNLISTED_MAX of them are asked for, and speak for the rest."""
-    names = [bytes([number]) * 20 for number in range(_standings.UNLISTED_MAX + 5)]
+    names = [bytes([number]) * 20 for number in range(standings.UNLISTED_MAX + 5)]
     memory_relays.put("a:1", *(forge(name, 1) for name in names))
     options = _options(namespaces=f"parent:{NS.hex()}")
 
@@ -255,9 +256,9 @@ def test_batches_are_bounded(
     """An Arrow batch ends at BATCH_ROWS or BATCH_BYTES, whichever comes first."""
     memory_relays.put("a:1", *(forge(seq=seq, blob=b"x" * 1_000) for seq in range(1, 11)))
 
-    monkeypatch.setattr(_raw_rows, "BATCH_ROWS", 4)
+    monkeypatch.setattr(raw_rows, "BATCH_ROWS", 4)
     by_rows = [b.num_rows for b in read_spans(_options("a:1"), [Span(NS, 1, 10)])]
-    monkeypatch.setattr(_raw_rows, "BATCH_BYTES", 2_000)
+    monkeypatch.setattr(raw_rows, "BATCH_BYTES", 2_000)
     by_bytes = [b.num_rows for b in read_spans(_options("a:1"), [Span(NS, 1, 10)])]
 
     assert by_rows == [4, 4, 2]
@@ -268,7 +269,7 @@ def test_long_ranges_are_read_in_chunks(
     memory_relays: Any, forge: Forge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Relays take turns every CHUNK_SEQUENCES, so that copies stand close together."""
-    monkeypatch.setattr(_reading, "CHUNK_SEQUENCES", 2)
+    monkeypatch.setattr(reading, "CHUNK_SEQUENCES", 2)
     for relay in ("a:1", "b:1"):
         memory_relays.put(relay, *(forge(seq=seq) for seq in (1, 2, 3)))
 
@@ -293,7 +294,7 @@ def _plain_batches(served: Sequence[tuple[str, bytes, bytes, WireMessage]]) -> l
     batches: list[list[Any]] = [[]]
     size = 0
     for relay, namespace, parent, message in served:
-        if len(batches[-1]) >= _raw_rows.BATCH_ROWS or size >= _raw_rows.BATCH_BYTES:
+        if len(batches[-1]) >= raw_rows.BATCH_ROWS or size >= raw_rows.BATCH_BYTES:
             batches.append([])
             size = 0
         batches[-1].append(
@@ -317,8 +318,8 @@ def test_batches_hold_what_was_served_row_by_row(
 ) -> None:
     """Whatever the sizes of pages and batches, whatever a relay claims of times and states."""
     rng = random.Random(seed)
-    monkeypatch.setattr(_raw_rows, "BATCH_ROWS", rng.choice([1, 3, 7, 1_000]))
-    monkeypatch.setattr(_raw_rows, "BATCH_BYTES", rng.choice([1, 900, 4_000, 10**6]))
+    monkeypatch.setattr(raw_rows, "BATCH_ROWS", rng.choice([1, 3, 7, 1_000]))
+    monkeypatch.setattr(raw_rows, "BATCH_BYTES", rng.choice([1, 900, 4_000, 10**6]))
     memory_relays.page_messages = rng.choice([1, 2, 5, 1_000])
     held, parents = [], {OTHER: NS}
     for namespace in (NS, OTHER):
@@ -348,8 +349,8 @@ def test_sidecars_are_fetched_beside_their_messages(
     memory_relays: Any, forge: Forge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the relay that says to have them, few at a time; another's is not waited for (11-35)."""
-    monkeypatch.setattr(_reading, "BATCH_BYTES", 100)
-    monkeypatch.setattr(_raw_rows, "BATCH_BYTES", 100)
+    monkeypatch.setattr(reading, "BATCH_BYTES", 100)
+    monkeypatch.setattr(raw_rows, "BATCH_BYTES", 100)
     messages = [with_sidecar(forge(NS, seq), held=seq != 2) for seq in (1, 2, 3)]
     memory_relays.put("a:1", *messages)
     memory_relays.blobs["a:1"] = {sha3_commitment(each.sidecar): each.sidecar for each in messages}

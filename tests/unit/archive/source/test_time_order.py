@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pyspark.sql.types import StructType
 
-from luxrelay.archive.source._time_order import advance_in_time
+from luxrelay.archive.source._planning.time_order import advance_in_time
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.sync import WireMessage
 

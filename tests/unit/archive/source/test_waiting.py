@@ -9,7 +9,7 @@ import pytest
 from planned_stream import without_dates
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive.source import _batch_end, _stream_reader
+from luxrelay.archive.source._planning import batch_end, stream_reader
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.archive.source.task_source import read_tasks
 from luxrelay.bus import topic_namespace
@@ -26,7 +26,7 @@ class Query:
         self.relays, self._forge, self.now_ms, self.offset = relays, forge, 10**6, None
         self.options = {"relays": "a:1", "rows": "messages", "holePatienceMs": str(PATIENCE_MS)}
         clock = SimpleNamespace(time_ns=lambda: self.now_ms * 10**6, monotonic=lambda: 0.0)
-        monkeypatch.setattr(_stream_reader, "time", clock)
+        monkeypatch.setattr(stream_reader, "time", clock)
 
     def put(self, name, *seqs, relay="a:1", bare=False, ttl_ms=10**6):
         """Let messages arrive, or their payloads."""
@@ -142,7 +142,7 @@ def test_what_is_owed_ends_when_it_expires_and_stops_nothing(query, caplog):
 
 
 def test_a_sender_cannot_grow_the_offset_without_end(query, monkeypatch):
-    monkeypatch.setattr(_batch_end, "OWED_MAX", 2)
+    monkeypatch.setattr(batch_end, "OWED_MAX", 2)
     query.put(N, 3, 5, 7, 9)
     query.now_ms += PATIENCE_MS
 

@@ -8,8 +8,8 @@ import pytest
 from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY, NAMESPACES
-from luxrelay.archive.source._position import Position
-from luxrelay.archive.source._survey import Surveyor
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from luxrelay.archive.source._survey import survey_of
+from luxrelay.archive.source._relays.survey import survey_of
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.upkeep.refetching import offered

@@ -1,0 +1,1 @@
+"""Accounts for every sequence: read, still expected, lost or excused."""

@@ -1,0 +1,142 @@
+"""The planner of a batch read.
+
+It waits ``holePatienceMs`` for payloads that are on their way, reads all that the relays have
+then, and warns of the rest.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+from pyspark.sql.datasource import (
+    DataSourceReader,
+    InputPartition,
+)
+
+from luxrelay.archive.jvm_errors import carried, carry
+from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.source._outage import Outage
+from luxrelay.archive.source._planning.bounds import last_offsets, require_known
+from luxrelay.archive.source._planning.period import Period
+from luxrelay.archive.source._planning.ranges import refuse_unconfirmed
+from luxrelay.archive.source._planning.starts import (
+    first_position,
+    newness_at_first,
+    warning_of_doubts,
+    warning_of_starts,
+)
+from luxrelay.archive.source._relays.absence import Coverage, not_served
+from luxrelay.archive.source._relays.arrivals import await_payloads
+from luxrelay.archive.source._relays.contests import Contests
+from luxrelay.archive.source._relays.owners import OwnerPolicies
+from luxrelay.archive.source._relays.restarts import view_of
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
+from luxrelay.archive.source._tasks.late_contents import (
+    within,
+)
+from luxrelay.archive.source._tasks.partitions import (
+    partitions_of,
+    read_partition,
+    windows_of,
+    with_offers,
+    with_policies,
+)
+from luxrelay.archive.source.offsets import (
+    spans_between,
+)
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.errors import ArchiveArgumentError
+
+if TYPE_CHECKING:
+    from pyspark.sql.datasource import Filter
+
+_LOG: Final = logging.getLogger("luxrelay.archive")
+
+
+class RelayBatchReader(DataSourceReader):
+    """Reads once, from the starting offsets to the heads of now."""
+
+    def __init__(
+        self, options: SourceOptions, columns: pa.Schema, clock: Clock | None = None
+    ) -> None:
+        if options.wait_for_resolved:
+            what, hint = "waitForResolved is an option of streams", "give endingTimestamp"
+            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
+        self._options = options
+        self._clock = clock or Clock()
+        self._columns = columns
+
+    def partitions(self) -> list[InputPartition]:
+        """Return the tasks; none when there is nothing to read."""
+        options = self._options
+        period = None if options.ending_ms is None else Period(options, options.ending_ms)
+        with carried():
+            if period:
+                period.await_close()
+            surveyor, outage = Surveyor(options), Outage(0)
+            survey = outage.outlast(lambda: self._survey(surveyor, outage))
+            begin, survey = view_of(options, first_position(options, survey), survey)
+            start = dict(begin.lasts)
+            end = last_offsets(options, survey.reach, start, survey.doubted)
+            if period:
+                end = period.last_offsets(survey, end)
+                period.check(survey)
+            refuse_unconfirmed(options, survey, begin)
+            spans = spans_between(start, end)
+            if not spans and options.ending is None:
+                surveyor.refuse_stalled(survey.down, start)
+            if warning := warning_of_doubts(survey, start):
+                _LOG.warning("source luxrelay: %s", warning)
+            reads_all = options.starting == "earliest" and not period
+            if reads_all and (warning := warning_of_starts(survey, start)):
+                _LOG.warning("source luxrelay: %s", warning)
+            if options.heads == "contiguous":
+                await_payloads(options, survey.heads, spans, self._clock)
+            newness, contests = newness_at_first(options, start, survey), Contests(options)
+            tasks = partitions_of(options, survey, spans, newness, windows=windows_of(begin))
+        if options.deliver == "rows":
+            contests.poll(survey.heads)
+        offers = [x for each in within(contests, spans) for x in each.offers.values()]
+        with carried():
+            (owners := OwnerPolicies(options)).refresh(
+                survey.down, options.starting_position.policies
+            )
+        whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
+        return with_policies(whole, owners)
+
+    def _survey(self, surveyor: Surveyor, outage: Outage) -> Survey:
+        """Return the heads, unless a relay is absent that the read cannot do without."""
+        options = self._options
+        try:
+            survey = surveyor.survey()
+        finally:
+            if surveyor.awaits_token:
+                outage.allow(options.outage_ms)
+        outage.allow(options.outage_ms)  # before any answer, the addresses may be wrong
+        if not survey.reach:
+            surveyor.refuse_stalled(survey.down, {})
+        if options.fail_on_data_loss:
+            if error := Coverage(options, survey, surveyor.denied).unserved({}, surveyor.faults):
+                raise error
+            # Expired lanes say nothing of the messages at an absent relay; a resolved time does.
+            is_period = bool(options.parents) and options.ending_ms is not None
+            is_open = options.starting == "earliest" and not is_period
+            if survey.down and is_open and not any(each.held for each in survey.reach.values()):
+                raise not_served("any of the messages", survey.down, surveyor.faults)
+        require_known(options, survey.stated)
+        return survey
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield the raw rows of one task as Arrow batches."""
+        return read_partition(self._options, partition, self._columns)
+
+
+class FilteringBatchReader(RelayBatchReader):
+    """Kept for programs that name it; it reads as its base class does."""
+
+    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:  # noqa: N802  # PySpark's name
+        """Leave all filters to Spark."""
+        return filters

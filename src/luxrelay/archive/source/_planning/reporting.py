@@ -1,0 +1,108 @@
+"""Keeps the status in a stream's offsets current (`status`)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Final
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._checkpoint.status import Servers, Status
+from luxrelay.archive.source._relays.absence import Coverage, saved_servers
+from luxrelay.archive.source._relays.asking import is_refusal
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
+from luxrelay.archive.source._relays.token_topics import token_topics
+from luxrelay.archive.source.offsets import Reach, end_offsets
+from luxrelay.errors import SyncUnreachableError
+
+_LAG_EVERY_S: Final = 10.0
+"""A change of the lag alone makes an empty micro-batch at most this often."""
+_COVER_EVERY_MS: Final = 10_000
+"""A relay that stays behind stops serving a topic by time alone, while no head changes."""
+
+
+class Reporter:
+    """Follows the plannings of one stream; pickles as its surveyor."""
+
+    def __init__(self, surveyor: Surveyor) -> None:
+        self._surveyor = surveyor
+        self._covered: Survey | None = None
+        self._covered_ms = 0
+        self._servers: Servers | None = None
+        self._token_topics: Mapping[str, str] | None = None
+        self._allowed: dict[str, str] = {}
+        self._denying: Mapping[str, str] = {}
+        self._unserved: SyncUnreachableError | None = None
+        self._reported_at: float | None = None
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._surveyor,)
+
+    def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        """Learn who serves which topic, and return the error for those that nobody does."""
+        now_ms = self._surveyor.now_ms
+        if survey is not self._covered or abs(now_ms - self._covered_ms) >= _COVER_EVERY_MS:
+            absent, denied = self._absent(start, survey), self._denied(start, survey)
+            self._covered, self._covered_ms, self._unserved = survey, now_ms, absent or denied
+        return self._unserved
+
+    def _absent(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        if survey.listed == 1:
+            return None
+        surveyor = self._surveyor
+        saved = saved_servers(surveyor.options, start) if self._servers is None else self._servers
+        coverage = Coverage(surveyor.options, survey, surveyor.denied, start.dates)
+        self._servers = coverage.servers(saved, surveyor.horizons, surveyor.now_ms)
+        return coverage.unserved(self._servers, surveyor.causes(survey.down))
+
+    def _denied(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        options, saved = self._surveyor.options, self._token_topics
+        if options.deliver == "tasks":  # an erasure could not take a name out of the checkpoint
+            return None
+        if saved is None:
+            saved = start.status.token_topics if start.patterns == options.pattern_texts else {}
+        self._token_topics, self._denying = token_topics(options, saved, survey, self._allowed)
+        if not self._denying:
+            return None
+        return SyncUnreachableError(
+            f"the token no longer allows the topic {min(self._denying.values())!r}",
+            where=", ".join(self._denying),
+            hint="renew the token, or narrow subscribePattern; or failOnDataLoss=false",
+        )
+
+    def status(self, before: Status, down: Collection[str], now_ms: int) -> Status:
+        """Return the next status, with the relays that are away now."""
+        servers = before.servers if self._servers is None else self._servers
+        refused = {x for x, fault in self._surveyor.causes(down).items() if is_refusal(fault)}
+        refused.update(self._denying)
+        # A partner's token need not allow the reader's own topics, which that relay never served.
+        for relay, topics in self._surveyor.denied.items():
+            if any(relay in servers.get(topic.hex(), {relay}) for topic in topics):
+                refused.add(relay)
+        away = {relay: before.away.get(relay, now_ms) for relay in {*down, *refused}}
+        names = before.token_topics if self._token_topics is None else self._token_topics
+        status = replace(before, servers=servers, token_topics=names, planned=0)
+        return replace(status, away=away, refused=frozenset(refused))
+
+    def is_due(self, before: Status, status: Status, now: float, *, has_batch: bool) -> bool:
+        """Return whether to write a status: Spark saves and shows an offset only with a batch."""
+        if self._reported_at is None:
+            self._reported_at = now
+        due = (
+            has_batch
+            or (status.away, status.refused) != (before.away, before.refused)
+            or any({*status.servers.get(x, ())} != y.keys() for x, y in before.servers.items())
+            or (status.behind != before.behind and now - self._reported_at >= _LAG_EVERY_S)
+        )
+        if due:
+            self._reported_at = now
+        return due
+
+
+def backlog(reach: Mapping[str, Reach], lasts: Mapping[str, int]) -> int:
+    """Return how many sequences the relays have above some offsets."""
+    ahead = {name: each for name, each in reach.items() if each.last > lasts.get(name, 0)}
+    ends = end_offsets(ahead, lasts).items()
+    counts = (max(0, last - max(lasts.get(x, 0), ahead[x].earliest - 1)) for x, last in ends)
+    return min(sum(counts), MAX_I64)

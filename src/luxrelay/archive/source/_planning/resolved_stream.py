@@ -1,0 +1,139 @@
+"""The option ``waitForResolved``: a stream delivers a row only when no older one can still come.
+
+Spark derives a watermark from the rows that it has seen, so holding newer rows back is the only way
+in which a source can hold the watermark back.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from luxrelay._model.resolution import PossibleLoss
+from luxrelay.archive._times import period_text
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import Newness, Position
+from luxrelay.archive.source._planning.bounds import firsts_at_relays
+from luxrelay.archive.source._relays.agreement import SKEW_MS
+from luxrelay.archive.source._relays.asking import Faults
+from luxrelay.archive.source._relays.headers import First
+from luxrelay.archive.source._relays.resolved import (
+    ResolvedQuestions,
+    Said,
+    loss_text,
+    printable,
+    waiting_text,
+)
+from luxrelay.archive.source._relays.survey import Survey
+from luxrelay.archive.source.offsets import Offsets
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import due_ms
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import ArchiveError
+
+_ASK_EVERY_MS: Final = 1_000
+"""The relays' times move about once a second, and Spark plans far more often."""
+_STALL_MS: Final = 120_000
+"""A time that trails the clock by this much is worth a warning, and again after as long."""
+_LOG: Final = logging.getLogger("luxrelay.archive")
+
+
+class ResolvedBound:
+    """The resolved time of one stream; pickles as its options."""
+
+    def __init__(self, options: SourceOptions) -> None:
+        self._options = options
+        self._questions = ResolvedQuestions(options)
+        self._said: Said | None = None
+        self._is_new = True
+        self._asked_ms = self._warned_ms = 0
+        self._losses: Sequence[PossibleLoss] = ()
+        self.resolved_ms = 0
+        """As of the last `limit`."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._options,)
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return whether the time may have moved since the last `refresh`."""
+        return abs(now_ms - self._asked_ms) >= _ASK_EVERY_MS
+
+    def refresh(self, resting: Collection[str], since_ms: int, now_ms: int) -> Faults:
+        """Ask the relays, before their heads are listed; return the faults.
+
+        Raises:
+            SyncUnreachableError: no relay answers, or none states a time for one of the topics.
+
+        """
+        relays = [x for x in self._options.relays if x not in resting] or self._options.relays
+        # A relay refuses a period that begins in its future, and the saved time may be false.
+        (said,) = self._questions.ask(relays, (min(since_ms, now_ms - SKEW_MS), 0))
+        found = said.verdict()
+        is_away = bool(resting or said.faults) and bool(found.resolved_ms)
+        if found.untimed and (self._options.fail_on_data_loss or not is_away):
+            raise said.error("a topic has no resolved time", found.untimed)
+        # A partner's word ends no stream; only a read of a period fails for it.
+        known = {(x.source, x.topic, x.since_ms) for x in self._losses}
+        for loss in found.losses:
+            if (loss.source, loss.topic, loss.since_ms) not in known:
+                _LOG.warning("source luxrelay: %s", loss_text(loss))
+        moved_ms = since_ms if found.strays else found.resolved_ms or 0
+        if now_ms - max(moved_ms, self._warned_ms) >= _STALL_MS:
+            self._warned_ms = now_ms
+            _LOG.warning("source luxrelay: %s", waiting_text(found))
+        self._said, self._losses, self._asked_ms = said, found.losses, now_ms
+        return said.faults
+
+    def limit(
+        self, start: Position, target: Offsets, survey: Survey, absent: Collection[str], now_ms: int
+    ) -> tuple[Offsets, int | None]:
+        """Return how far the lanes may go, and the time before which their rows must be signed.
+
+        Raises:
+            ArchiveError: ``archive.data_loss``: a row that waits has used half of its time to live.
+            SyncUnreachableError: every relay fails.
+
+        """
+        is_strict = self._options.fail_on_data_loss
+        found = self._said and self._said.verdict(survey.heads.keys() - absent)
+        if not found or (found.untimed and (is_strict or not found.resolved_ms)):
+            return {}, 0  # the relay that stated the time has gone since
+        until_ms = min(found.resolved_ms or 0, MAX_I64)
+        if found.strays and is_strict:  # the rows of their cluster would come behind the watermark
+            until_ms = min(until_ms, start.status.resolved_ms)
+        self.resolved_ms = until_ms
+        self._warn_of_added(start, survey)
+        unread = (name for name, last in target.items() if last > start.lasts.get(name, 0))
+        lanes = {name for name in unread if survey.dates.get(name, until_ms) >= until_ms}
+        firsts, _ = firsts_at_relays(self._options, survey.heads, lanes, until_ms)
+        if not _is_overdue(firsts.values(), now_ms):
+            shown = {x: [y.seq - 1 for y in some if y.message] for x, some in firsts.items()}
+            return {x: min([last, *shown.get(x, ())]) for x, last in target.items()}, until_ms
+        what = f"rows have waited for half of their time to live; {waiting_text(found)}"
+        if is_strict:
+            hint = "leave that member out with the option members, or give failOnDataLoss=false"
+            raise ArchiveError(what, where="waitForResolved", hint=hint, code="archive.data_loss")
+        _LOG.warning("source luxrelay: %s. They are delivered, and older rows may follow", what)
+        return target, None
+
+    def _warn_of_added(self, start: Position, survey: Survey) -> None:
+        """Warn once if the options have gained topics since the checkpoint was written."""
+        is_new, self._is_new, options = self._is_new, False, self._options
+        if not (is_new and start.status.resolved_ms and (start.scope or start.patterns)):
+            return
+        newness = start.newness(survey.parents, survey.topics, scoped=True)
+        ids = {bytes.fromhex(survey.parents[x]) for x, y in newness.items() if y is Newness.ADDED}
+        if ids:
+            names = {bytes(topic_namespace(each)): each for each in options.topics}
+            added = sorted(names.get(x) or survey.topics.get(x) or x.hex() for x in ids)
+            what = (
+                f"rows from {period_text(0, start.status.resolved_ms)} come behind the watermark, "
+                "and Spark may drop them as late; use a new checkpoint to count them. Added topics"
+            )
+            _LOG.warning("source luxrelay: %s", printable(what, added))
+
+
+def _is_overdue(lanes: Iterable[Sequence[First]], now_ms: int) -> bool:
+    """Return whether some lane's first waiting message is half expired at all of its relays."""
+    return any(all(x.message and due_ms(x.message, MAX_I64) <= now_ms for x in y) for y in lanes)

@@ -1,0 +1,168 @@
+"""What a stream knows of its relays, for planning both the ends of its batches and their tasks."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.source._checkpoint.position import Newness, Position
+from luxrelay.archive.source._outage import Outage, ResultT
+from luxrelay.archive.source._planning.forgetting import (
+    expected,
+)
+from luxrelay.archive.source._planning.reporting import Reporter
+from luxrelay.archive.source._planning.resolved_stream import ResolvedBound
+from luxrelay.archive.source._planning.starts import (
+    newness_at_first,
+    warning_of_doubts,
+)
+from luxrelay.archive.source._relays.agreement import deleted_by_carriers
+from luxrelay.archive.source._relays.contests import Contests
+from luxrelay.archive.source._relays.owners import OwnerPolicies
+from luxrelay.archive.source._relays.restarts import current
+from luxrelay.archive.source._relays.standings import standings_by_heads
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
+from luxrelay.archive.source.offsets import (
+    Span,
+)
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.errors import SyncUnreachableError
+
+SLOW_S: Final = 1.0
+"""A survey that takes longer than this and misses relays has waited for them."""
+REST_TIMES: Final = 5
+REST_MAX_S: Final = 60.0
+"""Such relays are left out of surveys for so many times the wait, and so long at most."""
+WATCH_S: Final = 60.0
+"""Seconds between a stream's checks whether relays are behind its checkpoint."""
+_LOG: Final = logging.getLogger("luxrelay.archive")
+
+
+class StreamView:
+    """Surveys the relays, waits through outages, and leaves slow relays out for a while."""
+
+    def __init__(
+        self, options: SourceOptions, now_ms: Callable[[], int], monotonic: Callable[[], float]
+    ) -> None:
+        self._options, self.now_ms, self.monotonic = options, now_ms, monotonic
+        self.surveyor, self.contests = Surveyor(options), Contests(options)
+        self.owners, self.reporter = OwnerPolicies(options), Reporter(self.surveyor)
+        self.bound = ResolvedBound(options) if options.wait_for_resolved else None
+        self.resolved_ms = 0
+        """The resolved time in the checkpoint."""
+        # Until a relay has answered, an outage cannot be told from a wrong address.
+        self.outage = Outage(0)
+        self.resting: dict[str, float] = {}
+        """Relays, and until when they are not asked."""
+        self.first: set[str] | None = None
+        """Until the query's first batch is planned: the relays that were down at its start."""
+        self._watch_at = float("-inf")
+        self._warned: dict[str, str] = {}
+
+    def outlast(self, call: Callable[[], ResultT]) -> ResultT:
+        """Return what ``call`` returns, waiting through an outage."""
+        with carried():
+            return self.outage.outlast(call)
+
+    def survey(self) -> Survey:
+        """Return a survey; a relay that hung in one is left out for a while, if another answers."""
+        options, began = self._options, self.monotonic()
+        self.resting = {relay: end for relay, end in self.resting.items() if end > began}
+        awake = tuple(relay for relay in options.relays if relay not in self.resting)
+        try:
+            with carried():
+                survey = self.surveyor.survey(awake)
+        except SyncUnreachableError:
+            if self.surveyor.awaits_token:
+                self.outage.allow(options.outage_ms)
+            if not self.resting:
+                raise
+            self.resting.clear()
+            return self.survey()
+        self.outage.allow(options.outage_ms)
+        self.rest(self.surveyor.faults, began)
+        return survey
+
+    def resolved_survey(self) -> Survey:
+        """Return a survey that has everything before the resolved time, if the options need one."""
+        if self.bound:
+            began = self.monotonic()
+            resting = [relay for relay, end in self.resting.items() if end > began]
+            try:
+                self.rest(self.bound.refresh(resting, self.resolved_ms, self.now_ms()), began)
+            except SyncUnreachableError:
+                self.resting.clear()
+                with suppress(SyncUnreachableError):  # the status names the relays that are away
+                    self.surveyor.survey()
+                if self.surveyor.awaits_token:
+                    self.outage.allow(self._options.outage_ms)
+                raise
+        return self.survey()
+
+    def rest(self, failed: Iterable[str], began: float) -> None:
+        """Leave relays out for a while that have failed in a slow step."""
+        waited_s = self.monotonic() - began
+        if waited_s > SLOW_S:
+            end = began + waited_s + min(REST_TIMES * waited_s, REST_MAX_S)
+            self.resting |= dict.fromkeys(failed, end)
+
+    def newness(self, start: Position, survey: Survey) -> dict[str, Newness]:
+        """Return for each namespace whether the query should have read it before."""
+        # A relay that has gone since the start is waited for: it may have the first messages.
+        if self.first is not None and self.first.issuperset(survey.down):
+            return newness_at_first(self._options, start.lasts, survey)
+        scoped = bool(self._options.scope or self._options.patterns)
+        return start.newness(survey.parents, survey.topics, scoped=scoped)
+
+    def deleted(self, start: Position, survey: Survey) -> list[Span]:
+        """Return the losses in topics that not every relay carries."""
+        if survey.down or survey.listed == 1 or self.first is not None:
+            return []
+        if not survey.doubted and all(len(x.said) == survey.listed for x in survey.reach.values()):
+            return []
+        forgotten = {relay: each.forgotten_ms for relay, each in self.surveyor.horizons.items()}
+        stated = current(start, survey.as_stated())
+        newness = self.newness(start, stated)
+        lasts = {x: last for x, last in start.lasts.items() if newness.get(x) is Newness.KNOWN}
+        return deleted_by_carriers(stated.heads, lasts, start.dates, forgotten)
+
+    def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
+        """Return the error for topics that no relay serves, if those fail the query."""
+        error = self.reporter.unserved(start, survey)
+        # An archive that stopped would lose its other topics too, so `ingest` reports afterwards.
+        is_fatal = self._options.fail_on_data_loss and self._options.deliver == "rows"
+        return error if is_fatal else None
+
+    def policies(self, start: Position, end: Position, survey: Survey) -> Mapping[str, int]:
+        """Learn the owners' policies for a batch with rows; return the versions for its end."""
+        saved = {
+            x: max(start.policies.get(x, 0), end.policies.get(x, 0))
+            for x in {*start.policies, *end.policies}
+        }
+        if not (self._options.owners and end.has_rows_since(start)):
+            return saved
+        began = self.monotonic()
+        with carried():
+            versions = self.owners.refresh([*survey.down, *self.resting], saved, end.status.away)
+        self.rest(self.owners.faults, began)
+        return versions
+
+    def watch(self, survey: Survey, start: Position, *, once: bool) -> None:
+        """Warn of relays that are behind the offsets; again only when the numbers change."""
+        # Only a warning: heads do not tell a lost store from one that is catching up.
+        if self.monotonic() < self._watch_at:
+            return
+        self._watch_at = self.monotonic() + (float("inf") if once else WATCH_S)
+        offsets = expected(self._options, start, survey, self.surveyor.horizon)
+        for relay, stands in standings_by_heads(self._options, survey.stated, offsets).items():
+            self.warn_once(relay, stands.warning(relay))
+        self.warn_once("doubts", warning_of_doubts(survey, start.lasts))
+
+    def warn_once(self, subject: str, warning: str) -> None:
+        """Log a warning, unless it was the last one on its subject."""
+        if warning and warning != self._warned.get(subject):
+            _LOG.warning("source luxrelay: %s", warning)
+        self._warned[subject] = warning

@@ -1,0 +1,1 @@
+"""Questions to the relays, and which of their answers count."""

@@ -1,0 +1,1 @@
+"""The executors' part: fetching the planned messages, and turning them into rows."""

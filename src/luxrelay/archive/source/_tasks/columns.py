@@ -1,0 +1,75 @@
+"""The columns that the source offers, and those that a read's schema chooses."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pyarrow as pa
+from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql.types import StructField, StructType
+
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.source._relays.owners import REFUSED
+from luxrelay.archive.source._tasks.messages import ENVELOPE_COLUMNS, MESSAGE_ROWS
+from luxrelay.archive.source._tasks.records import INDEX
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.errors import ArchiveArgumentError
+
+UNWRAPPED: Final = "luxrelay.unwrapped"
+"""Metadata of a payload whose envelope is in other columns. Spark drops it from a computed one."""
+_TIMES: Final = ("received_at", "expires_at")
+_NEVER_NULL: Final = ("relay", "namespace", "seq")
+
+
+def offered_columns(options: SourceOptions) -> pa.Schema:
+    """Return all columns of the source."""
+    stamped = _TIMES if options.time_type == "timestamp" else ()
+    raw = (
+        each.with_type(pa.timestamp("us", "UTC")) if each.name in stamped else each
+        for each in RAW.arrow()
+        if options.sidecar or each.name != "sidecar"
+    )
+    late = [pa.field("late", pa.bool_())] if options.late else []
+    topic = [MESSAGE_ROWS.field("topic")] if options.topic_column else []
+    messages = [*MESSAGE_ROWS, *(ENVELOPE_COLUMNS if options.include_attributes else ())]
+    messages += [INDEX] if options.rows == "records" else []
+    messages += [REFUSED] if options.include_refused else []
+    return pa.schema([*(messages if options.rows != "raw" else [*raw, *topic]), *late])
+
+
+def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Schema:
+    """Return the columns that a read asks for, in its order and spelling.
+
+    Raises:
+        ArchiveArgumentError: one of them cannot be served.
+
+    """
+    offered = offered_columns(options)
+    if not schema or options.deliver == "tasks":
+        return offered
+    types = {each.name: each.dataType.simpleString() for each in from_arrow_schema(offered)}
+    chosen: dict[str, pa.Field] = {}
+    for column in schema:
+        name = column.name.lower()
+        refusal = ("is named twice", "name it once") if name in chosen else _refusal(column, types)
+        if refusal is not None:
+            what = f"column {column.name!r} of the schema {refusal[0]}"
+            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=refusal[1]))
+        chosen[name] = pa.field(column.name, offered.field(name).type, column.nullable)
+    return pa.schema(chosen.values())
+
+
+def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | None:
+    """Return what is wrong with a column and what to do; None when it is served."""
+    name, asked = column.name.lower(), column.dataType.simpleString()
+    if name not in types and name in ENVELOPE_COLUMNS.names:
+        return "is not a column of the source", "give rows=messages and includeAttributes=true"
+    if name not in types:
+        return "is not a column of the source", f"choose among {', '.join(types)}"
+    if asked != types[name]:
+        otherwise = "the option timeType decides" if name in _TIMES else "cast it after the read"
+        return f"is {types[name]}, not {asked}", otherwise
+    if not column.nullable and name not in _NEVER_NULL:
+        return "may be null", "leave out NOT NULL"
+    return None

@@ -1,0 +1,579 @@
+"""A task's read of its ranges from the relays.
+
+A relay that fails is left alone for the rest of the task, which goes on with the others; it appears
+as an unread row when the option ``faultRows`` asks for it. When the others leave a hole, the task
+decides as a new plan without that relay would: a hole that was waited for is passed. For anything
+else the absent relays are asked again, once or for ``outageTimeoutMs``, and then the task fails:
+the batch's end is in the checkpoint already, so going on would skip the message.
+
+With several relays, a message that the plan has seen is given up at once only if all of them report
+it as deleted (`agreement`). Otherwise the task takes the planner's copy, or asks again for
+``holePatienceMs``: the relay that has shown it may lie, and the others may be about to get it.
+
+Short ranges of many namespaces are asked for together, in one call (`groups`). What is
+past its time at a relay and waits for the archive is asked for as well.
+
+Source: LP-6421 §2.2.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import compress
+from types import TracebackType
+from typing import Final, NamedTuple, Self
+
+import pyarrow as pa
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._client import warn_of_fault
+from luxrelay.archive.source._ledger.losses import data_loss, held_back
+from luxrelay.archive.source._outage import Outage
+from luxrelay.archive.source._relays.agreement import erased_by_any, gone_upto
+from luxrelay.archive.source._relays.verifier import is_of_lane, warn_of_bad_copy
+from luxrelay.archive.source._tasks.groups import groups, whole_groups
+from luxrelay.archive.source._tasks.large_payloads import LargePayloads
+from luxrelay.archive.source._tasks.other_copies import Ranges, lanes_of, list_headers
+from luxrelay.archive.source._tasks.raw_rows import BATCH_BYTES, RawRows
+from luxrelay.archive.source.offsets import (
+    Span,
+    beside,
+    described,
+    joined,
+)
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import (
+    CHUNK_ALONE,
+    CONTENTS_MAX,
+    PAGE_BYTES,
+    SURVEY_THREADS,
+    Copies,
+    Served,
+    connect,
+    due_ms,
+    is_whole,
+    sidecar_of,
+    timestamp_of,
+)
+from luxrelay.bus import constants as c
+from luxrelay.errors import (
+    LuxRelayError,
+    SyncRemoteError,
+    SyncUnreachableError,
+)
+from luxrelay.sync.heads import PeerHead, SeqRange, holes_between
+from luxrelay.sync.messages import SLOT, SyncPage, SyncStatus, WireMessage
+
+CHUNK_SEQUENCES: Final = 500
+"""Sequences asked of each relay in turn, so that the copies of a message stand close together."""
+_PAUSE_S: Final = 0.25
+
+
+class Window(NamedTuple):
+    """Which messages of a lane are wanted, where its sequences may have been signed twice."""
+
+    upto: int = 0
+    since_ms: int = 0
+    """Up to that sequence, only those that are dated later."""
+    until_ms: int = c.MAX_U64
+    """None that is dated later."""
+
+    def admits(self, message: WireMessage, seq: int) -> bool:
+        """Return whether a message is wanted."""
+        timestamp = timestamp_of(message)
+        return timestamp <= self.until_ms and (seq > self.upto or timestamp > self.since_ms)
+
+
+class _Lanes(NamedTuple):
+    """What the plan says of a task's lanes; the fields are the arguments of `read_spans`."""
+
+    parents: Mapping[bytes, bytes]
+    lenient: Collection[bytes]
+    windows: Mapping[bytes, Window]
+    topics: Mapping[bytes, str]
+    copies: Copies
+
+
+def read_spans(
+    options: SourceOptions,
+    spans: Sequence[Span],
+    down: Sequence[str] = (),
+    parents: Mapping[bytes, bytes] | None = None,
+    *,
+    lenient: Collection[bytes] = (),
+    exact: bool = False,
+    windows: Mapping[bytes, Window] | None = None,
+    topics: Mapping[bytes, str] | None = None,
+    copies: Copies | None = None,
+    distrusted: Collection[str] = (),
+) -> Iterator[pa.RecordBatch]:
+    """Yield what the relays serve of ``spans`` as raw batches, and warn of what they do not.
+
+    Args:
+        options: Relays, read mode and what to do about losses.
+        spans: Ranges of sequences.
+        down: Relays that are asked only for what no other serves.
+        parents: The parent of each namespace that is a lane.
+        lenient: Namespaces whose expired messages fail no read.
+        exact: The plan has seen each message at some relay, and with ``rows=messages`` its payload.
+        windows: By lane; another message counts as not served.
+        topics: Names by lane, for warnings and errors.
+        copies: Those of the planner, for what no relay serves now.
+        distrusted: Relays that have served invalid copies of these spans, and are not asked.
+
+    Raises:
+        SyncUnreachableError: no relay served a range, and a relay failed meanwhile.
+        ArchiveError: ``archive.data_loss``: every relay has forgotten a range meanwhile.
+    """
+    rows = RawRows(parents or {})
+    lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {})
+    with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
+        has_copies = len(options.relays) > 1 and options.rows == "raw"
+        if has_copies and options.deliver == "tasks":  # `ingest` joins them within an Arrow batch
+            for answers in whole_groups(spans, readers.read):
+                yield from rows.add_together(answers)
+        else:
+            for group in groups(spans, CHUNK_SEQUENCES if has_copies else CHUNK_ALONE):
+                for answer in readers.read(group):
+                    yield from rows.add(*answer)
+        if options.fault_rows:
+            for relay in readers.missed:
+                yield from rows.add_unread(relay, spans[0])
+    yield from rows.rest()
+    if options.deliver == "rows":  # `ingest` has its table of gaps
+        for what, lacking in (("message", readers.holes), ("payload", readers.bare)):
+            if lacking:
+                logging.getLogger("luxrelay.archive").warning(
+                    "source luxrelay: no relay has the %s of %s",
+                    what,
+                    described(joined(lacking), topics),
+                )
+
+
+@dataclass(slots=True)
+class _ChunkResult:
+    """The messages that the relays have served for one chunk."""
+
+    chunk: Span
+    window: Window | None = None
+    seen: set[int] = field(default_factory=set)
+    """Sequences that some relay served."""
+    bare: dict[int, tuple[str, WireMessage]] = field(default_factory=dict)
+    """The messages that were served only without their payload, each with its relay."""
+    earliest: int = MAX_I64
+    """Lowest sequence that any answering relay holds."""
+    answered: bool = False
+    passed: bool = False
+    """Whether a plan made with the relays that answer would read past the holes."""
+
+    def note(self, relay: str, page: SyncPage, parts: Sequence[SeqRange]) -> Served:
+        """Record a page, and return its messages within the requested ranges."""
+        self.answered = True
+        self.earliest = min(self.earliest, page.status.earliest_seq or MAX_I64)
+        messages, unpack = page.messages, SLOT.unpack_from
+        seqs = [unpack(message.header, c.OFFSET_NAMESPACE)[1] for message in messages]
+        low, high = min(seqs, default=0), max(seqs, default=0)
+        if messages and not any(part.first <= low and high <= part.last for part in parts):
+            wanted = [any(part.first <= seq <= part.last for part in parts) for seq in seqs]
+            messages, seqs = list(compress(messages, wanted)), list(compress(seqs, wanted))
+        if self.window is not None:
+            messages, seqs = _only((messages, seqs), [*map(self.window.admits, messages, seqs)])
+        if self.bare or not all(map(is_whole, messages)):
+            for message, seq in zip(messages, seqs, strict=True):
+                if is_whole(message):
+                    self.bare.pop(seq, None)
+                elif seq not in self.seen:
+                    self.bare[seq] = relay, message
+                self.seen.add(seq)
+        self.seen.update(seqs)
+        return messages, seqs
+
+    def lacking(self) -> list[SeqRange]:
+        """Return the sequences that no relay has served with their payload yet."""
+        if not self.bare:
+            return self.holes()
+        return holes_between(*self.chunk[1:], self.seen - self.bare.keys())
+
+    def holes(self) -> list[SeqRange]:
+        """Return the sequences that no relay has served yet."""
+        if len(self.seen) == self.chunk.size:  # nothing else is ever noted
+            return []
+        return holes_between(self.chunk.first, self.chunk.last, self.seen)
+
+    def forgotten(self) -> list[Span]:
+        """Return the holes that lie below what the answering relays hold."""
+        return [
+            Span(self.chunk.namespace, hole.first, min(hole.last, self.earliest - 1))
+            for hole in self.holes()
+            if hole.first < self.earliest
+        ]
+
+
+def _endless(relay: str, namespace: bytes) -> SyncRemoteError:
+    return SyncRemoteError(
+        f"the relay serves more than {CONTENTS_MAX} messages for each sequence requested",
+        where=f"{relay}, namespace {namespace.hex()}",
+    )
+
+
+class _Readers:
+    """The relays of one task, with a connection to each while it holds."""
+
+    def __init__(
+        self,
+        options: SourceOptions,
+        down: Sequence[str],
+        distrusted: Collection[str],
+        lanes: _Lanes,
+        *,
+        exact: bool,
+    ) -> None:
+        self._options, self._lanes, self._exact = options, lanes, exact
+        self._several = len(options.relays) > 1
+        self._trusted = [relay for relay in options.relays if relay not in distrusted]
+        down = [relay for relay in down if relay not in distrusted]
+        self._patience_s = options.hole_patience_ms / 1000
+        self._named: set[str] = set()
+        self.holes, self.bare = list[Span](), list[Span]()
+        """The ranges that were not served, and those served only without payloads."""
+        self.missed = dict.fromkeys(down)
+        """Relays that were left out of any part of the task."""
+        self._unplanned = frozenset(down)
+        # The relays that are skipped now, and why; None for one that has not been asked.
+        self._down: dict[str, LuxRelayError | None] = dict.fromkeys(down)
+        self._recalled, self._asked_at = False, 0.0
+        self._fetches = 0
+        self._threads = ThreadPoolExecutor(SURVEY_THREADS, "luxrelay-headers")
+        self._clients = {x: connect(x, options) for x in self._trusted if x not in down}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        for client in self._clients.values():
+            client.close()
+        self._threads.shutdown(cancel_futures=True)
+
+    def read(self, group: Sequence[Span]) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield the messages of a group; after an outage, those that were not yielded before.
+
+        The whole group is asked for again: an answer may have been cut between two messages of one
+        slot, or before a sidecar.
+        """
+        outage, each_relay = Outage(self._options.outage_ms), self._options.read_mode == "all"
+        windows = self._lanes.windows
+        given: dict[str, list[bytes]] = {}  # headers, by relay where copies count
+        while True:
+            before = {source: set(headers) for source, headers in given.items()}
+            answers = {x.namespace: _ChunkResult(x, windows.get(x.namespace)) for x in group}
+            self._asked_at = time.monotonic()
+            try:
+                for relay, namespace, served in self.gather(answers):
+                    source = relay if each_relay else ""
+                    for part in self.with_sidecars(relay, _without(served, before.get(source))):
+                        given.setdefault(source, []).extend(each.header for each in part[0])
+                        yield relay, namespace, part
+                for answer in answers.values():
+                    self.judge(answer)
+            except SyncUnreachableError as error:
+                outage.pause(error)
+                self._reconnect()
+            else:
+                if not (self._patience_s > 0 and any(map(self._may_come, answers.values()))):
+                    break
+                self._pause()
+        yield from self._rest(answers)
+
+    def _rest(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
+        """Note what is missing, and yield the headers that were held back for their payloads."""
+        each_relay = self._options.read_mode == "all"
+        for name, answer in answers.items():
+            self.holes += [Span(name, *hole) for hole in answer.holes()]
+            self.bare += [Span(name, seq, seq) for seq in answer.bare]
+            for seq, (relay, message) in () if each_relay else answer.bare.items():
+                for part in self.with_sidecars(relay, ([message], [seq])):
+                    yield relay, name, part
+
+    def gather(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield messages of a group; while a relay is absent, holes are asked for a second time."""
+        yield from self._fetch(answers)
+        yield from self._planned_copies(answers) if self._lanes.copies else ()
+        holed = {name: answer for name, answer in answers.items() if answer.holes()}
+        if not holed or not self._down:
+            return
+        for name, answer in holed.items():
+            answer.passed = self._passes(name, answer.holes()[-1].last)
+        if any(not answer.passed or answer.forgotten() for answer in holed.values()):
+            self._recall()
+        yield from self._fetch(holed)  # also what has reached the others meanwhile
+
+    def _planned_copies(
+        self, answers: Mapping[bytes, _ChunkResult]
+    ) -> Iterator[tuple[str, bytes, Served]]:
+        for name, answer in answers.items():
+            for part in answer.lacking():
+                for seq in range(part.first, part.last + 1):
+                    if copy := self._lanes.copies.get((name, seq)):
+                        page = SyncPage(messages=[copy[1]], status=SyncStatus())
+                        yield copy[0], name, answer.note(copy[0], page, [part])
+
+    def _may_come(self, answer: _ChunkResult) -> bool:
+        """Return whether a message that the plan has seen is missing, and not yet a loss."""
+        name = answer.chunk.namespace
+        if not (self._exact and self._several) or name in self._lanes.lenient:
+            return False
+        if answer.bare and self._options.rows != "raw":
+            return True
+        holes = answer.holes()
+        return bool(holes) and holes[-1].last > self._gone(self._heads(name))
+
+    def _pause(self) -> None:
+        """Wait before a group is asked for again; all groups of a task share one patience."""
+        time.sleep(min(_PAUSE_S, self._patience_s))
+        self._patience_s -= max(_PAUSE_S, time.monotonic() - self._asked_at)
+        self._reconnect()
+
+    def _heads(self, namespace: bytes) -> list[PeerHead]:
+        heads = []
+        for relay, client in list(self._clients.items()):
+            try:
+                heads.append(client.get_head(namespace))
+            except (SyncUnreachableError, SyncRemoteError) as error:
+                self._lose(relay, error)
+        return heads
+
+    def _gone(self, heads: Sequence[PeerHead]) -> int:
+        return gone_upto([head.contiguous_seq for head in heads], len(self._trusted))
+
+    def _passes(self, namespace: bytes, seq: int) -> bool:
+        """Return whether a relay that answers lets a read go past a hole that ends at ``seq``."""
+        now_ms = time.time_ns() // 1_000_000
+        for relay, client in list(self._clients.items()):
+            try:
+                if client.get_head(namespace).contiguous_seq >= seq:
+                    return True
+                if self._exact:
+                    continue
+                behind = client.sync_page(namespace, seq, MAX_I64, 1, held=True).messages
+            except (SyncUnreachableError, SyncRemoteError) as error:
+                self._lose(relay, error)
+                continue
+            if behind and (
+                self._options.heads == "latest"
+                or due_ms(behind[0], self._options.hole_patience_ms) <= now_ms
+            ):
+                return True
+        return False
+
+    def _recall(self) -> None:
+        """Retry the relays that did not answer, once a task; not those that answered badly."""
+        if self._recalled:
+            return
+        self._recalled = True
+        self._reconnect()
+
+    def _reconnect(self) -> None:
+        for relay, fault in list(self._down.items()):
+            if not isinstance(fault, SyncRemoteError):
+                self._clients[relay] = connect(relay, self._options)
+                del self._down[relay]
+
+    def _fetch(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield what is not served yet: of every relay, or of one and others for what it lacks."""
+        wanted = {namespace: answer.lacking() for namespace, answer in answers.items()}
+        relays, options = list(self._clients), self._options
+        if options.read_mode == "any" or options.rows != "raw":  # spread groups over the relays
+            name, first, _ = next(iter(answers.values())).chunk
+            turn = (name[0] + first // CHUNK_ALONE) % max(1, len(relays))
+            relays = relays[turn:] + relays[:turn]
+        if options.read_mode == "all" and options.rows != "raw" and len(relays) > 1:
+            yield from self._fetch_once(answers, wanted, relays)
+            return
+        self._fetches += 1
+        # A task's first group comes whole from every relay, as a sample that finds a damaged one.
+        is_sample = self._fetches == 1 or options.compare_payloads
+        if options.read_mode == "all" and options.deliver == "tasks" and relays and not is_sample:
+            turn = self._fetches % len(relays)
+            yield from self._fetch_copies(answers, wanted, relays[turn:] + relays[:turn])
+            return
+        for relay in relays:
+            for namespace, page in self._pages(relay, wanted):
+                served = answers[namespace].note(relay, page, wanted[namespace])
+                if options.read_mode == "any":  # the next relay may have the payloads
+                    served = _only(served, list(map(is_whole, served[0])))
+                yield relay, namespace, served
+            if options.read_mode == "any":
+                holes = {namespace: answer.lacking() for namespace, answer in answers.items()}
+                wanted = {namespace: parts for namespace, parts in holes.items() if parts}
+                if not wanted:
+                    return
+
+    def _fetch_once(
+        self, answers: Mapping[bytes, _ChunkResult], wanted: Ranges, relays: Sequence[str]
+    ) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield the first relay's messages, and of the others those that have further headers."""
+        whole: set[bytes] = set()
+        listings = {
+            x: self._threads.submit(list_headers, self._clients[x], wanted) for x in relays[1:]
+        }
+        for relay in relays:
+            try:
+                listed = listings[relay].result() if relay in listings else None
+            except SyncUnreachableError as error:
+                self._lose(relay, error)
+                continue
+            for namespace, status in listed.statuses.items() if listed else ():
+                answers[namespace].note(relay, SyncPage(messages=[], status=status), ())
+            for namespace, page in self._pages(relay, listed.beside(whole) if listed else wanted):
+                whole.update([each.header for each in page.messages if is_whole(each)])
+                yield relay, namespace, answers[namespace].note(relay, page, wanted[namespace])
+
+    def _fetch_copies(
+        self, answers: Mapping[bytes, _ChunkResult], wanted: Ranges, relays: Sequence[str]
+    ) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield every relay's messages, with each large payload once."""
+        known = LargePayloads()
+        for relay in relays:
+            for name, page in self._pages(relay, wanted, known):
+                yield relay, name, known.note(answers[name].note(relay, page, wanted[name]))
+
+    def _pages(
+        self, relay: str, wanted: Ranges, known: LargePayloads | None = None
+    ) -> Iterator[tuple[bytes, SyncPage]]:
+        """Yield a relay's pages for some ranges; a relay that fails is not asked again."""
+        spans = (parts[-1].last - parts[0].first + 1 for parts in wanted.values())
+        room = CONTENTS_MAX * sum(spans)
+        whole = partial(self._answers, relay)
+        pages = known.pages(self._clients[relay], wanted, whole) if known else whole(wanted)
+        try:
+            for namespace, page in pages:
+                room -= len(page.messages)
+                if room < 0:
+                    raise _endless(relay, namespace)
+                yield namespace, self._of_lane(relay, namespace, page)
+                if relay not in self._clients:  # it failed at a sidecar of that page
+                    return
+        except (SyncUnreachableError, SyncRemoteError) as error:
+            self._lose(relay, error)
+
+    def _of_lane(self, relay: str, namespace: bytes, page: SyncPage) -> SyncPage:
+        """Leave out what another key has signed: it would be valid, and take a message's place."""
+        parent = self._lanes.parents.get(namespace)
+        if not (parent and self._several and page.messages):
+            return page
+        first = page.messages[0]
+        key_end = c.OFFSET_KEY_LEN + 2 + int.from_bytes(first.header[c.OFFSET_KEY_LEN :][:2])
+        key, at = first.header[c.OFFSET_KEY_LEN : key_end], c.OFFSET_KEY_LEN
+        if is_of_lane(first, parent) and all(x.header.startswith(key, at) for x in page.messages):
+            return page
+        kept = [is_of_lane(each, parent) for each in page.messages]
+        if relay not in self._named and not all(kept):
+            self._named.add(relay)
+            seq = page.messages[kept.index(False)].seq
+            warn_of_bad_copy(relay, namespace, seq, "it does not have the key of its lane")
+        return replace(page, messages=[*compress(page.messages, kept)])
+
+    def _answers(
+        self, relay: str, wanted: Mapping[bytes, Sequence[SeqRange]]
+    ) -> Iterator[tuple[bytes, SyncPage]]:
+        """Yield the pages that a relay answers with; each brings a message, or is the last."""
+        client = self._clients[relay]
+        if len(wanted) > 1:
+            for page in client.iter_lanes(lanes_of(wanted), max_bytes=PAGE_BYTES, held=True):
+                yield page.namespace_id, page
+            return
+        for namespace, parts in wanted.items():
+            for single in client.iter_pages(
+                namespace, parts[0].first - 1, parts[-1].last, max_bytes=PAGE_BYTES, held=True
+            ):
+                yield namespace, single
+
+    def with_sidecars(self, relay: str, served: Served) -> Iterator[Served]:
+        """Yield messages with the sidecars that the relay holds, few of them at once.
+
+        A relay that fails is not asked again, and its remaining messages come without sidecars.
+        """
+        messages, seqs = served
+        first = size = 0
+        for place, message in enumerate(messages):
+            if not message.sidecar_len or relay not in self._clients:
+                continue
+            try:
+                message.sidecar = sidecar_of(self._clients[relay], message.header)
+            except (SyncUnreachableError, SyncRemoteError) as error:
+                self._lose(relay, error)
+            size += len(message.sidecar)
+            if size >= BATCH_BYTES:
+                yield messages[first : place + 1], seqs[first : place + 1]
+                first, size = place + 1, 0
+        yield messages[first:], seqs[first:]
+
+    def _lose(self, relay: str, error: LuxRelayError) -> None:
+        self._clients.pop(relay).close()
+        self._down[relay] = error
+        self.missed[relay] = None
+        warn_of_fault(self._options, relay, error)
+        if (
+            self._options.outage_ms
+            and not self._clients
+            and isinstance(error, SyncUnreachableError)
+        ):
+            raise error  # no relay is left for the rest: `read` waits
+
+    def judge(self, answer: _ChunkResult) -> None:
+        """Raise if a chunk is incomplete and the options do not allow that."""
+        name, holes = answer.chunk.namespace, answer.holes()
+        down, strict = list(self._down), self._options.fail_on_data_loss
+        fault = next((self._down[relay] for relay in down if relay not in self._unplanned), None)
+        if self._exact and self._options.rows != "raw" and answer.bare and down and strict:
+            raise fault or held_back([Span(name, seq, seq) for seq in sorted(answer.bare)], down)
+        if not holes:
+            return
+        if not answer.answered:
+            raise fault or SyncUnreachableError("no relay is left to try", where=", ".join(down))
+        # The plan has seen these messages, so one relay's word does not turn them into a hole.
+        is_owed = self._exact and strict and name not in self._lanes.lenient
+        if down and is_owed and (unseen := self._not_erased([Span(name, *x) for x in holes])):
+            raise fault or held_back(unseen, down)
+        if down and not answer.passed and (fault or strict):
+            raise fault or held_back([Span(name, *hole) for hole in holes], down)
+        if strict and name not in self._lanes.lenient and (lost := self._lost(answer.forgotten())):
+            if down and self._options.outage_ms:
+                raise fault or held_back(lost, down)
+            raise fault or data_loss(lost, down, self._lanes.topics)
+
+    def _lost(self, unheld: list[Span]) -> list[Span]:
+        """Return what all relays that answer have deleted, apart from erasures that may pass."""
+        if unheld and self._several:
+            name = unheld[0].namespace
+            heads = self._heads(name)
+            gone = gone_upto([head.contiguous_seq for head in heads], len(heads))
+            unheld = beside(unheld, [Span(name, gone + 1, MAX_I64)])
+        return self._not_erased(unheld)
+
+    def _not_erased(self, spans: list[Span]) -> list[Span]:
+        """Return some ranges of one lane without the erasures that may pass."""
+        if not (spans and self._options.pass_erasures):
+            return spans
+        heads = self._heads(spans[0].namespace)
+        return beside(spans, (part for span in spans for part in erased_by_any(span, heads)))
+
+
+def _without(served: Served, headers: set[bytes] | None) -> Served:
+    if not headers:
+        return served
+    return _only(served, [each.header not in headers for each in served[0]])
+
+
+def _only(served: Served, kept: Sequence[bool]) -> Served:
+    return list(compress(served[0], kept)), list(compress(served[1], kept))
