@@ -717,12 +717,18 @@ class ForgottenLane(_message.Message):
     LAST_SEQ_FIELD_NUMBER: _builtins.int
     NEWEST_TIMESTAMP_FIELD_NUMBER: _builtins.int
     ARRIVED_MS_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    HORIZON_MS_FIELD_NUMBER: _builtins.int
     parent_id: _builtins.bytes
     namespace_id: _builtins.bytes
     last_seq: _builtins.int
     newest_timestamp: _builtins.int
     """by the sender's clock"""
     arrived_ms: _builtins.int
+    topic: _builtins.str
+    """since 0.7.0: the topic's name; empty if it is not known"""
+    horizon_ms: _builtins.int
+    """since 0.7.0: the topic's present horizon; 0 = none"""
     def __init__(
         self,
         *,
@@ -731,10 +737,12 @@ class ForgottenLane(_message.Message):
         last_seq: _builtins.int = ...,
         newest_timestamp: _builtins.int = ...,
         arrived_ms: _builtins.int = ...,
+        topic: _builtins.str = ...,
+        horizon_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "newest_timestamp", b"newest_timestamp", "parent_id", b"parent_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "horizon_ms", b"horizon_ms", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "newest_timestamp", b"newest_timestamp", "parent_id", b"parent_id", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,6 +68,8 @@ class WireMessage:
     """Bytes of its TFHE sidecar that the relay has; 0 when it has none."""
     sidecar: bytes = b""
     """The TFHE sidecar, if it was fetched; relays serve it by its commitment, like a blob."""
+    blob_deleted: bool = False
+    """Whether the relay had the payload and has deleted it; False if that is not known."""
 
     @property
     def namespace_id(self) -> NamespaceId:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from luxrelay._proto import relay_sync_pb2 as pb
@@ -32,6 +33,10 @@ class HorizonFields(NamedTuple):
     forgotten_ms: int
     unread_ms: int
     last_forgotten: Sequence[pb.ForgottenLane] = ()
+    store_since_ms: int = 0
+    """Since when the relay's store has been whole; 0 if that is not known."""
+    topics: Mapping[bytes, int] = MappingProxyType({})
+    """The horizons that are later than ``horizon_ms``, by the topic's id."""
 
 
 class ChangedHeads(NamedTuple):

@@ -40,6 +40,7 @@ class Listing:
         self._may_have_horizon = True
         self.horizon: HorizonFields | None = None
         """The horizon at the time of `heads`; None from a relay of an earlier release."""
+        self._since_ms: int | None = None
         self._names_cursor = b""
         self.heads: list[PeerHead] = []
         """The heads of the namespaces that the options name, or of all."""
@@ -68,6 +69,11 @@ class Listing:
             if isinstance(client, SourceClient):
                 self.denied = client.denied
         return None
+
+    def recall(self, since_ms: int) -> bool:
+        """Set the time of `Surveyor.recall`; return whether `horizon` may lack lanes for it."""
+        self._since_ms = since_ms
+        return False
 
     def list_names_again(self) -> None:
         """Make the next refresh list all names."""

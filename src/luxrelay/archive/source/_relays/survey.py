@@ -222,6 +222,16 @@ class Surveyor:
         self._last = None
         return True
 
+    def recall(self, since_ms: int) -> bool:
+        """Ask, from the next survey on, for all forgotten lanes with an arrival after a time.
+
+        Returns:
+            Whether the last survey may lack some of them.
+
+        """
+        wanting = [listing.recall(since_ms) for listing in self._listings.values()]
+        return any(wanting)
+
     def survey(self, relays: Sequence[str] | None = None) -> Survey:
         """Ask the relays, or some of them; the result is the same object while nothing changes.
 
