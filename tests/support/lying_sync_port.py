@@ -32,6 +32,19 @@ class Call:
     error: grpc.StatusCode | None = None
     stalls: bool = False
 
+    @classmethod
+    def of(cls, name, request, port):
+        """Return a call with the true answers of a port's relay."""
+        if name == "ListChangedHeads" and request.cursor.startswith(b"all"):
+            request.cursor = b""
+        for field in {"batched", "max_frame_messages"} & {*request.DESCRIPTOR.fields_by_name}:
+            request.ClearField(field)
+        call = cls(name, request, port.ask(name, request), port)
+        for each in call.answers if name == "ListChangedHeads" else ():
+            if not each.has_more:  # the next listing is whole, and so has the lies of its time
+                each.next_cursor = b"all"
+        return call
+
     def head_lists(self):
         if self.name == "ListChangedHeads":
             return [each.heads for each in self.answers]
@@ -56,7 +69,7 @@ class LyingSyncPort(grpc.GenericRpcHandler):
     """Its ``lies`` apply in their order, and may be replaced at any time."""
 
     def __init__(self, relay, lies=()):
-        self.lies, self.calls, self.changes = lies, [], 0
+        self.lies, self.calls, self.changes, self.seed = lies, [], 0, 0
         self._closed = threading.Event()
         self._relay = grpc.insecure_channel(relay, [("grpc.max_receive_message_length", -1),
             ("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500)])  # fmt: skip
@@ -91,16 +104,9 @@ class LyingSyncPort(grpc.GenericRpcHandler):
 
     def _answer(self, method, data, context):
         request = getattr(pb, method.input_type.name).FromString(data)
-        if method.name == "ListChangedHeads" and request.cursor.startswith(b"all"):
-            request.cursor = b""
-        for field in {"batched", "max_frame_messages"} & {*request.DESCRIPTOR.fields_by_name}:
-            request.ClearField(field)
         self.calls.append(method.name)
         try:
-            call = Call(method.name, request, self.ask(method.name, request), self)
-            for each in call.answers if method.name == "ListChangedHeads" else ():
-                if not each.has_more:  # the next listing is whole, and so has the lies of its time
-                    each.next_cursor = b"all"
+            call = Call.of(method.name, request, self)
             before = [each.SerializeToString() for each in call.answers]
             for lie in self.lies:
                 lie(call)
@@ -242,8 +248,9 @@ def _false_names(call):
 
 
 def _noise(call):
-    """Some numbers of every answer are extreme; the same answers get the same ones."""
-    rng = Random(b"".join(each.SerializeToString() for each in call.answers))
+    """Some numbers of every answer are extreme; the port's seed and the sequences choose them."""
+    seqs = [x.latest_seq for x in call.heads()], [x.last_seq for x in call.statuses()]
+    rng = Random(f"{call.port.seed} {call.name} {seqs}")
     for part in (*call.heads(), *call.horizons(), *call.rows(), *call.statuses()):
         for field in part.DESCRIPTOR.fields:
             is_number = field.type == field.TYPE_UINT64 and field.name not in {"erased", "last_seq"}

@@ -1,0 +1,381 @@
+"""The law of the Spark source, checked against what the relays have acknowledged and deleted.
+
+A message is *due* if a listed honest relay has acknowledged it, the options select it, and it lies
+after the start. What was deleted before its topic's first micro-batch is not due, and an added
+relay counts only for what is still within the retention.
+
+1. Conservation. Once faults end, the committed batches have each due message once, or a reported
+   loss covers it: `lost` counts it, it lies in `missed`, or `disputed` names its relay.
+2. Loudness. A strict stream fails before it commits past a loss that no relay contradicts.
+3. No false alarm. A query fails only for a fault of an honest relay, or for a message that one of
+   them had and none has any more; so no liar or sender can stop it. `lost` counts nothing else
+   than unread sequences. A healthy history reports nothing, and `missing` returns to 0.
+4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
+   own topic's retention and margin.
+
+The exceptions: a sequence that was signed twice may repeat; a wiped store's unseen messages leave
+no trace; `missed` may be a false alarm where a relay cannot say what it has forgotten, and then an
+older relay fails nothing; and the count of a lane that has returned is an upper bound.
+"""
+
+import json
+from collections import Counter
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import LuxRelayError
+
+from .world import START_MS, Violation, listed
+
+ACKNOWLEDGED_MS = 30_000
+"""A relay acknowledges a message only this soon after its date."""
+_SLACK_MS = 60_000
+"""By which the clocks may differ."""
+_MARGIN_MAX_MS = 3_600_000
+
+
+@dataclass
+class Record:
+    """What the law knows of a message."""
+
+    had: set = field(default_factory=set)
+    """The honest relays that have had it whole."""
+    acknowledged: set = field(default_factory=set)
+    due_from: set = field(default_factory=set)
+    """Those of them that make it due."""
+    concerns_query: bool = False
+    """The query could have read it, or seen that it lacks it."""
+    erased: bool = False
+    delivered: int = 0
+    gone_ms: int = 0
+    """When it was first found unread, and at no listed honest relay."""
+    cause: str = ""
+    """Why that was so, for the story."""
+    accepted: bool = False
+    """Since then the query has failed for a loss, or has run with failOnDataLoss=false."""
+    disputed: bool = False
+    """Since then the status has called one of its relays disputed."""
+
+
+class Law:
+    def __init__(self, world):
+        self._world = world
+        self.records = {}
+        self.by_id = {}
+        self.job = None
+        """The options of the current run."""
+        self._first_job = None
+        self._counted = set()
+        """The pairs of a relay and a topic that a committed batch was planned with."""
+        self._ever_listed, self._selected_until = set(), {}
+        self._latest_ms = None
+        """With startingOffsets=latest, when the first batch was logged."""
+        self._missed, self.lost = [], 0
+        self.was_impaired = False
+        """A listed honest relay has had a fault during the current step."""
+        self._was_wiped = self._is_in_batch = False
+        self.old_checkpoint = ""
+        self.seen = Counter()
+        """What has happened, so that a test can tell that the histories are not trivial."""
+
+    # What happens.
+
+    def signed(self, message):
+        concerns = message.topic in self._selected_until and self._is_after_start(message)
+        self.records[message] = Record(concerns_query=concerns)
+        self.by_id[message.content_id] = message
+
+    def stored(self, message, relay):
+        if relay.setting.lying:
+            return
+        record = self.records[message]
+        record.had.add(relay)
+        if relay.now_ms - message.header.timestamp <= ACKNOWLEDGED_MS:
+            record.acknowledged.add(relay)
+            if (relay, message.topic) in self._counted and self._is_due_by_start(message):
+                record.due_from.add(relay)
+
+    def wiped(self, relay):
+        self._was_wiped = True
+        for record in self.records.values():
+            record.acknowledged.discard(relay)
+            record.due_from.discard(relay)
+
+    def starts(self, job):
+        self.job, self._first_job = job, self._first_job or job
+        self._ever_listed.update(job.relays)
+        self._counted &= self._pairs(job)
+        for message, record in self.records.items():
+            record.due_from = {x for x in record.due_from if (x, message.topic) in self._counted}
+            if message.topic in job.topics and message.topic not in self._selected_until:
+                is_there = any(relay.may_serve(message) for relay in self._world.relays)
+                is_given = message.lane in job.starting_seqs  # its expired start is asked for
+                record.concerns_query = self._is_after_start(message) and (
+                    is_there or is_given or not record.had
+                )
+        self._selected_until |= dict.fromkeys(self._selected_until.keys() | job.topics)
+
+    def planned(self):
+        self._is_in_batch = True
+        if self._first_job.starts_latest and self._latest_ms is None:
+            self._latest_ms = self._world.now_ms
+
+    def committed(self, job, rows, status):
+        """Check a micro-batch that was planned with the options ``job``."""
+        for message in self._messages_of(rows):
+            record = self.records[message]
+            record.delivered += 1
+            seqs = [each.header.seq for each in message.lane.messages]
+            if record.delivered > 1 and seqs.count(message.header.seq) == 1:
+                raise Violation("repeat", f"{message} is delivered again")
+            if message.topic not in self._selected_until:
+                raise Violation("foreign row", f"no options have selected {message}")
+        self.seen["rows"] += len(rows)
+        self._count(self._pairs(job) & self._pairs(self.job))
+        if status.lost < self.lost:
+            raise Violation("silent loss", f"lost has fallen from {self.lost} to {status.lost}")
+        self.lost = status.lost
+        if (missed := getattr(status, "missed", None)) and missed not in self._missed:
+            self._missed.append(missed)
+        disputed = set(getattr(status, "disputed", ()))
+        for _, record in self.gone():
+            record.accepted |= not (job.strict and self.job.strict)
+            record.disputed |= any(relay.address in disputed for relay in record.had)
+        self._is_in_batch = False
+
+    def failed(self, error):
+        """Check that a run of the query has a reason to fail."""
+        self.check_error(error)
+        gone = [x for _, x in self.gone() if x.concerns_query]
+        is_loss = error.code == "archive.data_loss"
+        if is_loss and not self.job.strict:
+            raise Violation("needless failure", "it fails for a loss with failOnDataLoss=false")
+        if self.job.strict and (gone or (is_loss and self._may_not_know())):
+            self.seen["failures for a loss"] += 1
+            for record in gone:
+                record.accepted = True
+        elif is_loss:
+            raise Violation("needless failure", "it fails for a loss, and nothing is gone unread")
+        elif not self.was_impaired:
+            raise Violation("needless failure", "it fails although every honest relay answers")
+
+    @staticmethod
+    def check_error(error):
+        if not isinstance(error, LuxRelayError):
+            raise Violation("crash", repr(error)) from error
+
+    # Who is owed what.
+
+    def _pairs(self, job):
+        honest = (relay for relay in job.relays if not relay.setting.lying)
+        return {(relay, topic) for relay in honest for topic in job.topics if relay.offers(topic)}
+
+    def _count(self, pairs):
+        """Make due what the relays have now of the topics that have had their first batch."""
+        new, known = pairs - self._counted, {topic for _, topic in self._counted}
+        self._counted |= new
+        for message, record in self.records.items() if new else ():
+            for relay in record.acknowledged:
+                topic, age_ms = message.topic, self._world.now_ms - message.header.timestamp
+                if (
+                    (relay, topic) in new
+                    and (topic not in known or age_ms < self._ttls_ms(topic)[0])
+                    and self._is_due_by_start(message)
+                    and relay.holds(message)
+                ):
+                    record.due_from.add(relay)
+
+    def _is_after_start(self, message):
+        first = self._first_job
+        return message.topic not in first.topics or (
+            message.header.timestamp >= first.starting_ms
+            and message.header.seq > first.starting_seqs.get(message.lane, 0)
+        )
+
+    def _is_due_by_start(self, message):
+        first = self._first_job
+        if first.starts_latest and message.topic in first.topics:
+            return self._latest_ms is not None and message.sent_ms > self._latest_ms
+        return self._is_after_start(message) and message.header.timestamp >= first.starting_ms
+
+    def _ttls_ms(self, topic):
+        return sorted(relay.ttl_ms_of(topic) for relay in self._ever_listed)
+
+    def holders(self, message, job):
+        """Return the listed honest relays from which a job can have a message now."""
+        had = self.records[message].had
+        return [x for x in job.relays if x in had and x.offers(message.topic) and x.holds(message)]
+
+    def gone(self):
+        """Return the unread messages that a listed honest relay had, and that none has now."""
+        found = []
+        for message, record in self.records.items():
+            if record.delivered or self._passes_erasure(message):
+                continue
+            had = (x for x in record.had & self._ever_listed if x.offers(message.topic))
+            if any(had) and not self.holders(message, self.job):
+                if not record.gone_ms:
+                    record.gone_ms, record.cause = self._world.now_ms, self._cause(message)
+                found.append((message, record))
+        return found
+
+    def _cause(self, message):
+        relays = [x for x in self.job.relays if x in self.records[message].had]
+        age_ms, lane = self._world.now_ms - message.header.timestamp, message.lane.id
+        parent = topic_namespace(message.topic)
+        listing = (x.store.heads(parent, b"", 1_000)[0] for x in relays)
+        causes = {
+            "its relay was taken off the list": not relays,
+            "erased": self.records[message].erased,
+            "lane forgotten": all(x.namespace_id != lane for heads in listing for x in heads),
+            "expired and not yet deleted": age_ms > self._ttls_ms(message.topic)[0]
+            and any(x.store.has(message.content_id) for x in relays),
+            "payload deleted": any(x.store.has(message.content_id) for x in relays),
+            "expired": age_ms > self._ttls_ms(message.topic)[0] - ACKNOWLEDGED_MS,
+            "evicted or wiped": True,
+        }
+        cause = next(name for name, applies in causes.items() if applies)
+        return cause + " after the planning" * self._is_in_batch
+
+    def _described(self, messages):
+        causes = {}
+        for message in messages:
+            causes.setdefault(self.records[message].cause, []).append(message)
+        return "; ".join(f"{cause}: {listed(each)}" for cause, each in causes.items())
+
+    def _passes_erasure(self, message):
+        # A relay that has forgotten the lane cannot say any more why its messages went.
+        age_ms = self._world.now_ms - message.header.timestamp
+        is_erased = self.records[message].erased and self.job.passes_erasures
+        return is_erased and age_ms < self._ttls_ms(message.topic)[0]
+
+    def _may_not_know(self):
+        """Return whether a relay may be unable to say which lanes it has forgotten."""
+        return self._was_wiped or any(x.setting.forgotten_max < 100 for x in self._ever_listed)
+
+    def _has_older_part(self):
+        return bool(self.old_checkpoint) or any(x.setting.release for x in self._ever_listed)
+
+    def _has_liar(self):
+        return any(relay.setting.lying for relay in self._ever_listed)
+
+    def _messages_of(self, rows):
+        for row in rows:
+            message = self.by_id.get(row["content_id"])
+            if message is None and self._has_liar() and not self.job.names_topics:
+                continue  # a liar is a sender too, and a read of all topics includes its own
+            if message is None or row["payload"] not in {None, message.payload}:
+                raise Violation("foreign row", f"nobody has sent {row['payload']}")
+            if row["payload"] is not None:
+                yield message
+
+    # The checks.
+
+    def check_batch_read(self, rows, stored):
+        """Check the rows of a batch read against the messages that it must have."""
+        found = Counter(self._messages_of(rows))
+        if twice := [message for message, times in found.items() if times > 1]:
+            raise Violation("repeat", f"a batch read has {listed(twice)} twice")
+        if lacking := [message for message in stored if message not in found]:
+            raise Violation("short batch read", f"it lacks {listed(lacking)}, which are stored")
+
+    @staticmethod
+    def check_away(status, faults):
+        """Check the status after a planning throughout which some relays had a fault."""
+        for address, fault in faults.items():
+            is_refused = address in status.refused
+            if address not in status.away or (fault == "refuses the token" and not is_refused):
+                raise Violation("status", f"it does not show that {address} {fault}")
+
+    def check_caught_up(self):
+        """Check that the stream has what honest relays hold, whatever a liar says."""
+        self.gone()
+        unread = [
+            message
+            for message, record in self.records.items()
+            if record.due_from and not (record.delivered or record.gone_ms)
+            if record.due_from.intersection(self.holders(message, self.job))
+        ]
+        if unread:
+            raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
+
+    def check_size(self, offset, lanes):
+        """Check an offset that was written while all relays answered honestly."""
+        if any("" < relay.setting.release < "0.3" for relay in self.job.relays):
+            return  # it states no horizon
+        text, now_ms = json.dumps(offset), self._world.now_ms
+        for lane in lanes:
+            if lane.id.hex() not in text or lane in self._first_job.starting_seqs:
+                continue
+            if lane.topic not in self.job.topics:
+                continue  # no listing shows when it ends
+            ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
+            age_ms = now_ms - lane.messages[-1].header.timestamp
+            is_stored = any(relay.store.head(lane.id).messages for relay in self.job.relays)
+            if not is_stored and age_ms > ttl_ms + min(ttl_ms // 2, _MARGIN_MAX_MS) + 2 * _SLACK_MS:
+                text = f"{lane} is {age_ms // 1000} s old, with a retention of {ttl_ms // 1000} s"
+                raise Violation("size", f"{text}, and still in the offset")
+        if len(offset) > 16 + 8 * text.count("at:") + 5 * len(self._world.topics) + len(lanes):
+            raise Violation("size", f"the offset has {len(offset)} keys")
+
+    def check_end(self, status):
+        """Check the account once all faults are over and everything has expired."""
+        self.gone()
+        self._check_conservation()
+        self._check_count()
+        unread = [x for x in self.records.values() if x.concerns_query and not x.delivered]
+        was_gone = any(x.gone_ms and x.concerns_query for x in self.records.values())
+        if not (unread or was_gone or self._was_wiped or self._has_liar()):
+            self.seen["healthy"] += 1
+            may_miss = self._has_older_part() or self._may_not_know()
+            alarms = {
+                "lost": status.lost,
+                "missing": status.missing,
+                "missed": not may_miss and self._periods(),
+                "disputed": getattr(status, "disputed", None),
+            }
+            if alarms := {name: value for name, value in alarms.items() if value}:
+                raise Violation("false alarm", f"a healthy history ends with {alarms}")
+        if status.lag or status.away:
+            raise Violation("false alarm", f"it ends with lag {status.lag}, away {status.away}")
+
+    def _periods(self):
+        return [tuple((x - START_MS) / 1000 for x in period) for period in self._missed]
+
+    def _check_conservation(self):
+        uncounted, quiet = [], []
+        for message, record in self.records.items():
+            is_passed = record.erased and self.job.passes_erasures
+            if record.delivered or not record.due_from or is_passed:
+                continue
+            self.seen["losses"] += 1
+            if record.disputed:
+                continue
+            is_missed = any(
+                since_ms - _SLACK_MS <= message.sent_ms <= until_ms + _SLACK_MS
+                for since_ms, until_ms in self._missed
+            )
+            if not is_missed:
+                uncounted.append(message)
+            if not (record.accepted or self._has_liar() or (is_missed and self._has_older_part())):
+                quiet.append(message)
+        if len(uncounted) > self.lost:
+            shown = f"lost is {self.lost}, and missed {self._periods()}"
+            raise Violation("silent loss", f"{shown}, of {self._described(uncounted)}")
+        if quiet:
+            raise Violation("quiet loss", f"a strict stream has passed {self._described(quiet)}")
+
+    def _check_count(self):
+        """Check that `lost` is no more than the sequences that were not delivered."""
+        if self._was_wiped or self._has_liar():
+            return
+        most = 0
+        for lane in {message.lane for message in self.records}:
+            records = [self.records[message] for message in lane.messages]
+            unread = sum(x.concerns_query and (not x.delivered or x.gone_ms > 0) for x in records)
+            pauses = (y.sent_ms - x.sent_ms for x, y in pairwise(lane.messages))
+            returns = sum(each > self._ttls_ms(lane.topic)[0] for each in pauses)
+            most += unread and unread + returns * len(records)
+        if self.lost > most:
+            raise Violation("false alarm", f"lost is {self.lost}, of {most} unread sequences")

@@ -1,0 +1,128 @@
+"""The calls that Spark makes to a Python data source, without a JVM."""
+
+import json
+import pickle
+from unittest.mock import patch
+
+from luxrelay.archive import stream_status
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.errors import LuxRelayError
+
+_ATTEMPTS = 2
+_KINDS_OF_KEYS = {
+    "0.2": "owed scope pattern left late read lost",
+    "0.3": "at again horizon complete missed",
+    "0.5": "open gone policy",
+    "0.6": "began lanes plain away refused behind resolved served token planned",
+}
+"""The kinds of keys that each release has added to the offsets, beside the lanes."""
+CHECKPOINTS = tuple(_KINDS_OF_KEYS)
+
+
+class Killed(Exception):  # noqa: N818  it is no error
+    """The driver has died."""
+
+
+class Query:
+    """A streaming query with its checkpoint, over all of its runs.
+
+    Args:
+        world: Learns when a task runs.
+        between: Called with the name of each step of a micro-batch before it; may raise `Killed`.
+    """
+
+    def __init__(self, world, between):
+        self._world, self._between = world, between
+        self.committed = None
+        self.logged = None
+        """The end of a micro-batch that is planned and not committed."""
+        self.reader = None
+        self.is_older = False
+        """PySpark 4.0 and 4.1 name no start when they ask for an end."""
+
+    def start(self, options, *, older, available_now):
+        source = LuxRelaySource(options)
+        with patch("pyspark.__version__", "4.1.0" if older else "4.2.0"):
+            reader = source.streamReader(source.schema())
+            # Executors get a reader of their own, which has planned nothing.
+            self._for_tasks = pickle.dumps(source.streamReader(source.schema()))
+        self.is_older, self.reader = older, reader
+        if available_now and not older:
+            self._call("prepareForTriggerAvailableNow")
+        if (newest := self.logged or self.committed) is not None:
+            self._call("partitions", newest, newest)
+
+    def _call(self, method, *arguments):
+        self._world.calls = 0
+        copies = (dict(each) if isinstance(each, dict) else each for each in arguments)
+        return getattr(self.reader, method)(*copies)
+
+    def _start_offset(self):
+        return _saved(self._call("initialOffset")) if self.committed is None else self.committed
+
+    def plan(self):
+        """Log the end of the next micro-batch, and return whether there is one."""
+        given = () if self.is_older else (self._start_offset(), self.reader.getDefaultReadLimit())
+        end = _saved(self._call("latestOffset", *given))
+        self.logged = None if end == self.committed else end
+        return self.logged is not None
+
+    def run(self):
+        """Run and commit the logged micro-batch, and return its rows."""
+        self._between("partitions")
+        tasks = self._call("partitions", self._start_offset(), self.logged)
+        rows = run_tasks(self._world, self._for_tasks, tasks, self._between)
+        self._between("the commit")
+        self.committed, self.logged = self.logged, None
+        self._call("commit", self.committed)
+        return rows
+
+    @property
+    def status(self):
+        return stream_status({"sources": [{"endOffset": self.committed}]})
+
+    def rewrite_as(self, release):
+        """Leave only those keys in the checkpoint that a release wrote."""
+        kinds = {x for each, new in _KINDS_OF_KEYS.items() if each <= release for x in new.split()}
+        offset = dict(self.committed)
+        if of_topics := [offset.pop(key) for key in [*offset] if key.startswith("horizon:")]:
+            offset.setdefault("horizon", min(of_topics))
+        self.committed = {
+            key: value
+            for key, value in offset.items()
+            if key.partition(":")[0] in kinds or (len(key) == 40 and key.isalnum())
+        }
+
+
+def read_batch(world, options, between):
+    """Return the rows of a batch read."""
+    source = LuxRelaySource(options)
+    reader = source.reader(source.schema())
+    for_tasks, world.calls = pickle.dumps(reader), 0
+    return run_tasks(world, for_tasks, reader.partitions(), between)
+
+
+def run_tasks(world, reader, tasks, between):
+    rows = []
+    for task in map(pickle.dumps, tasks):
+        for attempt in range(1, _ATTEMPTS + 1):
+            between("a task")
+            world.is_in_task, world.calls = True, 0
+            try:
+                parts = pickle.loads(reader).read(pickle.loads(task))  # noqa: S301  our own
+                rows += [x for part in parts for x in part.select(_COLUMNS).to_pylist()]
+                break
+            except LuxRelayError as error:
+                if attempt == _ATTEMPTS:
+                    raise
+                world.tell(f"a task fails with {error.code}, and is repeated")
+            finally:
+                world.is_in_task = False
+    return rows
+
+
+_COLUMNS = ["content_id", "payload"]
+
+
+def _saved(offset):
+    return json.loads(json.dumps(offset))
