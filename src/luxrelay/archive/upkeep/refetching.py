@@ -276,20 +276,20 @@ class _RangeReader:
 
     def _write(self, parts: Sequence[tuple[tuple[Span, ...], tuple[Offer, ...]]]) -> None:
         """Merge what some tasks read."""
-        from luxrelay.archive.source import _partitions  # noqa: PLC0415  # imports PySpark
+        from luxrelay.archive.source._tasks import partitions  # noqa: PLC0415  # imports PySpark
 
         if self.writer.stopped.is_set():
             return
         survey, tasks = self._survey, list[pa.RecordBatch]()
         for spans, offers in parts:
-            part = _partitions.RelayPartition(
+            part = partitions.RelayPartition(
                 spans,
                 survey.down,
                 survey.lanes(spans),
                 offers=offers,
-                windows=_partitions.windows_within(self._windows, spans),
+                windows=partitions.windows_within(self._windows, spans),
             )
-            tasks += deliver(_partitions.RelayTask(self._options, part))
+            tasks += deliver(partitions.RelayTask(self._options, part))
         frame = self._run.spark.createDataFrame(pa.Table.from_batches(tasks))
         frame = frame.repartition(len(tasks)) if len(tasks) > 1 else frame.coalesce(1)
         self.writer.write(frame, len(self.writer.batches))
