@@ -2,13 +2,17 @@
 
 In PEM, Ed25519 and ML-DSA keys are written as their seed and secp256k1 keys as their scalar, so
 that other programs can read them. A hybrid key is two blocks with independent seeds, Ed25519 first.
+An ML-DSA key is also read with seed and expanded key together, as OpenSSL writes it.
 
 Source: docs/reference/keys.md; LP-6411 §2.7; RFC 8410, RFC 5958, RFC 9881.
 """
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import os
+import re
 import secrets
 import stat
 from pathlib import Path
@@ -37,6 +41,13 @@ _END: Final = b"-----END PRIVATE KEY-----"
 _ENCRYPTED: Final = b"-----BEGIN ENCRYPTED PRIVATE KEY-----"
 _HALF: Final = 32
 _HYBRID_PARTS: Final = (SignatureScheme.ED25519, SignatureScheme.ML_DSA_65)
+_EXPANDED_ML_DSA: Final = re.compile(
+    rb"\x30\x82..\x02\x01\x00"  # PKCS #8, version 0
+    rb"\x30\x0b\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03(?P<oid>[\x12\x13])"
+    rb"\x04\x82..(?:\x30\x82..\x04\x20(?P<seed>.{32}))?\x04\x82..(?P<expanded>.{4032}|.{4896})",
+    re.DOTALL,
+)
+"""The DER of the two forms of RFC 9881 that ``cryptography`` does not read; both have one shape."""
 
 
 def encode_pem(key: SigningKey) -> bytes:
@@ -99,6 +110,8 @@ def _decode_block(block: bytes, where: str) -> tuple[SignatureScheme, bytes]:
     if not block.startswith(_BEGIN):  # also refuses the older forms that are not PKCS #8
         raise KeyFileError("no PKCS #8 PEM key", where=where)
     try:
+        if found := _EXPANDED_ML_DSA.fullmatch(base64.b64decode(block.removeprefix(_BEGIN))):
+            return _seed_beside_expanded_key(found, where)
         key = load_pem_private_key(block + b"\n" + _END + b"\n", password=None)
         if isinstance(key, ed25519.Ed25519PrivateKey):
             return SignatureScheme.ED25519, key.private_bytes_raw()
@@ -107,11 +120,28 @@ def _decode_block(block: bytes, where: str) -> tuple[SignatureScheme, bytes]:
         if isinstance(key, mldsa.MLDSA87PrivateKey):
             return SignatureScheme.ML_DSA_87, key.private_bytes_raw()
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise KeyFileError("no PKCS #8 PEM key in seed form", where=where) from error
+        raise KeyFileError("no PKCS #8 PEM key", where=where) from error
     if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, ec.SECP256K1):
         scalar = key.private_numbers().private_value
         return SignatureScheme.SECP256K1, scalar.to_bytes(_HALF, "big")
     raise KeyFileError("the key's scheme is not one of LP-6411", where=where)
+
+
+def _seed_beside_expanded_key(found: re.Match[bytes], where: str) -> tuple[SignatureScheme, bytes]:
+    seed = found["seed"]
+    if seed is None:
+        raise KeyFileError(
+            "the ML-DSA key has no seed, and its expanded form alone is not supported",
+            where=where,
+            hint="use the file in which the key was generated, or generate a new key",
+        )
+    scheme = SignatureScheme.ML_DSA_65 if found["oid"] == b"\x12" else SignatureScheme.ML_DSA_87
+    # Bytes 64 to 127 of the expanded key are the hash of its public key (FIPS 204). If the seed
+    # gave another one, this file would sign as two senders, depending on the program.
+    public = SigningKey.from_seed(scheme, seed).public_field[1:]
+    if hashlib.shake_256(public).digest(64) != found["expanded"][64:128]:
+        raise KeyFileError("the seed and the expanded ML-DSA key do not match", where=where)
+    return scheme, seed
 
 
 FILE_BYTES_MAX: Final = 16 * 1024

@@ -1,10 +1,12 @@
 """Key files."""
 
+import base64
 import os
 import stat
 from pathlib import Path
 
 import pytest
+from dilithium_py.ml_dsa import ML_DSA_65, ML_DSA_87
 
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import KeyFileError
@@ -180,3 +182,30 @@ def test_identity_is_ed25519(tmp_path: Path) -> None:
 
     with pytest.raises(KeyFileError, match="not Ed25519"):
         read_or_create(path)
+
+
+def _der(tag: int, content: bytes) -> bytes:
+    size = len(content)
+    return bytes([tag]) + (bytes([size]) if size < 128 else b"\x82" + size.to_bytes(2)) + content
+
+
+def _ml_dsa_file(path: Path, oid: int, private_key: bytes) -> Path:
+    algorithm = _der(0x30, _der(6, bytes.fromhex("6086480165030403") + bytes([oid])))
+    text = base64.encodebytes(_der(0x30, _der(2, b"\0") + algorithm + _der(4, private_key)))
+    path.touch(0o600)
+    path.write_bytes(b"-----BEGIN PRIVATE KEY-----\n" + text + b"-----END PRIVATE KEY-----\n")
+    return path
+
+
+@pytest.mark.parametrize(("library", "oid"), [(ML_DSA_65, 0x12), (ML_DSA_87, 0x13)])
+def test_ml_dsa_key_with_its_expanded_form(tmp_path: Path, library, oid: int) -> None:
+    """OpenSSL's default has both forms. They must agree, and the seed must be there."""
+    seed, path = bytes(range(32)), tmp_path / "key.pem"
+    public, expanded = library.key_derive(seed)
+
+    _ml_dsa_file(path, oid, _der(0x30, _der(4, seed) + _der(4, expanded)))
+    assert read_key_file(path).public_field[1:] == public
+    with pytest.raises(KeyFileError, match="do not match"):
+        read_key_file(_ml_dsa_file(path, oid, _der(0x30, _der(4, bytes(32)) + _der(4, expanded))))
+    with pytest.raises(KeyFileError, match="has no seed"):
+        read_key_file(_ml_dsa_file(path, oid, _der(4, expanded)))
