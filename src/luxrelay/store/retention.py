@@ -159,7 +159,9 @@ class Collector:
                 self._writer.trusts_clock = trusted
                 if trusted:
                     self._writer.believed_ms = None if now is None else now_ms
-                    self._cutoff_ms = self._config.cutoff_ms(now_ms)
+                    # Messages end with their time to live, as a rule long before the window.
+                    lived_ms = now_ms - max(self._config.ttls_ms())
+                    self._cutoff_ms = max(self._config.cutoff_ms(now_ms), lived_ms)
                 stats = run_cycle(self._writer, self._config, now_ms)
                 self._deleted += stats.removed_count
                 self._namespaces += stats.namespaces_processed

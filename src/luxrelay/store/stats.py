@@ -81,7 +81,8 @@ class GcStats:
     )
     cutoff_ms: int = gauge(
         "luxrelay_retention_cutoff_ts_ms",
-        "Retention cut-off of the last deletion cycle, in Unix milliseconds.",
+        "Every message with a timestamp up to this one had expired at the last deletion cycle, in "
+        "Unix milliseconds. Where topics differ, the longest time to live counts.",
     )
     duration_buckets: tuple[tuple[float, int], ...]
     """(seconds, cycles that took at most as long), cumulative; the last is infinity."""
@@ -156,11 +157,17 @@ class StoreStats:
     """Slots in the hot cache."""
     hot_bytes: int
     """Bytes of the hot cache."""
-    hot_hits: int = counter("luxrelay_store_hits", "Reads by id served from the hot cache.")
-    hot_misses: int = counter("luxrelay_store_misses", "Reads by id that missed the hot cache.")
+    hot_hits: int = counter(
+        "luxrelay_store_hits", "Messages that subscriptions and reads by id found in the hot cache."
+    )
+    hot_misses: int = counter(
+        "luxrelay_store_misses",
+        "Messages that subscriptions and reads by id looked for in the hot cache in vain.",
+    )
     hit_rate: float = gauge(
         "relay_store_hit_rate",
-        "Share of reads by id served from the hot cache in the last five minutes, 0 to 1.",
+        "Share of hits among the hot cache's lookups in the five minutes up to the last one, 0 to "
+        "1; NaN before the first.",
     )
     gc: GcStats
     """The deletion cycles (retention document, "Metrics")."""

@@ -156,3 +156,16 @@ def test_what_is_deleted_is_not_hot(forge: Any, open_store: Opener, now: int) ->
 
     assert store.get_messages(wanted, now) == ([], wanted)
     assert store.stats().hot_messages == 0
+
+
+def test_the_reads_of_subscriptions_count(forge: Any, open_store: Opener, now: int) -> None:
+    """By messages; a reader that has caught up looks nothing up."""
+    store = open_store()
+    messages = [forge.message(seq) for seq in (1, 2, 3)]
+    store.put_many(messages, now)
+    name = messages[0].header.namespace_id
+    for after, at in ((0, now), (3, now), (2, now + store.config.hot_ttl_ms)):
+        store.newest(name, after, 100, 0, now_ms=at)
+
+    stats = store.stats()
+    assert (stats.hot_hits, stats.hot_misses, stats.hit_rate) == (3, 1, 0.75)

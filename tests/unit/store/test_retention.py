@@ -242,7 +242,7 @@ def test_statistics_of_the_cycles(forge: Any, open_store: Opener, now: int) -> N
     gc = store.stats().gc
 
     assert (gc.cycles, gc.messages_deleted, gc.namespaces_processed) == (2, 3, 3)
-    assert gc.cutoff_ms == now + TTL - store.config.retention_window_ms
+    assert gc.cutoff_ms == now
     assert gc.duration_buckets[-1] == (math.inf, 2)
     assert gc.duration_sum_s > 0
     assert not gc.running
@@ -305,3 +305,11 @@ def test_put_again_after_expiry(forge: Any, open_store: Opener, now: int) -> Non
     assert (head.earliest_seq, head.contiguous_seq, head.latest_seq) == (3, 3, 5)
     assert store.gaps(forge.message(1).parent) == [(4, 4)]
     assert store.verify() == []
+
+
+def test_the_cut_off_is_that_of_the_longest_time_to_live(open_store: Opener, now: int) -> None:
+    """No message up to the cut-off is left, whatever its topic."""
+    store = open_store(namespace_ttls={b"a" * 20: 3 * TTL, b"b" * 20: 1_000})
+    store.expire(now)
+
+    assert store.stats().gc.cutoff_ms == now - 3 * TTL

@@ -44,7 +44,7 @@ def test_every_number_is_that_of_the_rows(
     assert (stats.hot_hits, stats.hot_misses, stats.hit_rate) == (1, 1, 0.5)
     assert stats.hot_messages == len(rows)
     assert stats.gc.messages_deleted == 1
-    assert stats.gc.cutoff_ms == now + TTL - store.config.retention_window_ms
+    assert stats.gc.cutoff_ms == now
 
 
 def test_the_search_for_the_oldest_skips_what_was_deleted(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -247,6 +247,8 @@ def _messages(sources: Sources) -> Families:
 
 
 def _store(store: StoreStats, now_ms: int) -> Families:
+    if not store.hot_hits + store.hot_misses:  # 0 would say that every lookup has missed
+        store = replace(store, hit_rate=math.nan)
     yield from declared(store, store.gc)
     oldest = store.oldest_timestamp
     yield gauge_family(

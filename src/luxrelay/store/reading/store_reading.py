@@ -128,9 +128,9 @@ class StoreReading:
     ) -> tuple[list[StoredMessage], bool] | None:
         """Return the next messages from the memory cache, and whether more follow.
 
-        It reads no file and takes no lock, so an event loop may call it. The result is a prefix of
-        what `query` and `mark_regressed` return: consecutive sequences with one message in each
-        slot. It is empty only if ``after`` is the latest sequence.
+        It reads no file and waits for no writer, so an event loop may call it. The result is a
+        prefix of what `query` and `mark_regressed` return: consecutive sequences with one message
+        in each slot. It is empty only if ``after`` is the latest sequence.
 
         Args:
             namespace_id: The namespace.
@@ -153,6 +153,9 @@ class StoreReading:
             return [], False
         bounds = PageBounds.of(self.config, limit, max_bytes)
         found = read_newest(ledger.hot, state, after, bounds, now_ms)
+        missed = 0 if found else min(state.latest - after, bounds.messages)
+        with self._rate_lock:
+            self._rate.count(len(found), missed, now_ms)
         return (found, after + len(found) < state.latest) if found else None
 
     def query_time(self, query: TimeQuery, now_ms: int) -> IndexPage:
