@@ -29,10 +29,18 @@ class QuotaProvider(Protocol):
 
 @runtime_checkable
 class ProofProvider(Protocol):
-    """Makes and checks rate limit proofs."""
+    """Makes and checks rate limit proofs.
+
+    A channel's nonces repeat, and with RLN two proofs with one nonce in an epoch reveal the secret.
+    Each channel counts from 0 by itself, and counts again after a restart without saved state.
+    So an RLN prover must keep one durable counter for its membership, and ignore ``nonce``.
+    """
 
     def prove(self, payload: bytes, epoch: int, nonce: int) -> bytes:
-        """Return a proof for the ``nonce``-th message of an epoch, from 0; must not block."""
+        """Return a proof for the ``nonce``-th message of an epoch, from 0; must not block.
+
+        The same ``epoch`` and ``nonce`` may come again with another payload; see the class.
+        """
         ...
 
     def verify(self, payload: bytes, proof: bytes, now_ms: int) -> bool:

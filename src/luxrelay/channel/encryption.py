@@ -1,8 +1,8 @@
 """The encryption hook of a channel, and two that are ready to use.
 
 A channel gives its hook one message or segment at a time (`EncryptionPosition`). The hook decides
-on scheme and keys; the channel knows neither. What does not decrypt is counted and dropped: it is
-not delivered and not acknowledged.
+on scheme and keys; the channel knows neither. What does not decrypt is counted, logged and
+dropped: it is not delivered and not acknowledged.
 
 Both ready hooks draw a fresh nonce or key for each message from libsodium. Neither authenticates
 the sender: with a shared key it can be any holder of that key, and with a sealed box any holder of

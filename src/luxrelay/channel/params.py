@@ -48,7 +48,7 @@ class Counting(Enum):
     FIRST_SEGMENT = "first_segment"
     """The first segment of each message, first transmission only, as the API's text has it."""
     EVERY_SEGMENT = "every_segment"
-    """Everything that goes to the network, as relays that check RLN proofs count."""
+    """Everything that goes to the network, as rate limit proofs require."""
 
 
 class EncryptionPosition(Enum):
@@ -233,12 +233,12 @@ class RateLimitConfig:
     """Messages an epoch; epochs are fixed windows of the wall clock, the same everywhere."""
 
     enabled: bool = setting(False, key="channel.rate_limit_enabled")
-    """Delay messages above an epoch's limit until the next epoch. Enable it where relays check RLN
-    proofs."""
+    """Delay messages above an epoch's limit until the next epoch. Only participants apply this
+    limit; relays check no RLN proofs."""
     epoch_size_ms: int = setting(
         600_000, key="channel.epoch_size_ms", unit="milliseconds", low=1, high=366 * DAY_MS
     )
-    """Length of an epoch; must match that of the relays' rate limit proofs if they check them."""
+    """Length of an epoch; must be the same for all participants that check rate limit proofs."""
     messages_per_epoch: int = setting(
         100, key="channel.messages_per_epoch", unit="messages", high=2**31
     )
@@ -252,7 +252,8 @@ class RateLimitConfig:
     quota_provider: QuotaProvider | None = None
     """Says the limit of an epoch instead; None for the numbers above."""
     proof_provider: ProofProvider | None = None
-    """Makes and checks a proof for each message; None for none."""
+    """Makes and checks a proof for each message; None for none. `ProofProvider` warns of repeated
+    nonces."""
 
     def __post_init__(self) -> None:
         """Refuse what cannot work."""

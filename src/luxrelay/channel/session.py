@@ -51,7 +51,7 @@ from luxrelay.channel.actions import (
 )
 from luxrelay.channel.announcing import Announce, ChannelEventQueue
 from luxrelay.channel.budget import fixed_bytes
-from luxrelay.channel.encryption import DEFAULT_OVERHEAD_BYTES, Encryption
+from luxrelay.channel.encryption import DEFAULT_OVERHEAD_BYTES, Encryption, SealedBoxEncryption
 from luxrelay.channel.events import ReliableSendId
 from luxrelay.channel.outbox import ChannelOutbox, Dispatch
 from luxrelay.channel.params import (
@@ -141,6 +141,7 @@ class ChannelSession:
         now: float,
         now_ms: int,
     ) -> None:
+        self._channel_id, self._sender_id = channel_id, sender_id
         self._segmentation = segmentation
         self._config = config
         self._proofs = rate_limit.proof_provider
@@ -258,7 +259,8 @@ class ChannelSession:
             self.stats.malformed += 1
             return
         # Keep a message that does not decrypt from SDS, which would acknowledge it.
-        if message.content and self._decrypt(self._inner, message.content) is None:
+        content = message.content if self._is_for_us(message) else None
+        if content and self._decrypt(self._inner, content) is None:
             return
         self._sds.receive(message, data, hint[:64], now, now_ms, fetched=fetched)
         self._note_activity(now_ms)
@@ -347,6 +349,11 @@ class ChannelSession:
     def requires_proofs(self) -> bool:
         """Whether a payload without a valid rate limit proof is dropped."""
         return self._proofs is not None
+
+    @property
+    def seals_own(self) -> bool:
+        """Whether our own payloads are encrypted so that only the other participant reads them."""
+        return isinstance(self._outer, SealedBoxEncryption)
 
     @property
     def paused(self) -> bool:
@@ -498,6 +505,9 @@ class ChannelSession:
         if now_ms - self._last_seen_ms >= _SEEN_STEP_MS:
             self._last_seen_ms = now_ms
             self._journal.put(StateTable.META, b"seen", now_ms.to_bytes(8, "big"))
+
+    def _is_for_us(self, message: SdsMessage) -> bool:
+        return message.channel_id == self._channel_id and message.sender_id != self._sender_id
 
     def _proven(self, payload: bytes, proof: bytes, now_ms: int) -> bool:
         assert self._proofs is not None

@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import logging
 import sys
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -44,6 +45,7 @@ from luxrelay.channel import (
     create_reliable_channel,
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
+from luxrelay.cli._channel_probe import unreadable_history
 from luxrelay.cli._channel_state import has_unacknowledged_file
 from luxrelay.cli._input import add_raw, payload_batches
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
@@ -217,6 +219,13 @@ def _note(text: str) -> None:
     print(f"luxrelay: {text}", file=sys.stderr, flush=True)
 
 
+class _Notes(logging.Handler):
+    """Prints the channel's warnings, such as those of messages that it cannot read."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _note(printable(record.getMessage()))
+
+
 def _sender_id(key: SigningKey) -> str:
     return key.public_field.hex()[:16]
 
@@ -257,6 +266,8 @@ async def _open(
             _note(
                 "not encrypted: anyone who reads the topic can read this; use --encryption-key FILE"
             )
+        if warning := await unreadable_history(client, arguments.topic, hook):
+            _note(printable(warning))
         place = arguments.state or folder
         _note("state is not kept" if place is None else f"state is kept in {place}")
         if channel.open_requests:
@@ -332,6 +343,8 @@ class _Outcomes:
 
 def _run(call: Callable[..., Awaitable[None]], *values: Any) -> None:
     """Run a coroutine; from an exception group, raise the first LuxRelay error."""
+    logger, notes = logging.getLogger("luxrelay.channel"), _Notes(logging.WARNING)
+    logger.addHandler(notes)
     try:
         anyio.run(call, *values)
     except BaseExceptionGroup as group:
@@ -339,6 +352,8 @@ def _run(call: Callable[..., Awaitable[None]], *values: Any) -> None:
         while isinstance(found, BaseExceptionGroup):
             found = found.exceptions[0]
         raise found from group
+    finally:
+        logger.removeHandler(notes)
 
 
 def _chat(arguments: argparse.Namespace) -> int:

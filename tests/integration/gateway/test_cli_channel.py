@@ -192,12 +192,18 @@ def test_a_key_keeps_others_out(people: People, eventually: Callable[..., Any]) 
     alice.say("for bob alone")
     eve.say("in the clear")
     eventually(lambda: "for bob alone" in bob.heard())
+    eventually(lambda: bob.told("so far): decryption failed"))
+    eventually(lambda: eve.told(f"luxrelay: messages on {TOPIC} cannot be read"))
 
     assert alice.end() == 0
     assert sum("not encrypted" in line for line in eve.err) == 1
     assert not any("not encrypted" in line for line in alice.err + bob.err)
     assert eve.heard() == []
     assert bob.heard() == ["for bob alone"]
+
+    assert (bob.end(), eve.end(signal.SIGKILL)) == (0, -signal.SIGKILL)
+    late = people.chat("eve", "--no-state")
+    eventually(lambda: late.told(f"messages on {TOPIC} cannot be read without a key"))
 
 
 @pytest.mark.long

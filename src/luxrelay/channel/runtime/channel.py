@@ -10,6 +10,7 @@ Source: reliable-channel-api; decisions C1 to C9.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,7 +33,8 @@ from luxrelay.channel.params import (
 )
 from luxrelay.channel.requests import SegmentRequest
 from luxrelay.channel.runtime.emitter import MessageEvents
-from luxrelay.channel.runtime.messaging import Envelope, Messaging, Subscription
+from luxrelay.channel.runtime.messaging import Envelope, Messaging, OwnEnvelope, Subscription
+from luxrelay.channel.runtime.unreadable import UnreadableWarnings
 from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import RowStore
 from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
@@ -84,6 +86,7 @@ class ReliableChannel:
         self._drained = anyio.Event()
         self._scope = anyio.CancelScope()
         self._ended = anyio.Event()
+        self._unreadable = UnreadableWarnings(content_topic, session.stats)
         self._taken_to = 0
         self._working = False
         self._closing = False
@@ -256,6 +259,7 @@ class ReliableChannel:
         self._start_sends(now, now_ms)
         if session.wake_at() <= now:
             session.wake(now, now_ms)
+        self._unreadable.report(now)
         rows = session.changes()
         if rows:
             await self._call(lambda: self._rows.commit(rows))
@@ -327,6 +331,8 @@ class ReliableChannel:
             self._break(error)
 
     def _received(self, envelope: Envelope, now: float, now_ms: int) -> None:
+        if isinstance(envelope, OwnEnvelope) and self._session.seals_own:
+            return  # of an earlier run, perhaps; it would count as a sign of a wrong key
         if not self._closing:
             self._session.receive(envelope.payload, envelope.hint, envelope.proof, now, now_ms)
 
@@ -438,6 +444,7 @@ class ReliableChannel:
 
     def _end(self) -> None:
         """End every wait."""
+        self._unreadable.report(math.inf)
         if unsent := self.acknowledgements_unsent:
             fields = {"topic": self._topic, "unsent": unsent}
             _LOG.info("channel closed with acknowledgements unsent", extra={"fields": fields})

@@ -47,6 +47,11 @@ class Envelope:
     """A rate limit proof that came with it; may be empty."""
 
 
+@dataclass(frozen=True, slots=True)
+class OwnEnvelope(Envelope):
+    """An envelope that the receiver's own key has signed, from a transport that knows."""
+
+
 def envelope_of(blob: bytes, hint: bytes) -> Envelope:
     """Return what a blob of the bus carries."""
     payload, proof = detach_proof(blob)

@@ -26,6 +26,7 @@ from luxrelay.channel.runtime.messaging import (
     PAYLOAD_BYTES_MAX,
     ChannelReceipt,
     Envelope,
+    OwnEnvelope,
     Subscription,
     envelope_of,
 )
@@ -162,7 +163,7 @@ class RemoteMessaging:
             fetches = FETCHES_MAX
             async with aclosing(self._history(parent, since_ms)) as held:
                 async for message in held:
-                    found = _envelope(message) if message.blob else None
+                    found = self._envelope(message) if message.blob else None
                     if found is None and message.header.blob_len and fetches:
                         fetches -= 1  # each may take as long as the node looks for it
                         found = await self._fetched(message)
@@ -170,13 +171,20 @@ class RemoteMessaging:
                         yield found
         for message in early:
             if message.blob:
-                yield _envelope(message)
+                yield self._envelope(message)
         try:
             async for event in events:
                 if isinstance(event, Message) and event.blob:
-                    yield _envelope(event)
+                    yield self._envelope(event)
         except (ClientRefusedError, ClientRemoteError, ClientUnreachableError) as error:
             raise failed(error) from error  # such as a revoked token
+
+    def _envelope(self, message: Message) -> Envelope:
+        assert message.blob is not None
+        found = envelope_of(message.blob, message.header.blob_commitment)
+        if message.header.sender_pub_key == self._sender.key.public_field:
+            return OwnEnvelope(found.payload, found.hint, found.proof)
+        return found
 
     async def _fetched(self, message: Message) -> Envelope | None:
         """Fetch the payload of a message that arrived without it; None if the node lacks it."""
@@ -291,8 +299,3 @@ async def _until_live(events: AsyncGenerator[Event, None]) -> list[Message]:
         elif isinstance(event, Live):
             break
     return early
-
-
-def _envelope(message: Message) -> Envelope:
-    assert message.blob is not None
-    return envelope_of(message.blob, message.header.blob_commitment)

@@ -20,6 +20,7 @@ from luxrelay.channel import (
     ChannelEvent,
     ChannelScope,
     Counting,
+    EncryptionPosition,
     MemoryPersistence,
     MessageDispatched,
     MessageLost,
@@ -1039,3 +1040,54 @@ def test_earlier_runs_are_no_other_instance() -> None:
             assert a.session.sds.stats.own
 
     run("virtual", main)
+
+
+KEYS = [SharedKeyEncryption(bytes([number]) * 32) for number in (1, 2)]
+
+
+@pytest.mark.parametrize("position", list(EncryptionPosition))
+@pytest.mark.parametrize("theirs", [KEYS[1], None], ids=["another key", "no key"])
+def test_unreadable_messages_are_logged(position, theirs, caplog: pytest.LogCaptureFixture) -> None:
+    """At once, then once a minute, and the rest on closing; nothing while the keys agree."""
+    config = ChannelConfig(encryption_position=position)
+
+    def logged() -> list[str]:
+        return [x.getMessage() for x in caplog.records if "cannot be read" in x.getMessage()]
+
+    async def main() -> None:
+        async with Wire() as wire, opened(wire, "b", encryption=KEYS[0], config=config) as b:
+            async with opened(wire, "a", encryption=KEYS[0], config=config) as a:
+                await a.send(b"readable")
+                await until(a, MessageSent)
+            assert logged() == []
+            await b.close()
+            async with (
+                opened(wire, "c", encryption=KEYS[0], config=config) as c,
+                opened(wire, "d", encryption=theirs, config=config),
+            ):
+                for _ in range(5):
+                    await c.send(b"secret")
+                    await anyio.sleep(1)
+                assert sum("(1 so far)" in each for each in logged()) == len(logged()) >= 1
+            assert max(int(each.split("(")[1].split()[0]) for each in logged()) >= 5
+
+    run("virtual", main)
+    assert f"messages on {TOPIC} cannot be read" in logged()[0]
+
+
+def test_another_channel_with_inner_encryption_is_no_alarm(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    config = ChannelConfig(encryption_position=EncryptionPosition.INNER)
+
+    async def main() -> None:
+        async with (
+            Wire() as wire,
+            opened(wire, "a", encryption=KEYS[0], config=config) as a,
+            create_reliable_channel(wire.messaging(), "other", TOPIC, "b", KEYS[1], config=config),
+        ):
+            await a.send(b"secret")
+            await anyio.sleep(3)
+
+    run("virtual", main)
+    assert "cannot be read" not in caplog.text
