@@ -148,6 +148,11 @@ class LineSplitter:
         self._partial = bytearray()
         self._count = 0
 
+    @property
+    def unfinished(self) -> bytes:
+        """The bytes after the last line's end."""
+        return _LINE_MARKS.sub(b"", self._partial)
+
     def feed(self, chunk: bytes, *, final: bool = False) -> Iterator[bytes]:
         """Yield the lines that ``chunk`` completes; with ``final`` also one without an end.
 

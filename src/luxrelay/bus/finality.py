@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from struct import Struct
@@ -214,6 +214,7 @@ class StatementOracle:
         *,
         rows_max: int = 262_144,
         namespaces_max: int = 65_536,
+        recorded: Callable[[FinalityRow], FinalityState] | None = None,
     ) -> None:
         """Trust these key fields on this network.
 
@@ -223,9 +224,12 @@ class StatementOracle:
             rows_max: Most messages remembered; the ones heard of longest ago are forgotten and
                 read as PENDING, while the finalized head of their namespace stays.
             namespaces_max: Most namespaces with a head; a statement with one more is refused.
+            recorded: Returns the state that a store has for a row's message. It is asked when a
+                statement takes back one that this oracle has not read, or has forgotten.
 
         """
         self._network = network
+        self._recorded = recorded
         self._numbers = dict.fromkeys(signers, 0)
         self._rows_max = rows_max
         self._namespaces_max = namespaces_max
@@ -250,8 +254,9 @@ class StatementOracle:
 
         """
         self._check_origin(statement)
+        self._recall(statement)
         final = dict(self._final_changes(statement))
-        new = {row.namespace_id for row in statement.rows} - set(self._heads)
+        new = {row.namespace_id for row in statement.rows if row.namespace_id not in self._heads}
         if len(self._heads) + len(new) > self._namespaces_max:
             raise FinalityError(
                 f"more than {self._namespaces_max} namespaces", where="finality statement"
@@ -287,6 +292,19 @@ class StatementOracle:
         if not verify_digest(statement.signer, statement.digest, statement.signature):
             raise FinalityError("the signature does not verify", where="finality statement")
 
+    def _recall(self, statement: FinalityStatement) -> None:
+        """Learn the recorded states of the unknown messages that a statement takes back."""
+        for row in statement.rows if self._recorded is not None else ():
+            key = (row.namespace_id, row.seq, row.header_hash)
+            if row.state is not FinalityState.REORGED or key in self._states:
+                continue
+            assert self._recorded is not None
+            if (state := self._recorded(row)) is not FinalityState.PENDING:
+                self._states[key] = state
+            if state is FinalityState.FINALIZED:
+                self._final.setdefault(key[:2], row.header_hash)
+                self._heads[row.namespace_id] = max(self.finalized_seq(row.namespace_id), row.seq)
+
     def _final_changes(
         self, statement: FinalityStatement
     ) -> dict[tuple[NamespaceId, int], bytes | None]:
@@ -307,6 +325,7 @@ class StatementOracle:
                     raise FinalityError(
                         "two headers cannot both be FINALIZED",
                         where=f"{row.namespace_id.hex()} seq {row.seq}",
+                        hint="take the other back first, with the state reorged",
                     )
                 changes[slot] = row.header_hash
             elif holder == row.header_hash:

@@ -1,12 +1,13 @@
-"""finality sign: what consensus has decided, as a signed statement for the file that nodes read."""
+"""finality sign: a validator's decision, as a signed statement for the file that relays read."""
 
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 from typing import Final
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import NamespaceId, message_id
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number
@@ -44,12 +45,24 @@ def register(commands: SubParsers) -> None:
         "rows",
         nargs="+",
         metavar="ROW",
-        help="NAMESPACE:SEQ:HEADERHASH, with :STATE unless it is finalized: " + ", ".join(_STATES),
+        help="NAMESPACE:SEQ:HEADERHASH, with :STATE unless it is finalized: "
+        + ", ".join(_STATES)
+        + ". The three are header.namespaceId, header.seq and headerHash in the output of --json "
+        "of `luxrelay sub`, `subscribe` and `query`",
     )
 
 
 def _sign(arguments: argparse.Namespace) -> int:
     rows = tuple(sorted(map(_row, arguments.rows), key=FinalityRow.encode))
+    for row in rows:
+        # The only wrong id that can be recognised without the message; relays warn of the others.
+        is_slot = row.header_hash == message_id(row.namespace_id, row.seq)
+        if is_slot and row.state is not FinalityState.REORGED:
+            print(
+                f"luxrelay: the row of sequence {row.seq} has the messageId, which matches no "
+                "message; a statement needs the headerHash",
+                file=sys.stderr,
+            )
     statement = FinalityStatement(
         network=arguments.network,
         number=arguments.number,

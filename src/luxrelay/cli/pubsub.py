@@ -561,6 +561,7 @@ def _line(message: TopicMessage, record: Record, arguments: argparse.Namespace) 
         header, blob = message.header.to_json(), b64encode(record.payload).decode()
         line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
         line["contentId"] = f"0x{message.header.content_id.hex()}"
+        line["headerHash"] = f"0x{message.header.header_hash.hex()}"
         return json.dumps(line | envelope | ({"index": record.index} if message.packed else {}))
     several = arguments.pattern or len(arguments.topic) > 1
     topic = f"{payload_line(message.topic.encode())}\t" if several else ""

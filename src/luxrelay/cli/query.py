@@ -263,6 +263,7 @@ def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
     held = bool(message.blob) or not header.blob_len
     shown = {
         "header": header.to_json(),
+        "headerHash": "0x" + header.header_hash.hex(),
         "blob": "0x" + message.blob.hex() if held else None,
         "receivedAt": message.received_at,
         "expiresAt": message.expires_at,

@@ -320,6 +320,7 @@ def _as_json(message: Message) -> dict[str, Any]:
     sidecar = {"sidecarHeld": message.sidecar_held} if message.header.tfhe_sidecar else {}
     return {
         "header": message.header.to_json(),
+        "headerHash": "0x" + message.header.header_hash.hex(),
         "parentId": "0x" + message.parent.hex(),
         "blob": None if message.blob is None else b64encode(message.blob).decode(),
         "receivedAt": message.received_at,

@@ -352,11 +352,12 @@ def _subscribe(parts: Parts) -> None:
 
 def _add_health_checks(base: BaseParts, parts: Parts) -> None:
     """Add the checks that follow those of disk and store; equally grave ones keep this order."""
-    provider = parts.guards.provider
+    provider, finality = parts.guards.provider, parts.guards.finality
     parts.health.add(
         parts.network.problems,
         parts.first.problems,
         lambda: provider_problems(provider) if provider else (),
+        lambda: finality.problems() if finality else (),
         partial(parts.catch_up.loop.behind.problems, parts.load.is_high),
         Throttling(base.meters.peers.peers, parts.guards.rates.take_limited_peers).problems,
         parts.displacements.problems,

@@ -1,8 +1,8 @@
-"""Finality from a file of signed statements, read again when it has changed.
+"""Finality from a file of signed statements, which a validator or an operator appends to.
 
-A file holds one statement a line, in hex with or without 0x, the oldest first; empty lines and
-lines that begin with # are skipped. A validator or an operator appends to it. A statement that does
-not check is logged and skipped: what was said before stays as it is.
+The file may have any size, and may be emptied or replaced. A statement that does not check is
+logged and changes nothing. One that was applied before is passed over in silence, because a
+replaced file is read from its beginning.
 
 Source: LP-6413; decisions J9, S19.
 """
@@ -11,55 +11,98 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from luxrelay._parsing.textfile import read_text
-from luxrelay._parsing.wire import from_hex
+from luxrelay._relay.fitness.assessment import Problem
+from luxrelay._statement_file import StatementFile
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.finality import (
+    ROWS_MAX,
     FinalityRow,
     FinalityState,
     FinalityStatement,
     StatementOracle,
 )
 from luxrelay.errors import ConfigError, FinalityError
+from luxrelay.node._finality_rows import StoredSlots
 from luxrelay.node.logs import log
+from luxrelay.store import RelayStore
 
-FILE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Largest file of statements that is read, bytes."""
 WAITING_MAX: Final = 262_144
-"""Most rows kept for messages that have not arrived; the oldest statements are dropped first."""
+"""Most rows kept for messages that have not arrived; the oldest are dropped first."""
+LANES_MAX: Final = 1_048_576
+"""Most lanes with a finalized head; a statement that names one more is refused."""
+APPLIED_MAX: Final = 65_536
+"""Most statements remembered as applied. An older one is recognised by its number and time."""
+REFUSAL_SHOWN_S: Final = 600
+"""How long health shows a refused statement."""
+_LOGGED_MAX: Final = 10
+"""Most refused statements, and most unmatched rows, that one round logs."""
+_MOVES_HEAD: Final = (FinalityState.FINALIZED, FinalityState.REORGED)
 Apply = Callable[[Sequence[FinalityRow], Mapping[NamespaceId, int]], list[FinalityRow]]
 """Takes rows and heads over, returns the rows whose messages have not come."""
 
 
 class FinalityFile:
-    """An oracle fed from a file; any thread may ask, one at a time refreshes."""
+    """An oracle fed from a file; any thread may ask, one at a time refreshes.
+
+    Args:
+        path: The file, which must be readable at the start.
+        network: The network's name.
+        signers: Key fields whose statements count.
+        store: Has the messages that the statements name.
+        waiting_max: See `WAITING_MAX`.
+        clock: Monotonic seconds.
+
+    Raises:
+        ConfigError: the file cannot be read.
+        StoreError: the store could not write.
+    """
 
     def __init__(
-        self, path: Path, network: str, signers: Sequence[bytes], *, waiting_max: int = WAITING_MAX
+        self,
+        path: Path,
+        network: str,
+        signers: Sequence[bytes],
+        *,
+        store: RelayStore | None = None,
+        waiting_max: int = WAITING_MAX,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Read the file, which must exist and be readable at the start.
-
-        Raises:
-            ConfigError: it cannot be read.
-
-        """
-        self._path = path
-        self._oracle = StatementOracle(network, signers)
+        self._path, self._file = path, StatementFile(path)
+        self._store, self._clock = store, clock
+        self._slots = None if store is None else StoredSlots(store)
+        recorded = None if self._slots is None else self._slots.state
+        self._oracle = StatementOracle(
+            network, signers, namespaces_max=LANES_MAX, recorded=recorded
+        )
         self._lock = threading.Lock()
-        self._seen: tuple[int, int, int] | None = None
-        self._taken = 0
         self._waiting: OrderedDict[tuple[NamespaceId, int, bytes], FinalityRow] = OrderedDict()
         self._waiting_max = waiting_max
+        self._digests: OrderedDict[bytes, tuple[bytes, int, int]] = OrderedDict()
+        """Signer, number and time of the latest applied statements."""
+        self._forgotten: dict[bytes, tuple[int, int]] = {}
+        """For each signer, number and time of the last statement that has left `_digests`."""
+        self._unreadable = ""
+        self._refusal: tuple[float, str] | None = None
+        self._unmatched: dict[FinalityRow, tuple[str, str]] = {}
+        self._dropped = 0
         self.applied = 0
-        """ClaimDigests taken over."""
+        """Statements that were applied."""
         self.refused = 0
-        """ClaimDigests that did not check."""
-        self.refresh(starting=True)
+        """Statements that did not check."""
+        self.refresh()
+        if self._unreadable:
+            raise ConfigError(
+                f"cannot read the statements: {self._unreadable}",
+                where=str(path),
+                hint="give the path of a text file; an empty one will do",
+            )
 
     def state(self, namespace_id: NamespaceId, seq: int, header_hash: bytes) -> FinalityState:
         """Return a message's state, PENDING for one that no statement names."""
@@ -71,6 +114,41 @@ class FinalityFile:
         with self._lock:
             return self._oracle.finalized_seq(namespace_id)
 
+    def problems(self) -> Iterator[Problem]:
+        """Yield the warnings for health: finality is optional, so none of them fails the relay."""
+        if why := self._unreadable:
+            text = f"finality does not advance, because {self._path} cannot be read: {why}"
+            yield Problem("finality", text, "restore the file or its permissions", failing=False)
+        if (refusal := self._refusal) and self._clock() - refusal[0] < REFUSAL_SHOWN_S:
+            text = f"a finality statement was refused ({self.refused:,} in all): {refusal[1]}"
+            yield Problem("finality", text, "append a corrected statement", failing=False)
+        for text, remedy in islice(self._unmatched.values(), 1):
+            yield Problem("finality", text, remedy, failing=False)
+
+    def refresh(self) -> int:
+        """Read the statements that are new since the last call; return how many states changed.
+
+        Raises:
+            StoreError: the store could not write; the next call continues.
+        """
+        changed, refused_before = 0, self.refused
+        try:
+            for number, statement in self._file.new_statements():
+                try:
+                    changed += self._take(statement)
+                except FinalityError as error:
+                    self._refuse(number, error, logged=self.refused - refused_before < _LOGGED_MAX)
+                if self._store is not None and len(self._waiting) >= self._waiting_max + ROWS_MAX:
+                    self._shed(self._store.apply_finality)
+        except OSError as error:
+            why = error.strerror or type(error).__name__
+            if why != self._unreadable:
+                log(logging.ERROR, "the finality file cannot be read", error=why)
+            self._unreadable = why
+        else:
+            self._unreadable = ""
+        return changed
+
     def hand_over(self, apply: Apply) -> int:
         """Apply the waiting rows to the store; return how many still wait for their message.
 
@@ -78,80 +156,66 @@ class FinalityFile:
 
         Raises:
             StoreError: the store could not write; the next call says all of it again.
-
         """
+        self._shed(apply)
         rows = list(self._waiting.values())
         if rows:
-            heads = {row.namespace_id: self.finalized_seq(row.namespace_id) for row in rows}
-            self._waiting = OrderedDict((row[:3], row) for row in apply(rows, heads))
+            self._waiting = OrderedDict((row[:3], row) for row in apply(rows, self._heads(rows)))
+        if self._slots is not None:
+            unmatched = self._slots.unmatched(reversed(self._waiting.values()))
+            new = (words for row, words in unmatched.items() if row not in self._unmatched)
+            for what, remedy in islice(new, _LOGGED_MAX):
+                event = "a finality statement matches no message"
+                log(logging.WARNING, event, what=what, remedy=remedy)
+            self._unmatched = unmatched
         return len(self._waiting)
 
-    def refresh(self, *, starting: bool = False) -> int:
-        """Read what was appended since the last call; return how many states changed.
-
-        Args:
-            starting: A file that cannot be read is an error now, and a log line later.
-
-        Raises:
-            ConfigError: it cannot be read, at the start.
-
-        """
-        try:
-            lines = self._changed()
-        except (OSError, ValueError) as error:
-            if starting:
-                raise ConfigError(
-                    f"cannot read the statements: {error}",
-                    where=str(self._path),
-                    hint="give the path of a text file; an empty one will do",
-                ) from error
-            log(logging.ERROR, "the finality file cannot be read", error=str(error))
+    def _take(self, statement: FinalityStatement | str) -> int:
+        """Apply what a line holds, and return how many states changed; raises `FinalityError`."""
+        if isinstance(statement, str):
+            raise FinalityError(statement, where="finality statement")
+        digest = statement.digest
+        # The time tells a repeat from a new statement whose signer counts from 1 again.
+        number, issued_ms = self._forgotten.get(statement.signer, (0, 0))
+        is_old = statement.number <= number and statement.issued_ms <= issued_ms
+        if is_old or digest in self._digests:
             return 0
-        changed = 0
-        for number, line in enumerate(lines[self._taken :], start=self._taken + 1):
-            changed += self._take(line, number)
-        self._taken = max(self._taken, len(lines))
-        return changed
-
-    def _changed(self) -> list[str]:
-        """Return every complete line when the file has changed, nothing when it has not."""
-        found = self._path.stat()
-        mark = (found.st_mtime_ns, found.st_size, found.st_ino)
-        if mark == self._seen:
-            return []
-        text = read_text(self._path, FILE_BYTES_MAX)
-        if self._seen is not None and found.st_ino != self._seen[2]:
-            self._taken = 0  # another file: numbers that do not rise are refused one by one
-        self._seen = mark
-        lines = text.split("\n")
-        # A last line without an end may still be being written: it counts once it is a statement.
-        try:
-            FinalityStatement.decode(from_hex(lines[-1].strip()))
-        except (FinalityError, ValueError):
-            lines.pop()
-        return lines
-
-    def _take(self, line: str, number: int) -> int:
-        text = line.strip()
-        if not text or text.startswith("#"):
-            return 0
-        try:
-            statement = FinalityStatement.decode(from_hex(text))
-            with self._lock:
-                changed = self._oracle.apply(statement)
-        except (FinalityError, ValueError) as error:
-            self.refused += 1
-            where = f"{self._path}:{number}"
-            log(logging.WARNING, "a finality statement is refused", where=where, error=str(error))
-            return 0
+        with self._lock:
+            changed = self._oracle.apply(statement)
         self.applied += 1
-        # As the oracle does: what stops being final makes place before what becomes it.
-        self._wait(sorted(statement.rows, key=lambda row: row.state is FinalityState.FINALIZED))
-        return changed
-
-    def _wait(self, rows: Sequence[FinalityRow]) -> None:
-        for row in rows:
+        self._digests[digest] = statement.signer, statement.number, statement.issued_ms
+        if len(self._digests) > APPLIED_MAX:
+            signer, number, issued_ms = self._digests.popitem(last=False)[1]
+            self._forgotten[signer] = number, issued_ms
+        # In the oracle's order: a message stops being final before its rival becomes final.
+        for row in sorted(statement.rows, key=lambda row: row.state is FinalityState.FINALIZED):
             self._waiting.pop(row[:3], None)
             self._waiting[row[:3]] = row
-        while len(self._waiting) > self._waiting_max:
-            del self._waiting[next(iter(self._waiting))]
+        return changed
+
+    def _refuse(self, line: int, error: FinalityError, *, logged: bool) -> None:
+        self.refused += 1
+        where = f"{self._path}:{line}"
+        self._refusal = self._clock(), f"{where}: {error.what}"
+        if logged:
+            log(logging.WARNING, "a finality statement is refused", where=where, error=str(error))
+
+    def _shed(self, apply: Apply) -> None:
+        """Apply the oldest rows beyond the limit, and drop those whose messages are not there."""
+        rows = list(islice(self._waiting.values(), max(0, len(self._waiting) - self._waiting_max)))
+        if not rows:
+            return
+        before = self._dropped
+        self._dropped += len(apply(rows, self._heads(rows)))
+        for row in rows:
+            del self._waiting[row[:3]]
+        # Rows of topics that this relay does not carry end here all the time, so the log has a
+        # line only when their number has doubled.
+        if self._dropped.bit_length() > before.bit_length():
+            event = "finality was dropped for messages that this relay has not received"
+            log(logging.WARNING, event, dropped=self._dropped, waiting_max=self._waiting_max)
+
+    def _heads(self, rows: Sequence[FinalityRow]) -> dict[NamespaceId, int]:
+        """Return the heads that rows move. The store keeps its own of an earlier file otherwise."""
+        lanes = {row.namespace_id for row in rows if row.state in _MOVES_HEAD}
+        return {lane: self.finalized_seq(lane) for lane in lanes}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 import urllib.request
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from luxrelay._relay.access.tokens import TokenFile
-from luxrelay.bus import MsgHeader, SigningKey, lane, topic_namespace
+from luxrelay.bus import MsgHeader, SigningKey, lane, message_id, topic_namespace
 from luxrelay.bus.vouching import TLS_PROOF_MAX
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
@@ -122,13 +123,31 @@ def test_a_key_that_is_listed_once_is_a_validator_everywhere(
         assert score(place, peers["plain"]) <= 0
 
         header = MsgHeader.decode(message.header)
-        row = f"{header.namespace_id.hex()}:1:{header.header_hash.hex()}"
+        at = ("--gateway", place.gateway, "--json", "--count", 1)
+        shown = json.loads(said("sub", "/chat/1/room", *at))
+        assert shown["headerHash"] == f"0x{header.header_hash.hex()}"
+        row = f"{shown['header']['namespaceId']}:{shown['header']['seq']}:{shown['headerHash']}"
         line = said("finality", "sign", "--key", key, "--network", "test", "--number", 1, row)
         with statements.open("a") as file:
             file.write(line + "\n")
         eventually(
             lambda: client.head(lane(PARENT, sender.public_field)).finalized_seq == 1, seconds=30
         )
+    statements.unlink()
+    eventually(lambda: "finality does not advance" in health_page(place), seconds=30)
+
+
+def health_page(place: RuntimeInfo) -> str:
+    with urllib.request.urlopen(f"http://{place.http}/healthz", timeout=30) as answer:
+        return answer.read().decode()
+
+
+@pytest.mark.usefixtures("said")
+def test_signing_a_message_id_gets_a_warning(tmp_path: Path, capsys) -> None:
+    sign = ["finality", "sign", "--key", str(tmp_path / "validator.pem"), "--network", "test"]
+    for named, warned in ((message_id(PARENT, 7), True), (bytes(32), False)):
+        assert main([*sign, "--number", "1", f"{PARENT.hex()}:7:{named.hex()}"]) == 0
+        assert ("a statement needs the headerHash" in capsys.readouterr().err) == warned
 
 
 def holds(place: RuntimeInfo, sender: SigningKey) -> bool:

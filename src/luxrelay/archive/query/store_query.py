@@ -31,6 +31,7 @@ from luxrelay.archive.query.answers import PLACE_BYTES, ArchivedMessage, Archive
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.tables.root import Root
+from luxrelay.bus import MsgHeader
 from luxrelay.errors import ArchiveArgumentError, LuxRelayError, SyncArgumentError
 from luxrelay.sync.cursors import CursorSeal
 
@@ -177,6 +178,7 @@ def message_json(reader: ArchiveReader, message: ArchivedMessage, *, proof: bool
         "timestamp": message.place.timestamp,
         "contentId": "0x" + message.place.content_id.hex(),
         "header": "0x" + message.header.hex(),
+        "headerHash": "0x" + MsgHeader.decode(message.header).header_hash.hex(),
         "blob": None if message.blob is None else "0x" + message.blob.hex(),
         "receivedAt": message.received_at,
         "expiresAt": message.expires_at,

@@ -15,15 +15,17 @@ Source: LP-6413; decisions J9, P40.
 from __future__ import annotations
 
 import hashlib
+import sys
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._statement_file import StatementFile
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import (
     CONTENTION,
@@ -40,13 +42,9 @@ from luxrelay.archive.tables.commits import Run, on_days, read_table, running
 from luxrelay.archive.tables.delta import is_in, table_rows
 from luxrelay.archive.tables.derived import refresh, settle_contention, skipped_by_refresh
 from luxrelay.archive.tables.root import Root
-from luxrelay.bus.finality import FinalityState, FinalityStatement, StatementOracle
+from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement, StatementOracle
 from luxrelay.errors import ArchiveArgumentError, FinalityError
 
-FILE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Largest file of statements that is read, bytes; a node reads as much."""
-_ROWS_MAX: Final = FILE_BYTES_MAX // 122 + 1
-"""More messages than such a file can name."""
 _KEY: Final = ("namespace_id", "seq", "header_hash")
 
 Named = tuple[bytes, int, bytes]
@@ -91,7 +89,7 @@ def apply_finality(
         now_ms: The time, Unix milliseconds; the clock's when not given.
 
     Raises:
-        ArchiveArgumentError: the file cannot be read, or is too large.
+        ArchiveArgumentError: the file cannot be read.
         ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
 
     """
@@ -103,7 +101,7 @@ def apply_finality(
 @step("applying finality statements")
 def settle_finality(run: Run, statements: Statements) -> FinalityReport:
     """Bring the states and ``contention`` in line with the statements, after `refresh`."""
-    digest, latest_states, applied, refused = read_statements(statements)
+    digest, latest_states, applied, refused = read_statements(statements, _archived_states(run))
     run.details["statements"] = {"digest": digest, "applied": applied, "refused": refused}
     names = {name for name, _, _ in latest_states}
 
@@ -171,50 +169,63 @@ def _meant(run: Run, named: Collection[Named], summaries: Iterable[Row]) -> list
     return rows
 
 
-def read_statements(statements: Statements) -> tuple[str, LatestStates, int, int]:
-    """Return a file's digest, each message's latest state, and the valid and invalid counts.
+def read_statements(
+    statements: Statements, recorded: Callable[[FinalityRow], FinalityState] | None = None
+) -> tuple[str, LatestStates, int, int]:
+    """Return a digest of the valid statements, each message's latest state, and two counts.
+
+    Args:
+        statements: The file, its network and its signers.
+        recorded: Returns a message's archived state, which an earlier file may have given it.
+
+    Returns:
+        The counts are those of the valid and the invalid statements.
 
     Raises:
-        ArchiveArgumentError: it cannot be read, or is too large.
+        ArchiveArgumentError: the file cannot be read.
 
     """
-    text = _read(statements.path)
+    # No limits: a run holds the state of every message that the file names in any case.
     oracle = StatementOracle(
-        statements.network, statements.signers, rows_max=_ROWS_MAX, namespaces_max=_ROWS_MAX
+        statements.network,
+        statements.signers,
+        rows_max=sys.maxsize,
+        namespaces_max=sys.maxsize,
+        recorded=recorded,
     )
     latest_states: LatestStates = {}
-    applied = refused = 0
-    for line in _lines(text):
+    digest, applied, refused = hashlib.sha3_256(), 0, 0
+    for statement in _statements_in(statements.path):
         try:
-            statement = FinalityStatement.decode(from_hex(line))
+            if isinstance(statement, str):
+                refused += 1
+                continue
             oracle.apply(statement)
-        except (FinalityError, ValueError):
+        except FinalityError:
             refused += 1
             continue
         applied += 1
+        digest.update(statement.digest)
         latest_states.update((row[:3], row.state) for row in statement.rows if row.seq <= MAX_I64)
-    return hashlib.sha3_256(text.encode("ascii")).hexdigest(), latest_states, applied, refused
+    return digest.hexdigest(), latest_states, applied, refused
 
 
-def _read(path: Path) -> str:
-    """Return the complete lines of a file; another process may be appending to it."""
+def _statements_in(path: Path) -> Iterator[FinalityStatement | str]:
     try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ArchiveArgumentError(
-                f"too many statements: at most {FILE_BYTES_MAX} bytes are read",
-                where=str(path),
-                hint="leave out what is archived and final",
-            )
-        text = data.decode("ascii")
-    except (OSError, UnicodeDecodeError) as error:
+        yield from (statement for _, statement in StatementFile(path).new_statements())
+    except OSError as error:
         raise ArchiveArgumentError(
-            f"the statements cannot be read: {error}", where=str(path)
+            f"the statements cannot be read: {error.strerror}", where=str(path)
         ) from None
-    return text[: text.rfind("\n") + 1]
 
 
-def _lines(text: str) -> Sequence[str]:
-    lines = (line.strip() for line in text.splitlines())
-    return [line for line in lines if line and not line.startswith("#")]
+def _archived_states(run: Run) -> Callable[[FinalityRow], FinalityState]:
+    """Return a lookup in the table ``finality``, which reads a lane when it is first asked for."""
+
+    @cache
+    def of_lane(name: bytes) -> dict[Named, int]:
+        ours = is_in(FINALITY, "namespace_id", {name})
+        found = table_rows(run.folder, FINALITY, FINALITY.names, ours).to_pylist()
+        return {_named(row): row["finality"] for row in found}
+
+    return lambda row: FinalityState(of_lane(row.namespace_id).get(row[:3], 0))

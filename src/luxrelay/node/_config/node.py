@@ -207,7 +207,7 @@ class NodeConfig:
     """Accept messages without a fee proof."""
     provider: ProviderConfig = field(default_factory=ProviderConfig)
     finality_file: Path | None = setting(None, key="finality.file", unit="path", check=path_text())
-    """File of signed finality statements in hex, one per line, read again when it changes. Without
+    """File of signed finality statements in hex, one per line, followed as it grows. Without
     it every message is pending. A relative path starts at the configuration file's folder."""
     finality_signers: tuple[bytes, ...] = setting(
         (), key="finality.signers", unit="hex", check=list_of(KEY_FIELD, 64)

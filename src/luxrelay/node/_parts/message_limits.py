@@ -74,7 +74,9 @@ def make_guards(
     """
     finality = None
     if config.finality_file is not None:
-        finality = FinalityFile(config.finality_file, config.network, config.finality_signers)
+        finality = FinalityFile(
+            config.finality_file, config.network, config.finality_signers, store=store
+        )
         finality.hand_over(store.apply_finality)
     verifiers = verifiers_of(config.network, config.provider, provider.lookups if provider else ())
     return MessageLimits(

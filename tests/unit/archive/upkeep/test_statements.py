@@ -6,11 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.upkeep.statements import (
-    FILE_BYTES_MAX,
-    Statements,
-    read_statements,
-)
+from luxrelay.archive.upkeep.statements import Statements, read_statements
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.errors import ArchiveArgumentError
@@ -71,10 +67,12 @@ def test_what_does_not_check_changes_nothing(statements: Statements) -> None:
 
 
 def test_a_line_that_is_being_written_waits(statements: Statements) -> None:
-    """Without its end it is neither read nor refused."""
-    statements.path.write_text(_line(1, 1, FinalityState.FINALIZED))
-
+    """It is neither read nor refused, until it is a whole statement."""
+    statements.path.write_text(_line(1, 1, FinalityState.FINALIZED)[:-2])
     assert read_statements(statements)[1:] == ({}, 0, 0)
+
+    statements.path.write_text(_line(1, 1, FinalityState.FINALIZED))
+    assert read_statements(statements)[2:] == (1, 0)
 
 
 def test_a_sequence_beyond_the_tables_is_passed_over(statements: Statements) -> None:
@@ -85,15 +83,26 @@ def test_a_sequence_beyond_the_tables_is_passed_over(statements: Statements) -> 
 
 
 def test_a_file_that_cannot_be_read_is_named(statements: Statements) -> None:
-    """Absent, not text, or larger than FILE_BYTES_MAX."""
+    """Absent, or not text."""
     with pytest.raises(ArchiveArgumentError, match="cannot be read"):
         read_statements(statements)
-    statements.path.write_bytes(b"\xff\n")
-    with pytest.raises(ArchiveArgumentError, match="cannot be read"):
-        read_statements(statements)
-    with statements.path.open("wb") as file:
-        file.truncate(FILE_BYTES_MAX + 1)
-    with pytest.raises(ArchiveArgumentError, match="at most") as caught:
+    statements.path.write_text("# no byte order mark\n", encoding="utf-16-le")
+    with pytest.raises(ArchiveArgumentError, match="save it as UTF-8") as caught:
         read_statements(statements)
 
     assert str(statements.path) in str(caught.value)
+
+
+def test_a_file_of_any_size_is_read(statements: Statements) -> None:
+    comments = ("#" * 65_535 + "\n") * 1_100
+    statements.path.write_text(comments + _line(1, 1, FinalityState.FINALIZED) + "\n")
+
+    assert read_statements(statements)[2:] == (1, 0)
+
+
+def test_a_statement_takes_back_what_an_earlier_file_finalized(statements: Statements) -> None:
+    statements.path.write_text(_line(9, 1, FinalityState.REORGED) + "\n")
+
+    assert read_statements(statements, lambda _: FinalityState.PENDING)[1:] == ({}, 0, 1)
+    found = read_statements(statements, lambda _: FinalityState.FINALIZED)
+    assert found[1:] == ({(A, 1, b"h" * 32): FinalityState.REORGED}, 1, 0)
