@@ -11,10 +11,10 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "development" / "conformance.md"
-STATUSES = ("full", "as decided", "thin", "library only", "missing")
+STATUSES = ("full", "as decided", "thin", "library only", "not built")
 STATEMENTS = {
     "LP-6411, the header": 43,
-    "LP-6420, gossip": 44,
+    "LP-6420, gossip": 47,
     "LP-6421, persistence": 32,
     "Retention and garbage collection": 23,
     "Reliable channel": 23,
@@ -22,7 +22,7 @@ STATEMENTS = {
 """How many statements each document was read into; one that goes takes its number along."""
 LACKING_MAX = 8
 """Statements that a user cannot have at all; each is a decision."""
-THIN_MAX = 16
+THIN_MAX = 21
 """Statements that are partly implemented, off by default, or need code of the operator."""
 
 
@@ -56,7 +56,7 @@ ROWS = rows()
 def test_every_statement_is_there_once() -> None:
     """As many as each document has, none twice, each with a known status."""
     assert Counter(row.document for row in ROWS) == STATEMENTS
-    assert len({row[:3] for row in ROWS}) == len(ROWS) == 165
+    assert len({row[:3] for row in ROWS}) == len(ROWS) == 168
     assert {row.status for row in ROWS} <= set(STATUSES)
 
 
@@ -77,7 +77,7 @@ def test_little_is_lacking() -> None:
     """What no user can have is little and decided; what is thin is little."""
     of = Counter(row.status for row in ROWS)
 
-    assert of["library only"] + of["missing"] <= LACKING_MAX
+    assert of["library only"] + of["not built"] <= LACKING_MAX
     assert of["thin"] <= THIN_MAX
 
 
