@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from luxrelay.archive._sink.keys import task_key
+    from luxrelay.archive.channels import ChannelMessages, read_channel
     from luxrelay.archive.pipeline import ingest
     from luxrelay.archive.query._catalog import register_tables
     from luxrelay.archive.query.names import create_views
@@ -22,12 +23,14 @@ if TYPE_CHECKING:
 __all__ = [
     "ArchiveReader",
     "ArchiveSession",
+    "ChannelMessages",
     "StreamStatus",
     "audit",
     "compact",
     "create_views",
     "erase",
     "ingest",
+    "read_channel",
     "register_source",
     "register_tables",
     "report",
@@ -40,12 +43,14 @@ __all__ = [
 _HOMES = {
     "ArchiveReader": "query.reader",
     "ArchiveSession": "session",
+    "ChannelMessages": "channels",
     "StreamStatus": "source._checkpoint.progress",
     "audit": "upkeep.completeness",
     "compact": "upkeep.maintenance",
     "create_views": "query.names",
     "erase": "upkeep.maintenance",
     "ingest": "pipeline",
+    "read_channel": "channels",
     "register_source": "session",
     "register_tables": "query._catalog",
     "report": "query.reporting",
