@@ -79,6 +79,7 @@ TYPED = {
     "docs/how-to/sign-post-quantum.md": "manual/test_post_quantum.py",
     "docs/how-to/simulate.md": "manual/test_docs_commands.py",
     "docs/how-to/erase.md": "manual/test_docs_commands.py",
+    "docs/how-to/finalize.md": "validity/test_one_validator_key.py",
     "docs/how-to/announce-blocks.md": "node/test_blocks.py",
     "docs/tutorial/three-relays.md": "cluster/test_cluster_init.py",
     "docs/tutorial/spark.md": "manual/test_spark_tutorial.py",

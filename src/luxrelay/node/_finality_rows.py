@@ -13,7 +13,7 @@ from luxrelay.bus.finality import FinalityRow, FinalityState
 from luxrelay.store import NamespaceQuery, RelayStore, StoredMessage
 
 CHECKED_MAX: Final = 1024
-"""Most rows that one call of `StoredSlots.unmatched` looks up."""
+"""Most rows that one call of `SlotLookup.unmatched` looks up."""
 _OTHER_IDS: Final = {
     "content_id": "the content id",
     "message_id": "the message id",
@@ -24,7 +24,7 @@ _OTHER_IDS: Final = {
 _WHERE_TO_LOOK: Final = "`luxrelay query --json` prints header.namespaceId and headerHash"
 
 
-class StoredSlots:
+class SlotLookup:
     """Looks up the slots that rows name; blocks."""
 
     def __init__(self, store: RelayStore) -> None:

@@ -29,7 +29,7 @@ from luxrelay.bus.finality import (
     StatementOracle,
 )
 from luxrelay.errors import ConfigError, FinalityError
-from luxrelay.node._finality_rows import StoredSlots
+from luxrelay.node._finality_rows import SlotLookup
 from luxrelay.node.logs import log
 from luxrelay.store import RelayStore
 
@@ -76,7 +76,7 @@ class FinalityFile:
     ) -> None:
         self._path, self._file = path, StatementFile(path)
         self._store, self._clock = store, clock
-        self._slots = None if store is None else StoredSlots(store)
+        self._slots = None if store is None else SlotLookup(store)
         recorded = None if self._slots is None else self._slots.state
         self._oracle = StatementOracle(
             network, signers, namespaces_max=LANES_MAX, recorded=recorded

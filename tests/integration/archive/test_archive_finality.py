@@ -187,3 +187,20 @@ def test_what_a_relay_claims_decides_nothing(spark: ArchiveSession, tmp_path: Pa
         ("f:2", 3),
         ("f:2", 255),
     ]
+
+
+def test_a_new_file_takes_back_what_an_earlier_one_finalized(
+    spark: ArchiveSession, tmp_path: Path
+) -> None:
+    out, statements = tmp_path / "archive", _statements(tmp_path / "statements")
+    ingest_segments(spark, segments=_segment(tmp_path / "segments"), out=out)
+    apply_finality(spark, out=out, statements=statements)
+    row = FinalityRow(A, 1, _header(A, 1).header_hash, FinalityState.REORGED)
+    later = FinalityStatement(network="main", number=2, issued_ms=NOW, rows=(row,))
+    statements.path.write_text(later.signed_by(CONSENSUS).encode().hex())
+
+    done = apply_finality(spark, out=out, statements=statements)
+
+    assert done == FinalityReport(applied=1, messages=1)
+    states = set(_rows(out, "messages", "namespace_id", "seq", "finality"))
+    assert {(A, 1, FinalityState.REORGED), (A, 2, FinalityState.REJECTED)} <= states

@@ -3,9 +3,14 @@
 import random
 from datetime import UTC, datetime
 
+import pyarrow as pa
 import pytest
 
-from luxrelay.archive import read_channel
+from luxrelay.archive import create_views, read_channel
+from luxrelay.archive.pipeline import ingest_segments
+from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.channel import (
     ChannelConfig,
     EncryptionPosition,
@@ -18,6 +23,7 @@ from luxrelay.channel import (
 from luxrelay.channel._proof_frame import attach_proof
 from luxrelay.channel.session import ChannelSession
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.testing import signing_key
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 NOW_MS = 1_785_974_400_000
@@ -57,11 +63,11 @@ def at(second):
     return datetime.fromtimestamp(NOW_MS / 1000 + second, UTC)
 
 
-def rows_of(session, frames, time="timestamp"):
+def rows_of(session, frames):
     """Return rows as the source has them, one second apart, shuffled over two tasks."""
     rows = [("/room", signer, at(n), frame) for n, (signer, frame) in enumerate(frames)]
     random.Random(3).shuffle(rows)
-    columns = f"topic STRING, sender STRING, {time} TIMESTAMP, payload BINARY"
+    columns = "topic STRING, sender STRING, timestamp TIMESTAMP, payload BINARY"
     return session.spark.createDataFrame(rows, columns)
 
 
@@ -111,13 +117,13 @@ def test_messages_are_whole_once_and_in_order(spark, capfd, caplog):
 
 
 @pytest.mark.long
-def test_parity_inner_encryption_and_the_archives_view(spark):
+def test_parity_inner_encryption_and_another_revision(spark):
     inner, revision = EncryptionPosition.INNER, SegmentRevision.B
     alice = Participant(
         "alice", HOOK, inner, revision=revision, enable_reed_solomon=True, parity_rate=0.7
     )
     first, second = alice.send(LONG), alice.send(LONG)
-    rows = rows_of(spark, by("a", [*first[1:], *second]), time="sent_at")
+    rows = rows_of(spark, by("a", [*first[1:], *second]))
 
     found = read_channel(rows, HOOK, encryption_position=inner, revision=revision)
     assert [each.payload for each in found.messages.collect()] == [LONG, LONG]
@@ -127,19 +133,36 @@ def test_parity_inner_encryption_and_the_archives_view(spark):
 
 
 @pytest.mark.long
-def test_the_archives_table_and_no_rows(spark):
-    (frame,) = Participant("alice", None).send(b"hello")
-    columns = (
-        "parent_id BINARY, namespace_id BINARY, sender_address BINARY, timestamp BIGINT, "
-        "blob BINARY, blob_len BIGINT"
+def test_an_archives_view_and_table(spark, tmp_path):
+    """One payload was at no relay."""
+    alice, key, lane = Participant("alice"), signing_key(number=1), b"\x0a" * 20
+    rows = []
+    for seq, frame in enumerate([*alice.send(LONG), *alice.send(b"lost")], 1):
+        fields = {"blob_commitment": sha3_commitment(frame), "blob_len": len(frame)}
+        header = key.sign_header(
+            MsgHeader(namespace_id=lane, seq=seq, timestamp=NOW_MS, policy_hash=bytes(32), **fields)
+        )
+        rows.append(
+            {"relay": "f:1", "namespace": lane, "seq": seq, "header": header.encode(),
+             "blob": frame if seq < 4 else None, "received_at": NOW_MS, "expires_at": NOW_MS + 9}
+        )  # fmt: skip
+    write_segments(
+        tmp_path / "in", [pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())], prefix="1"
     )
-    row = (b"\x01", b"\x02", b"\x0a", NOW_MS, frame + b"KZG proofs", len(frame))
-    rows = spark.spark.createDataFrame([row], columns)
+    ingest_segments(spark, segments=tmp_path / "in", out=tmp_path / "archive")
+    create_views(spark.spark, tmp_path / "archive")
 
-    (got,) = read_channel(rows).messages.collect()
-    assert (got.topic, got.sender, got.payload) == ("01", "0a", b"hello")
-    assert got.timestamp.timestamp() * 1000 == NOW_MS
-    assert read_channel(rows.limit(0)).messages.count() == 0
+    for name in ("records", "messages"):
+        found = read_channel(spark.spark.table(name), HOOK)
+        (got,) = found.messages.collect()
+        assert (got.topic, got.sender, got.payload) == (
+            lane.hex(),
+            header.sender_address.hex(),
+            LONG,
+        )
+        assert got.timestamp.timestamp() * 1000 == NOW_MS
+        assert (found.incomplete, found.unreadable) == (0, 1)
+    assert read_channel(spark.spark.table("records").limit(0)).messages.count() == 0
 
 
 def test_wrong_arguments_are_named(spark):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 import urllib.request
 from collections.abc import Callable
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.slow
 AUTHORITY = TestAuthority("ca", at_ms=time.time_ns() // 1_000_000)
 PARENT = topic_namespace("/chat/1/room")
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "finalize.md"
 Run = Callable[..., str]
 
 
@@ -127,7 +129,9 @@ def test_a_key_that_is_listed_once_is_a_validator_everywhere(
         shown = json.loads(said("sub", "/chat/1/room", *at))
         assert shown["headerHash"] == f"0x{header.header_hash.hex()}"
         row = f"{shown['header']['namespaceId']}:{shown['header']['seq']}:{shown['headerHash']}"
-        line = said("finality", "sign", "--key", key, "--network", "test", "--number", 1, row)
+        typed = re.search(r"luxrelay (finality sign .*) >> ", GUIDE.read_text())[1]
+        ours = {"validator.pem": key, "devnet": "test", "NAMESPACE:SEQ:HEADERHASH": row}
+        line = said(*(ours.get(word, word) for word in typed.split()))
         with statements.open("a") as file:
             file.write(line + "\n")
         eventually(
