@@ -77,7 +77,7 @@ class FileLock:
         self._unlock: Callable[[], None] = lambda: None
         _OPEN.add(self)
 
-    def acquire(self) -> bool:
+    def acquire(self, *, shared: bool = False) -> bool:
         """Return whether the lock was free; it is then held until `close`.
 
         Raises:
@@ -87,7 +87,7 @@ class FileLock:
         if not HAS_FLOCK:
             return self._begin_transaction()
         try:
-            fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self._handle, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
         return True
@@ -122,6 +122,19 @@ class FileLock:
             raise OSError(errno.ENOLCK, f"it cannot be locked: {error}", str(self._path)) from error
         self._unlock = database.close
         return True
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether a `FileLock` holds a file; raises OSError.
+
+    The test takes a shared lock where it can, so that two tests do not mistake each other for that.
+    """
+    handle = open_file(path, os.O_RDONLY, follow_links=False)
+    lock = FileLock(handle, path)
+    try:
+        return not lock.acquire(shared=True)
+    finally:
+        lock.release()
 
 
 _OPEN: Final[set[FileLock]] = set()

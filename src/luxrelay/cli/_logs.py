@@ -1,30 +1,43 @@
-"""logs: the records that this user's logging handlers have left in their spools."""
+"""logs: the records that logging handlers have left in their spools."""
 
 from __future__ import annotations
 
 import argparse
+import os
 import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from luxrelay.bus import SigningKey, sender_address
+from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.quotas import add_quota, chosen_payer
+from luxrelay.client._core.topics import checked_topic
+from luxrelay.client._logs.destination import (
+    DESCRIPTION,
+    LogDestination,
+    NewerSpoolError,
+    relay_places,
+)
 from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.queue import LogQueue
-from luxrelay.client._logs.shipper import LogRoute
-from luxrelay.client._logs.spool import (
-    LogDestination,
-    LogSpool,
-    relay_places,
-    spools_in,
+from luxrelay.client._logs.shipper import SPOOL_KEY, LogRoute
+from luxrelay.client._logs.spool import LogSpool, spools_in
+from luxrelay.client._logs.stranded import (
+    USER_FOLDER,
+    describe_stranded,
+    is_stranded,
+    note_if_empty,
+    spools_of_all_users,
 )
 from luxrelay.client.connection import Connection
 from luxrelay.client.publisher import _sender
-from luxrelay.errors import InputError, LuxRelayError, PublishError
+from luxrelay.errors import ClientFileError, InputError, KeyFileError, LuxRelayError, PublishError
 from luxrelay.keyfile import read_key_file
 
 _WAIT_S: Final = 30
@@ -37,19 +50,28 @@ def register(commands: SubParsers) -> None:
     group = add_command(commands, "logs", summary, "luxrelay logs ship", _list)
     group.set_defaults(folders=[], json=False)
     actions = group.add_subparsers(dest="action", metavar="ACTION")
-    summary = "list this user's spools, with the number of records that are not stored"
+    summary = "list the spools, with the number of records that are not stored"
     listed = add_command(actions, "list", summary, "luxrelay logs list", _list)
-    summary = "publish the records in this user's spools; exit with 1 if any remain"
+    summary = "publish the records in this user's spools; exit with 1 if any user's remain"
     ship = add_command(actions, "ship", summary, "luxrelay logs ship", _ship)
     for parser, words in (
         (listed, "a spool's folder (default: all under $XDG_STATE_HOME/luxrelay)"),
-        (ship, "a spool's folder, which is shipped even if it was written for other relays"),
+        (
+            ship,
+            "a spool's folder, which is shipped even if it is another user's or for other relays",
+        ),
     ):
         parser.add_argument("folders", nargs="*", type=local_path, metavar="FOLDER", help=words)
         parser.add_argument("--json", action="store_true", help="print JSON")
     add_gateway(ship)
     words = "the handler's key (default: the file that the handler was given)"
     ship.add_argument("--key", type=local_path, metavar="FILE", help=words)
+    words = "with FOLDER: sign with this key in place of the handler's"
+    ship.add_argument("--new-key", type=local_path, metavar="FILE", help=words)
+    words = "with FOLDER: publish to this topic in place of the handler's"
+    ship.add_argument("--topic", metavar="TOPIC", help=words)
+    words = "with FOLDER: in place of the handler's replicas and trusted_relays, have N relays sync"
+    ship.add_argument("--replicas", type=whole_number(1, REPLICAS_MAX), metavar="N", help=words)
     ship.add_argument(
         "--wait-s",
         type=whole_number(1, 86_400),
@@ -65,80 +87,190 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _ship(arguments: argparse.Namespace) -> int:
+    if not arguments.folders and (arguments.new_key or arguments.topic or arguments.replicas):
+        what = "--new-key, --topic and --replicas need a spool's folder"
+        raise InputError(what, hint="`luxrelay logs list` shows the folders")
     return _visit(arguments, chosen_relays(arguments))
 
 
 def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     """List the spools, after shipping them if there are relays. One failure stops no other."""
     root, status, rows = spools_folder(), 0, list[dict[str, Any]]()
-    for spool in [LogSpool(each.absolute()) for each in arguments.folders] or _spools(root):
-        folder = spool.folder
-        row = {"topic": "", "relays": [], "folder": str(folder)}
-        try:
-            has_files = spool.slots()
-            if not (has_files or arguments.folders):
-                continue
-            destination = LogDestination.read(folder)
-            row |= {"topic": destination.topic, "relays": destination.relays}
-            if relays is not None and spool.pending() != {}:
-                _ship_spool(arguments, relays, spool, destination)
-            if relays is not None:
-                spool.sweep()
-        except (LuxRelayError, OSError) as error:
-            status, why = 1, getattr(error, "strerror", None) or " ".join(str(error).split())
-            print(printable(f"luxrelay: {folder}: {why}"), file=sys.stderr)
-        rows.append({**row, "queued": spool.count()})
+    for spool in _spools(arguments.folders, root):
+        is_chosen = bool(arguments.folders) or (spool.folder.parent == root and spool.is_own())
+        row, trouble = _row(spool, even_if_empty=bool(arguments.folders)), ""
+        if is_chosen:
+            trouble = _handle(arguments, relays, spool)
+        elif is_stranded(spool):
+            trouble = describe_stranded(spool)
+        if trouble:
+            print(printable(f"luxrelay: {trouble}"), file=sys.stderr)
+            status |= is_chosen or relays is not None or spool.folder == root
+        if row is not None:
+            rows.append({**row, "queued": spool.count()})
+    if relays is not None:
+        note_if_empty(root)
     if arguments.json:
         print_json({"spools": rows})
     elif rows:
         cells = [(x["topic"], x["queued"], ",".join(x["relays"]), x["folder"]) for x in rows]
         lines = [[printable(str(cell)) for cell in each] for each in cells]
         print(table(("topic", "queued", "relays", "folder"), lines))
-    elif root.exists():
-        print(printable(f"no log records are queued in {root}"))
-    else:
-        print(printable(f"{root} does not exist; if you expect records, {_SAME_FOLDER}"))
+    elif not status:
+        absent = f"{root} does not exist; if you expect records, {_SAME_FOLDER}"
+        places = ", ".join(map(str, arguments.folders or [root]))
+        exists = arguments.folders or root.exists()
+        print(printable(f"no log records are queued in {places}" if exists else absent))
     return status
 
 
-def _spools(root: Path) -> list[LogSpool]:
+def _spools(named: Sequence[Path], root: Path) -> list[LogSpool]:
+    """Return the named spools, where a user's folder stands for all in it; without names, all."""
+    spools, folder = [], root.parent
     try:
-        return spools_in(root)
-    except FileNotFoundError:
-        return []
+        for folder in map(Path.resolve, named):
+            is_users = USER_FOLDER.fullmatch(folder.name) and not (folder / DESCRIPTION).exists()
+            folders = [x.folder for x in spools_in(folder)] if is_users else [folder]
+            spools += [LogSpool(each, of_any_user=True) for each in folders]
+        return spools if named else list(spools_of_all_users(root))
     except OSError as error:
-        raise InputError(f"{root} cannot be read: {error.strerror}", hint=_SAME_FOLDER) from error
+        if isinstance(error, FileNotFoundError) and not named:
+            return []
+        what = f"{folder} cannot be read: {error.strerror}"
+        raise InputError(what, hint=_SAME_FOLDER) from error
+
+
+def _row(spool: LogSpool, *, even_if_empty: bool) -> dict[str, Any] | None:
+    """Return what the table shows of a spool, apart from its count."""
+    has_files = False
+    with suppress(OSError):
+        has_files = bool(spool.slots())
+    if not (has_files or even_if_empty):
+        return None
+    row: dict[str, Any] = {"topic": "", "relays": [], "folder": str(spool.folder)}
+    with suppress(ClientFileError):
+        destination = LogDestination.read(spool.folder)
+        row |= {"topic": destination.topic, "relays": destination.relays}
+    return row
+
+
+def _handle(arguments: argparse.Namespace, relays: Connection | None, spool: LogSpool) -> str:
+    """Ship a spool if there are relays, else check it; return what went wrong, or empty."""
+    try:
+        if not (spool.slots() or arguments.folders):
+            return ""
+        if relays is None:
+            LogDestination.read(spool.folder)
+            spool.has_unstored()
+            return ""
+        destination = _destination(arguments, relays, spool)
+        with _keeping_owner(spool):
+            if spool.pending() != {}:
+                _ship_spool(arguments, relays, spool, destination)
+            spool.sweep()
+        if USER_FOLDER.fullmatch(spool.folder.parent.name):
+            note_if_empty(spool.folder.parent)
+    except (LuxRelayError, OSError) as error:
+        why = getattr(error, "strerror", None) or " ".join(str(error).split())
+        return f"{spool.folder}: {why}"
+    return ""
+
+
+def _destination(
+    arguments: argparse.Namespace, relays: Connection, spool: LogSpool
+) -> LogDestination:
+    """Return the spool's destination, with the changes that the options ask for."""
+    try:
+        destination = LogDestination.read(spool.folder)
+    except NewerSpoolError:
+        raise
+    except ClientFileError as error:
+        has_key = arguments.new_key or (spool.folder / SPOOL_KEY).exists()
+        if not (arguments.topic and has_key):
+            error.hint = (
+                "start a handler with the spool's settings, or name this folder with --topic TOPIC "
+                "and --new-key FILE, which may be the handler's key"
+            )
+            raise
+        destination = LogDestination(topic=arguments.topic, relays=relays.urls)
+    if arguments.replicas:
+        destination = replace(destination, replicas=arguments.replicas, trusted_relays=())
+    return replace(destination, topic=checked_topic(arguments.topic or destination.topic))
+
+
+@contextmanager
+def _keeping_owner(spool: LogSpool) -> Iterator[None]:
+    """Give the files that root makes in another user's spool to that user, who may need them."""
+    try:
+        yield
+    finally:
+        if not spool.is_own():
+            folder, owner = spool.folder, spool.folder.stat()
+            for path in (*folder.iterdir(), *folder.parent.glob("lane-*.lock")):
+                with suppress(OSError):  # only root can give a file away
+                    found = path.lstat()
+                    # The owner could have linked one of root's files into the folder.
+                    if found.st_uid == os.geteuid() and found.st_nlink == 1:
+                        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _ship_spool(
     arguments: argparse.Namespace, relays: Connection, spool: LogSpool, destination: LogDestination
 ) -> None:
-    # Neither may the records go to another network, nor the token to the spool's relays.
-    if not arguments.folders and not relay_places(relays.urls) <= relay_places(destination.relays):
+    # The records must not go to another network unasked, nor the token to the spool's relays.
+    given, saved = relay_places(relays.urls), relay_places(destination.relays)
+    if not arguments.folders and not given <= saved:
         raise InputError(
             f"its records are for {','.join(destination.relays)}",
             hint="give that as --gateway, or name this folder to send them to other relays",
         )
-    key = _key_of(destination, arguments.key)
+    key: SigningKey | None
+    if arguments.new_key is not None:
+        key, key_file = read_key_file(arguments.new_key), str(arguments.new_key.absolute())
+    else:
+        key, key_file = _key_of(spool, destination, arguments.key)
+    address = "" if key is None else _address(key)
+    destination = replace(destination, sender=address, key_file=key_file)
     sender = _sender(key, replicas=destination.replicas, trusted_relays=destination.trusted_relays)
     sender.fee = chosen_payer(arguments, sender.key)
-    relays = replace(
-        relays, withhold_topics=destination.withhold_topics, bound_network=destination.bound_network
-    )
+    network = destination.bound_network if given & saved else relays.bound_network
+    relays = replace(relays, withhold_topics=destination.withhold_topics, bound_network=network)
     queue = LogQueue(LogRoute(destination, relays, sender), spool, 1, arguments.wait_s)
     try:
         if not queue.flush(arguments.wait_s):
-            raise PublishError(queue.trouble or f"nothing was stored for {arguments.wait_s} s")
+            has_demands = destination.replicas > 1 or destination.trusted_relays
+            hint = "if the relays have changed, name this folder and give --replicas"
+            raise PublishError(
+                queue.trouble or f"nothing was stored for {arguments.wait_s} s",
+                hint=hint if has_demands and not arguments.replicas else None,
+            )
     finally:
         queue.stop()
 
 
-def _key_of(destination: LogDestination, given: Path | None) -> SigningKey | None:
-    if not destination.sender:
-        return None
-    saved = Path(destination.key_file)
-    for path in filter(None, (given, saved if saved.is_file() else None)):
-        if sender_address((key := read_key_file(path)).public_field).hex() == destination.sender:
-            return key
-    what = f"its records are to be signed by {destination.sender}"
-    raise InputError(what, hint="give that key with --key")
+def _address(key: SigningKey) -> str:
+    return sender_address(key.public_field).hex()
+
+
+def _key_of(
+    spool: LogSpool, destination: LogDestination, given: Path | None
+) -> tuple[SigningKey | None, str]:
+    """Return the handler's key and the file that it was given; None if the shipper has the key."""
+    if not destination.sender and spool.is_own():
+        return None, ""
+    saved = Path(destination.key_file) if destination.sender else spool.folder / SPOOL_KEY
+    candidates = [read_key_file(given)] if given and destination.sender else []
+    with suppress(OSError, KeyFileError):
+        # Another user's spool must not make us sign with a key that this user does not have.
+        if spool.is_own() or saved.stat().st_uid == spool.folder.stat().st_uid:
+            candidates.append(read_key_file(saved))
+    if not destination.sender:  # the key was made at random, so any other is as good
+        return next(iter(candidates), None) or SigningKey.generate(), ""
+    for key in candidates:
+        if _address(key) == destination.sender:
+            is_saved = spool.is_own() and saved.is_file()
+            return key, str(saved if is_saved or given is None else given.absolute())
+    raise InputError(
+        f"its records are to be signed by {destination.sender}",
+        hint="give that key with --key; if it is lost, name this folder and give --new-key FILE",
+    )

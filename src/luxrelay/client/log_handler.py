@@ -20,6 +20,7 @@ from luxrelay.client._blocking.loop_thread import import_for_loop
 from luxrelay.client._core.topics import checked_topic, namespace_of
 from luxrelay.client._io.credentials import TokenCallback
 from luxrelay.client._io.references import when_unreferenced
+from luxrelay.client._logs.destination import LogDestination
 from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.process import (
     OPEN_HANDLERS,
@@ -32,7 +33,7 @@ from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.records import RecordEncoder
 from luxrelay.client._logs.reports import SHIPPING, report
 from luxrelay.client._logs.shipper import LogRoute
-from luxrelay.client._logs.spool import LogDestination, LogSpool
+from luxrelay.client._logs.spool import LogSpool
 from luxrelay.client.client import Relays, _connection
 from luxrelay.client.connection import Connection, RelayContext, Tokens
 from luxrelay.client.publisher import _sender
@@ -50,7 +51,8 @@ class LogHandler(logging.Handler):
 
     A log call writes its record to a file under ``$XDG_STATE_HOME/luxrelay``, so the record
     outlasts its process. The handlers of one user with the same topic, relays and key share that
-    spool, and ship what any of them has left. A normal exit flushes it.
+    spool, and ship what any of them has left. A normal exit flushes it. At its start, a handler
+    names on standard error the other spools whose records no running process ships.
 
     A record's payload is its formatted text, cut at 1 MiB. Its attributes are ``level``, ``logger``
     and ``time``. Records that are dropped are counted in a record with the attribute ``dropped``,
@@ -121,7 +123,9 @@ class LogHandler(logging.Handler):
         super().__init__(level)
         import_for_loop()  # now, and not in the first log call of each forked job
         OPEN_HANDLERS.add(self)
-        self._ship_leftovers(this_process())
+        (process := this_process()).stranded.postpone()
+        self._ship_leftovers(process)
+        process.stranded.schedule(may_start_thread=not process.is_uwsgi_master)
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Filter and emit without the handler's lock, which a waiting call would keep from all."""
@@ -149,6 +153,8 @@ class LogHandler(logging.Handler):
         # A shipping thread may be the one that empties the queue, so it cannot wait.
         block_s = 0 if is_shipping else self._block_s
         queue.put(row, block_s, start=not (is_master or process.is_exiting))
+        if process.stranded.pending:
+            process.stranded.write()
         if not (process.runs_exit_hooks or is_shipping) and queue.writer.has_memory:
             queue.await_memory()  # os._exit may be next
         if is_master and not is_shipping:
@@ -159,6 +165,7 @@ class LogHandler(logging.Handler):
         if SHIPPING.get() or is_configuring() or self not in OPEN_HANDLERS:
             return
         queue = self._queue(process := this_process())
+        process.stranded.write()
         if not queue.flush(process.wait_s(queue)):
             queue.report_rest()
             process.note_wait(queue, in_time=False)
@@ -178,6 +185,7 @@ class LogHandler(logging.Handler):
             if queue is not None:
                 queue.finish()
         else:
+            process.stranded.write()
             OPEN_HANDLERS.discard(self)
             if queue is not None:
                 has_waited = time.monotonic() - self._gave_up_at < _SAME_SHUTDOWN_S

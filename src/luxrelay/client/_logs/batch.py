@@ -24,13 +24,7 @@ from luxrelay.client._logs.lane_lock import LaneLock
 from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.records import as_repeated
 from luxrelay.client._logs.reports import report
-from luxrelay.client._logs.segment import (
-    SEGMENT_NAME,
-    SegmentPosition,
-    SpoolSegment,
-    append,
-    encode_frame,
-)
+from luxrelay.client._logs.segment import SEGMENT_NAME, SegmentPosition, SpoolSegment, encode_frame
 from luxrelay.client._logs.spool import LogSpool, Positions, write_private
 from luxrelay.client._state.lane_mark import LaneMark
 from luxrelay.client._state.outbox import PublisherOutbox
@@ -40,7 +34,16 @@ from luxrelay.client._state.state_file import STATE_BYTES_MAX
 _FILE: Final = "batch.json"
 _DRAFT: Final = "batch.new"
 _MEMORY_SLOT: Final = 9999
-"""Above those of the writers; only the holder of the turn adds segments to it."""
+"""The slot for records from memory. No writer takes it; only the process with the turn does."""
+
+
+def saved_end(segment: SpoolSegment) -> int:
+    """Return the offset up to which the spool's batch has a segment's records; 0 for none."""
+    try:
+        state = parse_json(read_bounded(segment.folder / _FILE, STATE_BYTES_MAX))
+        return int(state["ends"][segment.name][0])
+    except (FileNotFoundError, ValueError, LookupError, TypeError):
+        return 0
 
 
 @dataclass(slots=True, eq=False)
@@ -53,7 +56,7 @@ class SpoolBatch:
     state: dict[str, Any] | None = None
     """The lane's messages; None until they are first saved."""
     is_private: bool = False
-    """Only this process knows the state, so no other may have the turn."""
+    """The state could not be saved, so this process keeps the turn: another would send it again."""
 
     @classmethod
     def left_in(cls, folder: Path) -> SpoolBatch | None:
@@ -75,7 +78,7 @@ class SpoolBatch:
         return cls(folder, ends, state=state)
 
     def save(self, state: dict[str, Any], *, durably: bool) -> None:
-        """Write it ahead. On a full disk it leaves all the same, since that frees space."""
+        """Write the batch to its file. If the disk is full it is sent anyway, which frees space."""
         if state == self.state and not self.is_private:
             return
         self.state, self.is_private = state, True
@@ -94,21 +97,24 @@ class SpoolBatch:
         )
         return signed, unsigned
 
+    def rows_to_sign_again(self) -> list[Row]:
+        """Return all records, with those that a relay may have marked as repeated."""
+        signed, unsigned = self.rows()
+        return [*map(as_repeated, signed), *unsigned]
+
     def move_to(self, spool: LogSpool) -> None:
         """Give records from memory a segment, so that any process can go on; raises OSError."""
         assert self.state is not None
-        signed, unsigned = self.rows()
         last = max(spool.slots().get(_MEMORY_SLOT, ()), default=None)
-        segment = SpoolSegment.following(self.folder, _MEMORY_SLOT, last)
         # The frames are sent only if the batch's own file is lost, and then with new sequences.
-        frames = b"".join(map(encode_frame, [*map(as_repeated, signed), *unsigned]))
-        try:
-            with segment.create() as file:
-                append(file, frames)
-                self.ends = {segment.name: SegmentPosition(file.tell())}
-        except OSError:
-            segment.path.unlink(missing_ok=True)
-            raise
+        frames = b"".join(map(encode_frame, self.rows_to_sign_again()))
+        with closing(spool.create_segment(_MEMORY_SLOT, last)) as file:
+            try:
+                file.append(frames)
+            except OSError:
+                file.segment.delete()
+                raise
+        self.ends = {file.segment.name: SegmentPosition(file.size)}
         self.save(self.state, durably=False)
 
     def delete(self) -> None:
@@ -119,7 +125,7 @@ class SpoolBatch:
 
 
 class BatchRecorder(Recorder):
-    """Has a lane write ahead to a `SpoolBatch`, in place of a state file or an outbox."""
+    """Saves a lane's unsent messages in a `SpoolBatch`, in place of a state file or an outbox."""
 
     def __init__(self, backlog: PublishBacklog, *, durably: bool, key_file: str) -> None:
         super().__init__(backlog)
@@ -129,7 +135,7 @@ class BatchRecorder(Recorder):
         self._lane_lock: LaneLock | None = None
 
     def open(self, network: NetworkIdentity) -> None:
-        """Continue the sequence of a restored batch, unless it was signed for something else."""
+        """Continue a restored batch's sequence, unless it is of another lane or network."""
         self._network, self._is_open, backlog = network, True, self._backlog
         if self.batch is None or (state := self.batch.state) is None:
             return
@@ -151,7 +157,7 @@ class BatchRecorder(Recorder):
                     await outbox.save(None)
 
     def mark(self, network: NetworkIdentity) -> LaneMark:
-        """Return the mark beside the spools, which a user without a home has too."""
+        """Return the lane's last sequence, kept beside the spools so that it needs no home."""
         home, lane = spools_folder().parent, self._backlog.signer.namespace_id
         return LaneMark(lane, str(network), home if home.is_absolute() else None)
 
@@ -169,7 +175,8 @@ class BatchRecorder(Recorder):
 
     def remembered(self) -> int:
         """Return the last sequence, which may be that of a spool in another state folder."""
-        # For this state folder the mark decides, which is reset when a lane begins again.
+        # Our own state folder's sequence comes from its `LaneMark`, not from the lock file,
+        # because only the mark is reset when a lane begins again.
         lock, has_mark = self._lane_lock, self._mark is not None
         return max(super().remembered(), lock.last_seq(with_own=not has_mark) if lock else 0)
 
@@ -194,7 +201,7 @@ class BatchRecorder(Recorder):
             self.end_batch()
 
     def knows_last_run(self) -> bool:
-        """Return whether there is a mark; what was signed beyond it is in the batch."""
+        """Return whether a last sequence is known; all that was signed after it is in the batch."""
         return bool(self.remembered())
 
     async def record(self) -> None:

@@ -28,7 +28,7 @@ def _create_for_users_of(key: Path, path: Path) -> None:
     found = key.stat()
     handle = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     try:
-        # Workers may have been given root's key before they changed to the user of its folder.
+        # Root may read its key, then fork workers that run as the owner of the key's folder.
         owner = -1 if os.geteuid() else found.st_uid or key.parent.stat().st_uid
         os.fchown(handle, owner, found.st_gid)
         if found.st_mode & stat.S_IRGRP:
@@ -50,13 +50,13 @@ class LaneLock:
         self._lane = sha3_256(lane).hexdigest()
         self._spools, self._key_file = spools, key_file
         self._writer = "none"
-        with suppress(OSError):  # not by its path, which is the same in each container of an image
+        with suppress(OSError):  # by inode: each container of an image has the same path
             found = spools.stat()
             self._writer = f"{found.st_dev}:{found.st_ino}"
         self._held: tuple[FileLock, Path] | None = None
 
     def _paths(self) -> list[Path]:
-        # Few lanes share one of 4,096 files, and no file has to be deleted.
+        # Lanes are hashed to 4,096 lock files, so that none ever has to be deleted.
         name, paths = f"lane-{self._lane[:3]}.lock", []
         if self._key_file and HAS_FLOCK:
             key = Path(os.path.realpath(self._key_file))
@@ -77,7 +77,7 @@ class LaneLock:
                 return
 
     def last_seq(self, *, with_own: bool) -> int:
-        """Return what was last noted in another state folder, or ``with_own`` in any; else 0."""
+        """Return the noted sequence, or 0. Our own state folder's counts only ``with_own``."""
         if self._held is not None and HAS_FLOCK:
             with suppress(OSError, ValueError):
                 lane, writer, seq = read_bounded(self._held[1], _BYTES_MAX).decode().split()
@@ -87,7 +87,7 @@ class LaneLock:
 
     def note(self, seq: int) -> None:
         """Record a sequence that is used up."""
-        if self._held is not None and HAS_FLOCK:  # any other lock needs an empty file
+        if self._held is not None and HAS_FLOCK:  # SQLite's lock needs an empty file
             with suppress(OSError):
                 write_private(self._held[1], f"{self._lane} {self._writer} {seq}".encode())
 

@@ -13,20 +13,28 @@ from luxrelay.client._logs.reports import report
 from luxrelay.client._state.lane_mark import state_folder
 
 _TEMPORARY: Final = ("/var/tmp", "/tmp")  # noqa: S108  the owner is checked
-"""The first outlasts a reboot. `tempfile` would choose another folder whenever a disk is full."""
+"""In order of how long they last. `tempfile` would choose another whenever a disk is full."""
 
 
 def spools_folder() -> Path:
     """Return the folder of this user's spools; relative if there is no place for it."""
-    state = state_folder() or Path("~")
+    state = state_folder(report) or Path("~")
     if not hasattr(os, "geteuid"):
         return state / "logs"
-    # By user, since a command that root runs in the application's environment would else leave
-    # files that the application cannot open.
+    # One folder for each user: otherwise a command that root runs in the application's environment
+    # would leave files that the application cannot open.
     usual = state / f"logs-{os.geteuid()}"
     if os.environ.get("XDG_STATE_HOME") or _can_hold_files(usual):
         return usual
     return (_temporary_state() or state) / usual.name
+
+
+def empty_marker(spools: Path) -> Path:
+    """Return the file that exists only while a `spools_folder` has no segment.
+
+    Other users cannot look into that folder, and would have to assume that records wait there.
+    """
+    return spools.with_name(f".empty-{spools.name}")
 
 
 def _can_hold_files(folder: Path) -> bool:
@@ -42,7 +50,7 @@ def _temporary_state() -> Path | None:
         with suppress(OSError):
             (folder := Path(parent, f"luxrelay-{os.geteuid()}")).mkdir(0o700, exist_ok=True)
             found = folder.lstat()
-            # Anybody may have taken the name, and the files in it would be signed with our key.
+            # Another user may have made the folder, whose records we would then sign.
             if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid():
                 _report_once(folder)
                 return folder

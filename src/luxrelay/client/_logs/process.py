@@ -12,12 +12,14 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 from luxrelay.client._blocking.process_exit import ExitHooks
 from luxrelay.client._blocking.threads import patching_gevent
 from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.reports import SHIPPING
+from luxrelay.client._logs.stranded import StrandedReport
 
 _SHORT_WAIT_S: Final = 1.0
 """The wait of an exit that has already waited in vain, or that has no records of its own."""
@@ -25,6 +27,10 @@ _WEB_SERVERS: Final = ("gunicorn.arbiter", "uwsgi")
 """Modules of servers whose forked workers run exit hooks."""
 _IMPORTING_PID: Final = os.getpid()
 OPEN_HANDLERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+
+
+def _own_spools() -> set[Path]:
+    return {each._spool().folder for each in list(OPEN_HANDLERS)}  # noqa: SLF001
 
 
 class LoggingProcess:
@@ -35,15 +41,16 @@ class LoggingProcess:
         self.queues: dict[LogQueue, None] = {}
         self.is_exiting = self._has_forked = self._gave_up = False
         self.runs_exit_hooks = True
-        """As far as can be told; it matters only for records in memory."""
+        """Whether this process probably runs exit hooks, which flush the records in memory."""
+        self.stranded = StrandedReport(_own_spools)
         self._hooks: ExitHooks | None = None
         self._uwsgi: Any = sys.modules.get("uwsgi")
 
     @property
     def is_uwsgi_master(self) -> bool:
-        """Whether it forks without telling Python, and so may keep neither a thread nor a lock.
+        """Whether this is uWSGI's master, which must keep neither a thread nor a lock.
 
-        A worker would wait for ever for the GIL, if a thread had it just then.
+        It forks without telling Python. If a thread had the GIL then, the worker would hang.
         """
         uwsgi = self._uwsgi
         return hasattr(uwsgi, "worker_id") and not uwsgi.worker_id() and not uwsgi.mule_id()
@@ -72,10 +79,11 @@ class LoggingProcess:
 
     def exit(self) -> None:
         """Flush and close all queues."""
+        self.stranded.write()
         self.is_exiting = True
         OPEN_HANDLERS.clear()
         for queue in reversed(list(self.queues)):
-            # The progress of a long backlog must not hold a process that has added nothing to it.
+            # A process that has logged nothing does not wait while others' backlog is shipped.
             in_time = queue.close(self.wait_s(queue), extend=self._has_own_records(queue))
             self.note_wait(queue, in_time=in_time)
 
@@ -87,12 +95,14 @@ class LoggingProcess:
         """Ship what forked children leave: a job may end before it has connected."""
         if self.pid == os.getpid() and not (self.is_exiting or self.is_uwsgi_master):
             self._has_forked = True
+            self.stranded.write()
             for handler in list(OPEN_HANDLERS):
                 handler._queue(self).start()  # noqa: SLF001
 
 
 _PROCESSES: Final[dict[int, LoggingProcess]] = {}
-"""Also those of the ancestors: collecting their event loops would unregister their sockets."""
+"""By process id. A child keeps its ancestors' entries: if their event loops were collected, they
+would unregister sockets that the ancestors still use."""
 _REPLACED: Final[list[LoggingProcess]] = []
 
 
@@ -102,7 +112,7 @@ def this_process() -> LoggingProcess:
 
 
 def _after_fork_in_child() -> None:
-    if (ancestor := _PROCESSES.pop(os.getpid(), None)) is not None:  # its id is used again
+    if (ancestor := _PROCESSES.pop(os.getpid(), None)) is not None:  # a dead ancestor had this id
         _REPLACED.append(ancestor)
 
 
@@ -110,7 +120,7 @@ def _after_fork_in_parent() -> None:
     if OPEN_HANDLERS and not SHIPPING.get():
         if (gevent := patching_gevent()) is None:
             this_process().watch_children()
-        else:  # its hub must not run before it has noted the child
+        else:  # later, because gevent's hub must not run until it has registered the child
             gevent.spawn(this_process().watch_children)
 
 

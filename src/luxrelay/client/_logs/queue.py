@@ -22,6 +22,7 @@ from typing import Final
 
 import anyio
 
+from luxrelay._os.system import FileLock
 from luxrelay.bus._pack import Row
 from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._blocking.threads import ThreadWakeup
@@ -31,6 +32,7 @@ from luxrelay.client._logs.records import dropped_in
 from luxrelay.client._logs.reports import SHIPPING, ThrottledReport, report
 from luxrelay.client._logs.shipper import LogRoute, LogShipper
 from luxrelay.client._logs.spool import LogSpool, Positions, write_private
+from luxrelay.client._logs.stranded import USER_FOLDER, note_if_empty
 from luxrelay.client._logs.writer import SpoolWriter
 
 _POLL_S: Final = 0.05
@@ -40,14 +42,14 @@ _WATCH_S: Final = 1.0
 _LINGER_S: Final = 1.0
 _RETRY_S: Final = 2.0
 _SILENT_S: Final = 300.0
-"""Time after which a process says that it gets no turn, and that nothing is stored."""
+"""Time without the turn and without progress after which a process reports that."""
 _RELEASE_S: Final = 5.0
-"""Time in which the task ends after it was told to."""
+"""The longest wait for the task to end."""
 _COUNTED_MAX: Final = 10_000
 _MEMORY_WAIT_S: Final = 2.0
 _CATCH_UP_S: Final = 2.0
 _CATCH_UP_PAUSES: Final = 5
-"""After a new handler has waited in vain, others do not wait for so many times as long."""
+"""After a new handler has waited 2 s in vain, no other waits for the next 10 s."""
 
 
 class LogQueue:
@@ -61,7 +63,7 @@ class LogQueue:
         self.has_logged = self.ended = False
         self._thread: LoopThread | None = None
         self._starts = [-math.inf]
-        """When the threads may be started; empty once a caller has taken that on."""
+        """The earliest time to start the threads. The caller that pops it is the one to start."""
         self._start_error = ""
         self._report_start, self._report_wait = ThrottledReport(), ThrottledReport()
         self._waiters: set[ThreadWakeup] = set()
@@ -70,6 +72,7 @@ class LogQueue:
         self._finishing: Callable[[], bool] | None = None
         self._blocked_at = self._changed_at = self._memory_awaited_at = -math.inf
         self._stamp = spool.progress_stamp()
+        self._serving: FileLock | None = None
 
     # The application's calls.
 
@@ -78,7 +81,7 @@ class LogQueue:
         try:
             if self.ended or time.monotonic() < self._starts[0]:
                 return
-            self._starts.pop()  # one step, for any thread
+            self._starts.pop()  # atomic, so only one thread gets past this line
         except IndexError:
             return
         context = Context()
@@ -100,7 +103,7 @@ class LogQueue:
         """Queue a record, or count it as dropped; None stands for one that could not be made."""
         writer, fits = self.writer, False
         try:
-            # Decided once: another caller may take the room that this one has waited for.
+            # Not checked again: another log call may take the room that this one has waited for.
             fits = row is not None and (writer.has_room() or self._wait_for_room(block_s))
         finally:  # also when a signal handler ends the wait with an exception
             if row is not None and fits:
@@ -118,12 +121,15 @@ class LogQueue:
     def _wait_for_room(self, block_s: float) -> bool:
         if not block_s:
             return False
-        if self._blocked_at <= self._progress_at():  # each of many calls must not take all the time
+        if self._blocked_at <= self._progress_at():  # so `block_s` counts once for all calls
             self._blocked_at = time.monotonic()
         return self._wait(self.writer.has_room, block_s, self._blocked_at) or self.ended
 
     def await_memory(self) -> None:
-        """Wait a moment for records that no file has; an outage costs that only once."""
+        """Wait briefly until the relay has stored the records that are only in memory.
+
+        After one wait in vain, later calls return at once until a relay has stored something.
+        """
         if self._memory_awaited_at <= self.shipper.progress_at:
             self._memory_awaited_at = time.monotonic()
         writer, total = self.writer, self.writer.memory_total
@@ -143,7 +149,7 @@ class LogQueue:
         return reached()
 
     def catch_up(self) -> None:
-        """Wait a moment for what other processes have left, unless that has lately been in vain.
+        """Wait briefly until the spool's old records are stored, unless a recent wait has failed.
 
         A process that ends with ``os._exit`` after a few milliseconds has no other time to ship.
         """
@@ -223,7 +229,7 @@ class LogQueue:
             say(f"log records for {self._topic} are still queued ({why})")
 
     def _goal(self) -> Callable[[], bool]:
-        """Return a function that says whether all is stored that is queued now."""
+        """Return a function that says whether the records that are queued now have been stored."""
         memory_total = self.writer.memory_total
         ends: Positions | None = None
 
@@ -276,6 +282,7 @@ class LogQueue:
                 with anyio.CancelScope(shield=True):
                     lost = await self.shipper.close()
             finally:
+                self._note_serving(is_serving=False)
                 self._end(*lost)
                 assert self._thread is not None
                 self._thread.stop()
@@ -299,6 +306,7 @@ class LogQueue:
         while not self._is_finished():
             is_due = self._logged or bool(self._waiters) or not self.spool.has_stored(seen)
             self._logged, seen = False, self.spool.pending()
+            self._note_serving(is_serving=bool(seen))
             if not (self.writer.has_memory or (is_due and seen)):
                 self._is_idle = True  # before the check, so that a later record ends the pause
                 await self._pause(0 if self._logged else _WATCH_S)
@@ -317,6 +325,14 @@ class LogQueue:
             waiting_since = time.monotonic()
         return True
 
+    def _note_serving(self, *, is_serving: bool) -> None:
+        """Hold the lock that tells other processes that the spool is not stranded."""
+        if is_serving:
+            self._serving = self._serving or self.spool.lock_serving()
+        elif (lock := self._serving) is not None:
+            self._serving = None
+            lock.release()
+
     async def _use_turn(self) -> float:
         """Ship until there is a reason to stop; return the pause before the next turn."""
         shipper, shipped_at = self.shipper, time.monotonic()
@@ -324,7 +340,7 @@ class LogQueue:
         while (has_shipped := await shipper.ship()) is not None:
             now = time.monotonic()
             shipped_at = now if has_shipped else shipped_at
-            # A flush also waits for a frame that a killed process has cut short, until it is gone.
+            # A killed process may have left half a frame, and a flush waits until that is deleted.
             if now > swept_at + _WATCH_S or (self._waiters and not has_shipped):
                 swept_at = now
                 self.spool.sweep()
@@ -342,12 +358,14 @@ class LogQueue:
     def _end(self, lost: list[Row], doubtful: int) -> None:
         self.on_end()
         self._release(lost, doubtful)  # first: a caller that sees the end may exit the process
+        if USER_FOLDER.fullmatch((spools := self.spool.folder.parent).name):
+            note_if_empty(spools)
         self.ended = True
         self._release([], 0)
         self._notify()
 
     def _release(self, lost: list[Row], doubtful: int) -> None:
-        """Give up the slot, and count what no file has; once the task has ended, any thread may."""
+        """Unlock the slot, and report records in memory as dropped; any thread may call it."""
         self.writer.release()
         rows = lost + self.writer.take_memory(math.inf)[0]
         if count := sum(dropped_in(each) or 1 for each in rows):

@@ -48,7 +48,7 @@ def _standard_parts(level: str, logger: str, second: int) -> tuple[bytes, bytes]
 
 
 def _attributes(level: str, logger: str, created_s: float, more: Sequence[bytes]) -> bytes:
-    """Return what `encode_attributes` would, whose checks cost as much as the rest of a call."""
+    """Encode as `encode_attributes` does, without its checks, which would double a call's cost."""
     second = math.floor(created_s)
     before, after = _standard_parts(level, logger, second)
     micros = min(round((created_s - second) * 1e6), 999_999)

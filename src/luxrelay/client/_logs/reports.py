@@ -1,4 +1,4 @@
-"""How the handler speaks of its own trouble: on standard error, never through `logging`."""
+"""How the handler reports its own failures: on standard error, never through `logging`."""
 
 from __future__ import annotations
 

@@ -5,11 +5,16 @@
     frame:   _MAGIC ‖ crc32 of the rest ‖ time ns u64 ‖ textLen u32 ‖ attributesLen u16 ‖ both
 
 The shipper writes the first two counters, and the writer the third. They are overwritten in place,
-which needs no space on a full disk. A damaged counter reads as 0, which repeats and loses nothing.
+which needs no space on a full disk. A damaged counter reads as 0, so records are sent again.
 
 A frame that the file's end cuts short belongs to a log call that has not returned. Other bytes that
 are no frame are damage: reading goes on at the next frame. UTF-8 never has the bytes of `_MAGIC`,
-so a record's text cannot pass for one. All methods raise OSError.
+so a record's text cannot pass for one.
+
+A file cannot show that it has lost its end. So after each append, the writer stores the segment's
+length as a counter in a second file, the *length file*. That file is created after the segment and
+deleted before it. A segment that is shorter than its length file says, or missing, has therefore
+lost records. Segments of 0.6.0 have no length file. All methods raise OSError.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ import secrets
 import struct
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -34,6 +39,8 @@ SEGMENT_BYTES: Final = 256 * 1024
 """The size from which a segment takes no further record."""
 SEGMENT_NAME: Final = re.compile(r"([0-9]{1,4})-([0-9]{12})-[0-9a-f]{16}\.records")
 """Slot, index, and a random part, so that a saved position never applies to a later file."""
+LENGTH_SUFFIX: Final = ".length"
+"""Follows the segment's name in that of its length file."""
 _FILE_BYTES_MAX: Final = 16 * TEXT_BYTES_MAX
 _MAGIC: Final = b"\xff\xfe"
 _CHECKED_FROM: Final = len(_MAGIC) + 4
@@ -89,17 +96,76 @@ def _counters(*values: int) -> bytes:
     return b"".join(_COUNTER.pack(each, each ^ _ALL_BITS) for each in values)
 
 
+def _values(file: io.FileIO, count: int) -> list[int]:
+    size = count * _COUNTER.size
+    pairs = _COUNTER.iter_unpack(file.read(size).ljust(size, b"\0"))
+    return [value if value ^ check == _ALL_BITS else 0 for value, check in pairs]
+
+
 def _positions(file: io.FileIO) -> tuple[SegmentPosition, SegmentPosition]:
-    pairs = _COUNTER.iter_unpack(file.read(_HEADER_BYTES).ljust(_HEADER_BYTES, b"\0"))
-    offset, announced, drops = (x if x ^ check == _ALL_BITS else 0 for x, check in pairs)
+    offset, announced, drops = _values(file, 3)
     stored = SegmentPosition(max(offset, _HEADER_BYTES), announced)
     return stored, SegmentPosition(file.seek(0, os.SEEK_END), drops)
 
 
-def append(file: io.FileIO, data: bytes) -> None:
+def _append(file: io.FileIO, data: bytes) -> None:
     """Write all of the bytes; after a short write, the next one raises the reason."""
     while (count := file.write(data)) < len(data):
         data = data[count:]
+
+
+def _open(path: Path, mode: str, flags: int = 0) -> io.FileIO:
+    def opener(_: object, usual: int) -> int:
+        return open_file(path, usual | flags, follow_links=False)
+
+    return io.FileIO(path, mode, opener=opener)
+
+
+class OpenSegment:
+    """A segment that this process appends to, with its length file."""
+
+    def __init__(self, segment: SpoolSegment, file: io.FileIO) -> None:
+        self.segment, self._file = segment, file
+        self.size = file.seek(0, os.SEEK_END)
+        self._length_file: io.FileIO | None = None
+        with suppress(OSError):  # on a full disk, the records matter more
+            self._length_file = _open(segment.length_path, "r+", os.O_CREAT)
+        self._note_length()
+
+    def append(self, data: bytes) -> None:
+        """Write frames; a signal handler may call this again from any line."""
+        _append(self._file, data)
+        self.size += len(data)
+        self._note_length()
+
+    def _note_length(self) -> None:
+        if (file := self._length_file) is not None:
+            try:
+                file.seek(0)
+                file.write(_COUNTER.pack(size := self.size, size ^ _ALL_BITS))
+            except OSError:
+                self._length_file = None
+                file.close()
+
+    def was_shortened(self) -> bool:
+        """Return whether the file is shorter than what was written to it."""
+        try:
+            return self.size > self._file.seek(0, os.SEEK_END)
+        except OSError:
+            return True
+
+    def was_deleted(self) -> bool:
+        """Return whether the file has lost its name."""
+        try:
+            return not os.fstat(self._file.fileno()).st_nlink
+        except OSError:
+            return True
+
+    def close(self) -> None:
+        """Close both files."""
+        for file in filter(None, (self._file, self._length_file)):
+            with suppress(OSError):
+                file.close()
 
 
 class SpoolSegment(NamedTuple):
@@ -119,55 +185,91 @@ class SpoolSegment(NamedTuple):
         """The file."""
         return self.folder / self.name
 
-    def _open(self, mode: str, flags: int = 0) -> io.FileIO:
-        def opener(path: str, usual: int) -> int:
-            return open_file(Path(path), usual | flags, follow_links=False)
+    @property
+    def length_path(self) -> Path:
+        """The length file."""
+        return self.folder / (self.name + LENGTH_SUFFIX)
 
-        return io.FileIO(self.path, mode, opener=opener)
-
-    def create(self) -> io.FileIO:
+    def create(self) -> OpenSegment:
         """Return the new file, open for appending."""
-        file = self._open("x", os.O_APPEND)
+        file = _open(self.path, "x", os.O_APPEND)
         try:
-            append(file, _counters(*SegmentPosition(), 0))
+            _append(file, _counters(*SegmentPosition(), 0))
+            return OpenSegment(self, file)
         except BaseException:
             file.close()
             with suppress(OSError):
-                self.path.unlink()
+                self.delete()
             raise
-        return file
 
-    def resume(self) -> io.FileIO | None:
-        """Return the file open for appending; None if it is never to be appended to again."""
-        found = self.path.stat()
-        # A power cut may have left it shorter than a position that is saved somewhere.
-        is_of_this_boot = abs(time.time() - found.st_mtime) < time.monotonic()
-        if found.st_size >= SEGMENT_BYTES or not is_of_this_boot:
+    def resume(self, batch_end: Callable[[], int]) -> OpenSegment | None:
+        """Return the file open for appending; None if it is never to be appended to again.
+
+        A power cut may have left the file shorter than a position that is saved somewhere, and new
+        records below that position would count as stored. ``batch_end`` returns the position that
+        is saved with the batch.
+        """
+        size = self.path.stat().st_size
+        if size >= SEGMENT_BYTES or size < max(self._noted_length(), batch_end()):
             return None
         offset = self.positions()[0].offset
         end = max((end for _, end, _ in self.frames(offset)), default=offset)
-        return self._open("r+", os.O_APPEND) if end == found.st_size else None
+        return OpenSegment(self, _open(self.path, "r+", os.O_APPEND)) if end == size else None
+
+    def _noted_length(self) -> int:
+        """Return the length in the length file; 0 without that file."""
+        try:
+            with _open(self.length_path, "r") as file:
+                return max(_values(file, 1)[0], _HEADER_BYTES)
+        except FileNotFoundError:
+            return 0
+
+    def missing_bytes(self) -> int:
+        """Return how much the file has lost of what was written to it."""
+        noted = self._noted_length()  # first, because both files may grow meanwhile
+        try:
+            return max(0, noted - self.path.stat().st_size)
+        except FileNotFoundError:
+            return self._noted_length()  # 0 if both have just been deleted
 
     def positions(self) -> tuple[SegmentPosition, SegmentPosition]:
-        """Return how far it is stored, and how far it is written."""
-        with self._open("r") as file:
-            return _positions(file)
+        """Return how far it is stored, and how far it was written, which includes lost bytes."""
+        try:
+            with _open(self.path, "r") as file:
+                stored, written = _positions(file)
+        except FileNotFoundError:
+            if not (noted := self._noted_length()):
+                raise
+            return SegmentPosition(0), SegmentPosition(noted)
+        if written.offset < _COUNTER.size and self.missing_bytes():
+            stored = SegmentPosition(0)  # so that a file counts which a power cut has emptied
+        return stored, SegmentPosition(max(written.offset, self._noted_length()), written.drops)
 
     def frames(self, offset: int) -> Iterator[Frame]:
-        """Return the frames from an offset on."""
-        with self._open("r") as file:
+        """Return the frames from an offset on; none if the file is missing."""
+        with suppress(FileNotFoundError), _open(self.path, "r") as file:
             size = min(file.seek(0, os.SEEK_END), _FILE_BYTES_MAX)
             file.seek(offset)
             return _frames(file.read(max(0, size - offset)), offset)
+        return iter(())
 
     def mark_stored(self, position: SegmentPosition) -> None:
         """Note how far the relay has it."""
-        with self._open("r+") as file:
-            file.write(_counters(*position))
+        try:
+            with _open(self.path, "r+") as file:
+                file.write(_counters(*position))
+        except FileNotFoundError:
+            if position.offset >= self._noted_length():  # the relay has the notice of the loss
+                self.length_path.unlink(missing_ok=True)
+
+    def delete(self) -> None:
+        """Remove both files."""
+        self.length_path.unlink(missing_ok=True)
+        self.path.unlink(missing_ok=True)
 
     def count_drops(self, count: int) -> None:
         """Add to the number of dropped records."""
-        with self._open("r+") as file:
+        with _open(self.path, "r+") as file:
             drops = max(each.drops for each in _positions(file))
             file.seek(2 * _COUNTER.size)
             file.write(_counters(drops + count))

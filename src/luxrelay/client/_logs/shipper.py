@@ -29,17 +29,19 @@ from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._logs.batch import BatchRecorder, SpoolBatch
+from luxrelay.client._logs.destination import LogDestination
 from luxrelay.client._logs.records import as_repeated, drop_notice, dropped_in
 from luxrelay.client._logs.reports import ThrottledReport, report
-from luxrelay.client._logs.spool import LogDestination, LogSpool
+from luxrelay.client._logs.spool import LogSpool
 from luxrelay.client._logs.writer import SpoolWriter
 from luxrelay.client.connection import Connection
 from luxrelay.client.publisher import sender_key
 from luxrelay.errors import KeyFileError, PublishError
 
+SPOOL_KEY: Final = "key.pem"
 _BATCH_BYTES: Final = 512 * 1024
 _STUCK_S: Final = 20.0
-"""Time without progress after which another process may try; its token may be the valid one."""
+"""Time without progress after which the turn ends, since another process may have a valid token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,7 @@ class LogRoute:
 
 
 def _is_unacceptable(message: QueuedMessage) -> bool:
-    """Return whether a refusal is about this message, which would block all later ones for ever."""
+    """Return whether the relay refuses the message itself, so that a retry would never succeed."""
     if (receipt := message.receipt) is None:
         return False
     if (budget := receipt.budget) is not None:
@@ -116,7 +118,7 @@ class LogShipper:
         return True
 
     def end_turn(self) -> None:
-        """Let other processes ship, unless they would repeat a batch that they cannot see."""
+        """Let other processes ship, unless a batch is under way that could not be saved."""
         if self._turn is not None and self._batch is None:
             self._spool.sweep()
             self._release()
@@ -160,24 +162,35 @@ class LogShipper:
         folder, has_turn = self._spool.folder, self._turn is not None
         if batch := self._batch or (SpoolBatch.left_in(folder) if has_turn else None):
             await self._end_lane()
-            if batch is not self._batch and self._spool.has_stored(batch.ends):
-                batch.delete()  # its process was killed just before it could
-            else:
+            if batch is self._batch:
                 await self._send(batch, [])
+            elif self._spool.has_stored(batch.ends, or_lost=False):
+                batch.delete()  # its process was killed just before this step
+            else:
+                await self._resume(batch)
             return True
-        # Asked first: what is in memory is newer than all that this process has written by now.
+        # Read before the files, because records in memory are newer than this process's files.
         has_memory = self._writer.has_memory
         rows, ends = self._spool.read(_BATCH_BYTES) if has_turn else ([], {})
         self.is_behind = sum(len(x) + len(y) for x, y in rows) >= _BATCH_BYTES
         if rows:
             await self._send(SpoolBatch(folder, ends), rows)
         if has_memory and not self.is_behind:
-            self._open_lane()  # it may fail, and the records are nowhere else
+            self._open_lane()  # before the records leave the memory, because this may fail
             rows, size = self._writer.take_memory(_BATCH_BYTES)
             if rows:
                 await self._send(SpoolBatch(folder, memory_size=size), rows)
             self.is_behind = size >= _BATCH_BYTES
         return bool(rows)
+
+    async def _resume(self, batch: SpoolBatch) -> None:
+        """Send a batch from the spool's file: the same bytes, unless key or topic have changed."""
+        assert batch.state is not None
+        lane = self._open_lane().courier.backlog.signer.namespace_id
+        if batch.state.get("lane") == lane.hex():
+            await self._send(batch, [])
+        else:
+            await self._send(SpoolBatch(batch.folder, batch.ends), batch.rows_to_sign_again())
 
     async def _send(self, batch: SpoolBatch, rows: list[Row]) -> None:
         lane = self._open_lane()
@@ -186,7 +199,7 @@ class LogShipper:
         if batch.state is not None:
             lane.courier.backlog.restore(batch.state)
             for message in lane.courier.backlog.unfinished():
-                if not message.header:  # else the lane warns at each refusal, as of a lost caller
+                if not message.header:  # without a number, the lane would warn at each refusal
                     message.number = 1
         while rows or lane.courier.backlog:
             lane.take([*rows])
@@ -218,15 +231,15 @@ class LogShipper:
             why = message.receipt.reason if message.receipt else ""
             is_erased = message.receipt is not None and message.receipt.code == Code.ERASED
             if message.outcome == "refused" and len(rows) > 1 and not is_erased:
-                again += rows  # the lane cannot cut a pack below a stored message, but a new one
+                again += rows  # a later message is stored, so only new packs can split it
             elif message.outcome == "refused" or is_erased:
                 counts = list(map(dropped_in, rows))
                 count = sum(each or 1 for each in counts)
-                if all(counts):  # a notice of a notice would be refused too
+                if all(counts):  # only notices were refused, and a further one would be too
                     report(f"{count} log records for {topic} were dropped: {why}")
                 else:
                     again.append(drop_notice(count, why))
-            else:  # also if its sequence is in use: another spool or a client may have the key
+            else:  # the outcome is unknown, or another user of the key has taken the sequence
                 again += map(as_repeated, rows)
         return again
 
@@ -244,8 +257,8 @@ class LogShipper:
     def _spool_key(self) -> SigningKey:
         """Return the spool's key; if it can have none, a key of this process."""
         if self._turn is not None:
-            path = self._spool.folder / "key.pem"
-            with suppress(OSError):  # Kubernetes opens a volume's files to its fsGroup
+            path = self._spool.folder / SPOOL_KEY
+            with suppress(OSError):  # no warning: `LogSpool.create` closes the folder too
                 path.chmod(0o600)
             try:
                 return sender_key(path)

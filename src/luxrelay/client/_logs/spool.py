@@ -1,14 +1,15 @@
 """`LogSpool`: the folder in which the processes of one user keep the records for one destination.
 
-===========================  ==================================================================
-``spool.json``               the `LogDestination`; touched to ask for the turn
-``SLOT.lock``                held by the process that writes the segments of this slot
-``SLOT-INDEX-RANDOM.records``  a `SpoolSegment`; only a slot's last one can grow
-``turn.lock``                held by the process that ships; touched when it has stored a batch
-``batch.json``               the batch that is under way, as it was signed
-``key.pem``                  the key of handlers that were given none
-``stalled``                  how long a new handler has last waited in vain
-===========================  ==================================================================
+===================  ==========================================================================
+``spool.json``       the `LogDestination`, with a copy; touched to ask for the turn
+``SLOT.lock``        held by the process that writes the segments of this slot
+``SLOT-….records``   a `SpoolSegment`, with its length file; only a slot's last one can grow
+``turn.lock``        held by the process that ships; touched when it has stored a batch
+``serving-N.lock``   held by a process that is trying to ship, also between its turns
+``batch.json``       the batch that is under way, as it was signed
+``key.pem``          the key of handlers that were given none
+``stalled``          how long a new handler has last waited in vain
+===================  ==========================================================================
 
 A new process continues the lowest free slot. The files are therefore bounded by the number of
 processes that run at once, however many have ended. Only locks say who is alive, never process
@@ -19,52 +20,47 @@ from __future__ import annotations
 
 import errno
 import heapq
-import json
 import os
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from hashlib import sha3_256
 from itertools import chain, islice
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from luxrelay._os.files import read_bounded
-from luxrelay._os.formats import check_version
-from luxrelay._os.system import FileLock, open_file, open_to_others
-from luxrelay._parsing.text import parse_json
+from luxrelay._os.system import FileLock, is_locked, open_file, open_to_others
 from luxrelay.bus._pack import Row
+from luxrelay.client._logs.destination import DESCRIPTION, LogDestination
+from luxrelay.client._logs.location import empty_marker
 from luxrelay.client._logs.records import drop_notice
 from luxrelay.client._logs.reports import ThrottledReport
-from luxrelay.client._logs.segment import SEGMENT_NAME, SegmentPosition, SpoolSegment
-from luxrelay.client.connection import file_errors
-from luxrelay.client.exchange import Endpoint
-from luxrelay.errors import ClientFileError
+from luxrelay.client._logs.segment import (
+    LENGTH_SUFFIX,
+    SEGMENT_NAME,
+    OpenSegment,
+    SegmentPosition,
+    SpoolSegment,
+)
 
 QUEUE_FULL: Final = "the queue was full, or they could not be formatted"
 _DAMAGED: Final = "a part of their file is damaged, which may have held more"
-_VERSION: Final = 1
-_DESCRIPTION: Final = "spool.json"
-_DESCRIPTION_BYTES_MAX: Final = 64 * 1024
+_SHORTENED: Final = (
+    "their file has vanished or become shorter; its {} lost bytes may have held more"
+)
+SLOTS_MAX: Final = 4096
 _TURN: Final = "turn.lock"
 _IDLE_SPOOLS_MAX: Final = 64
 """Beyond so many, empty spools are deleted after `_IDLE_S`: a topic may be named for its day."""
 _IDLE_S: Final = 86_400
-_PASSING: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO, errno.ESTALE})
-"""Errors of a folder that may well have records, unlike one that is missing or another user's."""
+_TEMPORARY: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO, errno.ESTALE})
+"""After these errors the folder may have records; after others it is missing or another user's."""
 
 Positions: TypeAlias = dict[str, SegmentPosition]
 """By the name of the segment."""
 _Entry: TypeAlias = tuple[int, Row, str, tuple[int, int]]
 """A record's time, the record, its segment's name and the position that follows it."""
-
-
-def relay_places(urls: Sequence[str]) -> set[str]:
-    """Return addresses in a form in which two spellings of one are equal."""
-    return {each.place + each.prefix for each in (Endpoint.of(url, "") for url in urls)}
 
 
 def try_lock(path: Path) -> FileLock | None:
@@ -79,9 +75,9 @@ def try_lock(path: Path) -> FileLock | None:
     return lock if held else None
 
 
-def spools_in(folder: Path) -> list[LogSpool]:
+def spools_in(folder: Path, *, of_any_user: bool = False) -> list[LogSpool]:
     """Return the spools in a `spools_folder`; raises OSError."""
-    return [LogSpool(each) for each in sorted(folder.iterdir()) if each.is_dir()]
+    return [LogSpool(x, of_any_user=of_any_user) for x in sorted(folder.iterdir()) if x.is_dir()]
 
 
 def write_private(path: Path, data: bytes) -> None:
@@ -91,48 +87,24 @@ def write_private(path: Path, data: bytes) -> None:
         file.write(data)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogDestination:
-    """What `luxrelay logs ship` has to know of a handler. It has no secret."""
-
-    topic: str
-    relays: Sequence[str]
-    sender: str = ""
-    """The address of the handler's key; empty if the spool has the key."""
-    key_file: str = ""
-    replicas: int = 1
-    trusted_relays: Sequence[str] = ()
-    withhold_topics: bool = False
-    bound_network: str | None = None
-
-    @property
-    def folder_name(self) -> str:
-        """Equal for the handlers that share a spool."""
-        relays = sorted(relay_places(self.relays))
-        identity: list[object] = [_VERSION, self.topic, relays, self.sender]
-        # Whoever has the turn ships with its own settings, which must not weaken another's.
-        identity += [self.replicas, sorted(self.trusted_relays)]
-        identity += [self.withhold_topics, self.bound_network]
-        return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]
-
-    @classmethod
-    def read(cls, folder: Path) -> LogDestination:
-        """Return that of a spool; raises `ClientFileError`."""
-        with file_errors(path := folder / _DESCRIPTION, "a log spool"):
-            found = parse_json(read_bounded(path, _DESCRIPTION_BYTES_MAX))
-            version, name = found["version"], "the log spool"
-            check_version(version, supported=_VERSION, name=name, where=path, error=ClientFileError)
-            return cls(**{name: found[name] for name in cls.__dataclass_fields__})
+def _require_own(folder: Path) -> None:
+    found = folder.lstat()
+    if hasattr(os, "geteuid") and found.st_uid != os.geteuid():
+        raise PermissionError(errno.EPERM, f"{folder} belongs to user {found.st_uid}")
 
 
 class LogSpool:
-    """One process's view of a spool, which need not exist. Any thread may read."""
+    """One process's view of a spool, which need not exist. Any thread may read.
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    Another user's folder is refused, because its records would be signed with our key. Set
+    ``of_any_user`` only to look at a spool, or to ship one that an operator has named.
+    """
+
+    def __init__(self, folder: Path, *, of_any_user: bool = False) -> None:
+        self.folder, self._of_any_user = folder, of_any_user
         self._unmarked: Positions = {}
         """What is stored although its segment could not be marked."""
-        self._report = ThrottledReport()
+        self._report, self._report_loss = ThrottledReport(), ThrottledReport()
         self._was_listed = False
 
     def create(self, destination: LogDestination) -> None:
@@ -142,52 +114,49 @@ class LogSpool:
         is_new = not self.folder.exists()
         for folder in (self.folder.parent, self.folder):
             folder.mkdir(0o700, parents=True, exist_ok=True)
-            self._require_own(folder)
+            _require_own(folder)
             if open_to_others(folder.stat()):  # Kubernetes opens a volume to its fsGroup
                 folder.chmod(0o700)
         os.close(open_file(self.folder / _TURN, os.O_RDWR | os.O_CREAT, follow_links=False))
-        path = self.folder / _DESCRIPTION
-        data = json.dumps({"version": _VERSION, **asdict(destination)}).encode()
-        with suppress(OSError):
-            if read_bounded(path, _DESCRIPTION_BYTES_MAX) == data:
-                return
-        # Not truncated first: on a full disk, the space might not come back.
-        with os.fdopen(open_file(path, os.O_WRONLY | os.O_CREAT, follow_links=False), "wb") as file:
-            file.write(data)
-            file.truncate()
+        destination.write(self.folder)
         if is_new:
-            self._review_others(destination.topic)
+            self._delete_unused_spools()
 
-    def _review_others(self, topic: str) -> None:
-        """Point out what a change of the settings has left behind, and delete unused spools."""
+    def _delete_unused_spools(self) -> None:
         others = [each for each in spools_in(self.folder.parent) if each.folder != self.folder]
         others.sort(key=LogSpool.progress_stamp, reverse=True)
-        for index, other in enumerate(others):
+        for other in others[_IDLE_SPOOLS_MAX:]:
             idle_s = time.time() - (other.progress_stamp() or time.time_ns()) / 1e9
-            with suppress(OSError, ClientFileError):
+            with suppress(OSError):
                 files = list(other.folder.iterdir())  # first, so that no new segment is among them
-                if other.pending() != {}:
-                    if LogDestination.read(other.folder).topic == topic:
-                        self._report(
-                            f"{other.folder} has log records for {topic} with other "
-                            "settings; if no handler uses those, run `luxrelay logs ship`"
-                        )
-                elif index >= _IDLE_SPOOLS_MAX and idle_s > _IDLE_S:
+                if idle_s > _IDLE_S and not other.has_unstored():
                     for each in files:
                         each.unlink()
                     other.folder.rmdir()
 
-    @staticmethod
-    def _require_own(folder: Path) -> None:
-        """Refuse another user's folder, whose files would be signed with our key."""
-        found = folder.lstat()
-        if hasattr(os, "geteuid") and found.st_uid != os.geteuid():
-            raise PermissionError(errno.EPERM, f"{folder} belongs to user {found.st_uid}")
+    def create_segment(self, slot: int, last: SpoolSegment | None) -> OpenSegment:
+        """Return a new segment that follows the last one of a slot; raises OSError."""
+        created = SpoolSegment.following(self.folder, slot, last).create()
+        with suppress(OSError):
+            empty_marker(self.folder.parent).unlink()
+        return created
+
+    def is_own(self) -> bool:
+        """Return whether the folder exists and belongs to this user."""
+        try:
+            _require_own(self.folder)
+        except OSError:
+            return False
+        return True
+
+    def _require_allowed(self) -> None:
+        if not self._of_any_user:
+            _require_own(self.folder)
 
     # Locks.
 
     def _lock(self, name: str) -> FileLock | None:
-        self._require_own(self.folder)
+        self._require_allowed()
         return try_lock(self.folder / name)
 
     def lock_slot(self, slot: int) -> FileLock | None:
@@ -197,6 +166,17 @@ class LogSpool:
     def lock_turn(self) -> FileLock | None:
         """Return the shipper's lock; None while another has it. Raises OSError."""
         return self._lock(_TURN)
+
+    def lock_serving(self) -> FileLock | None:
+        """Return a lock that makes `is_served` true; None if none can be had."""
+        with suppress(OSError):
+            locks = (self._lock(f"serving-{number}.lock") for number in range(SLOTS_MAX))
+            return next(filter(None, locks), None)
+        return None
+
+    def is_served(self) -> bool:
+        """Return whether a running process writes or ships here; raises OSError."""
+        return any(is_locked(x) for x in self.folder.iterdir() if x.suffix == ".lock")
 
     # Signals between processes: the times of files, which can be set on a full disk.
 
@@ -216,19 +196,21 @@ class LogSpool:
 
     def ask_for_turn(self) -> None:
         """Have the shipper end its turn after the present batch."""
-        self._touch(_DESCRIPTION)
+        self._touch(DESCRIPTION)
 
     def request_stamp(self) -> int:
         """Return a number that `ask_for_turn` changes, as does deleting the folder."""
-        return self._touched(_DESCRIPTION)
+        return self._touched(DESCRIPTION)
 
     # Reading.
 
     def slots(self) -> dict[int, list[SpoolSegment]]:
         """Return the segments of each slot, the oldest first; raises OSError."""
         found: dict[int, list[SpoolSegment]] = {}
-        self._require_own(self.folder)
-        for name in sorted(os.listdir(self.folder)):  # noqa: PTH208  no Path for each name
+        self._require_allowed()
+        names = os.listdir(self.folder)  # noqa: PTH208  no Path for each name
+        # A segment that has vanished is listed by its length file.
+        for name in sorted({each.removesuffix(LENGTH_SUFFIX) for each in names}):
             if parts := SEGMENT_NAME.fullmatch(name):
                 found.setdefault(int(parts[1]), []).append(SpoolSegment(self.folder, name))
         self._was_listed = True
@@ -240,9 +222,9 @@ class LogSpool:
         except (FileNotFoundError, NotADirectoryError):
             return {}
         except OSError as error:
-            if self._was_listed or error.errno in _PASSING:  # else the writer reports it
+            if self._was_listed or error.errno in _TEMPORARY:  # else the writer reports it
                 self._report(f"log records may still be queued in {self.folder}: {error.strerror}")
-            return None if error.errno in _PASSING else {}
+            return None if error.errno in _TEMPORARY else {}
 
     def _readable_slots(self) -> dict[int, list[SpoolSegment]]:
         return self._known_slots() or {}
@@ -263,21 +245,32 @@ class LogSpool:
             for segment in reversed(segments):
                 try:
                     stored, written = self._positions(segment)
-                except OSError:  # reading reports it, and no flush may succeed meanwhile
+                except OSError:  # `read` reports the error; no flush may succeed meanwhile
                     stored, written = SegmentPosition(), SegmentPosition(sys.maxsize)
                 if not stored.covers(written):
                     ends[segment.name] = written
                     break
         return ends
 
-    def has_stored(self, ends: Mapping[str, SegmentPosition] | None) -> bool:
-        """Return whether all is stored that was `pending`."""
+    def has_unstored(self) -> bool:
+        """Return whether there is a record or a notice to ship; raises OSError."""
+        segments = chain.from_iterable(self.slots().values())
+        return any(next(self._unstored(each), None) for each in segments)
+
+    def has_stored(
+        self, ends: Mapping[str, SegmentPosition] | None, *, or_lost: bool = True
+    ) -> bool:
+        """Return whether all is stored that was `pending`.
+
+        Without ``or_lost``, a position beyond the end of a shortened file does not count as stored.
+        """
         if ends is None:
             return False
         try:
             for name, end in ends.items():
-                stored, written = self._positions(SpoolSegment(self.folder, name))
-                if not (stored.covers(end) or stored.covers(written)):
+                stored, written = self._positions(segment := SpoolSegment(self.folder, name))
+                is_over = stored.covers(written) and (or_lost or not segment.path.exists())
+                if not (stored.covers(end) or is_over):
                     return False
         except OSError:
             return False
@@ -297,6 +290,9 @@ class LogSpool:
         for time_ns, end, row in segment.frames(offset) if offset < written.offset else ():
             offset = end
             yield time_ns, row or drop_notice(1, _DAMAGED), segment.name, (end, announced)
+        if offset < written.offset and (missing := segment.missing_bytes()):
+            offset, why = written.offset, _SHORTENED.format(missing)
+            yield 0, drop_notice(1, why), segment.name, (offset, announced)
         if written.drops > announced:
             notice = drop_notice(written.drops - announced, QUEUE_FULL)
             yield 0, notice, segment.name, (offset, written.drops)
@@ -305,10 +301,8 @@ class LogSpool:
         for segment in segments:
             try:
                 yield from self._unstored(segment)
-            except FileNotFoundError:
-                continue
             except OSError as error:
-                if error.errno in {errno.EMFILE, errno.ENFILE}:  # it passes, so keep the order
+                if error.errno in {errno.EMFILE, errno.ENFILE}:  # temporary: retry in order
                     return
                 self._report(f"the log records in {segment.path} cannot be read: {error.strerror}")
 
@@ -321,6 +315,13 @@ class LogSpool:
             ends[name], size = end, size + len(row[0]) + len(row[1])
             if size >= bytes_max:
                 break
+        for segment in (SpoolSegment(self.folder, name) for name in ends):
+            with suppress(OSError):
+                if missing := segment.missing_bytes():
+                    self._report_loss(
+                        f"{segment.path} has vanished or become shorter, by {missing} bytes: log "
+                        "records in them are lost, unless they were stored before"
+                    )
         return rows, {name: SegmentPosition(*end) for name, end in ends.items()}
 
     def count(self, count_max: int | None = None) -> int:
@@ -331,13 +332,11 @@ class LogSpool:
     # After storing.
 
     def mark_stored(self, ends: Mapping[str, SegmentPosition]) -> None:
-        """Note that a batch is stored."""
+        """Note that a batch is stored, and delete the full segments that it completes."""
         for name, end in ends.items():
             segment = SpoolSegment(self.folder, name)
             try:
                 segment.mark_stored(max(end, self._positions(segment)[0]))
-            except FileNotFoundError:
-                continue
             except OSError as error:  # a copy-on-write file system needs space even for this
                 self._unmarked[name] = end
                 self._report(f"log records in {segment.path} may be sent twice: {error.strerror}")
@@ -351,7 +350,7 @@ class LogSpool:
             with suppress(OSError):
                 if next(self._unstored(segment), None) is not None:
                     return
-                segment.path.unlink()
+                segment.delete()
                 self._unmarked.pop(segment.name, None)
 
     def sweep(self) -> None:
@@ -359,7 +358,7 @@ class LogSpool:
         for slot, segments in self._readable_slots().items():
             self.delete_stored(segments[:-1])
             with suppress(OSError):
-                # Looked at first, since a writer that finds the slot locked begins another.
+                # Checked before locking: a writer that finds its slot locked takes another slot.
                 is_stored = next(self._unstored(segments[-1]), None) is None
                 if is_stored and (lock := self.lock_slot(slot)) is not None:
                     try:

@@ -12,30 +12,30 @@ from __future__ import annotations
 
 import _thread
 import errno
-import io
 import math
-import os
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from luxrelay._os.system import FileLock
 from luxrelay.bus._pack import Row
 from luxrelay.client._core.lanes.queued import row_bytes
+from luxrelay.client._logs.batch import saved_end
+from luxrelay.client._logs.destination import LogDestination
 from luxrelay.client._logs.records import drop_notice
 from luxrelay.client._logs.reports import ThrottledReport, report
 from luxrelay.client._logs.segment import (
     SEGMENT_BYTES,
+    OpenSegment,
     SegmentPosition,
     SpoolSegment,
-    append,
     encode_frame,
 )
-from luxrelay.client._logs.spool import QUEUE_FULL, LogDestination, LogSpool
+from luxrelay.client._logs.spool import QUEUE_FULL, SLOTS_MAX, LogSpool
 
-_SLOTS_MAX: Final = 4096
 _CHECK_S: Final = 0.001
 """Time between two checks that the open file still exists; each costs as much as a write."""
 _RETRY_S: Final = 1.0
@@ -43,19 +43,17 @@ _RETRY_S: Final = 1.0
 
 
 class SpoolWriter:
-    """Takes a slot at its first record, and gives it up when that is stored."""
+    """Locks a slot of the spool at the first log call, and unlocks it when all is stored."""
 
     def __init__(self, spool: LogSpool, destination: LogDestination, bytes_max: int) -> None:
         self._spool, self._destination, self._bytes_max = spool, destination, bytes_max
-        self._lock = _thread.RLock()  # gevent leaves this one as it is
+        self._lock = _thread.RLock()  # gevent does not patch this lock
         self._busy = self._spilling = False
         self._slot = 0
         self._slot_lock: FileLock | None = None
-        self._file: io.FileIO | None = None
-        self._segment: SpoolSegment | None = None
-        self._segment_bytes = 0
+        self._file: OpenSegment | None = None
         self._slot_bytes = 0
-        """At least what the slot has that is not stored."""
+        """An upper bound for the bytes in this slot that are not stored."""
         self._measured_stamp = 0
         self._failed_at = self._checked_at = -math.inf
         self._failing = False
@@ -63,7 +61,7 @@ class SpoolWriter:
 
         self._memory: deque[Row] = deque()
         self._drops: deque[int] = deque()
-        """Counts of dropped records that no file has; a deque, so that taking one is one step."""
+        """Counts of dropped records that are not in a file yet; a deque, whose pop is atomic."""
         self.memory_total = 0
         """All that ever went to memory: the bytes of each record, and 1 for each dropped one."""
         self._spilled = self._shipped = 0
@@ -91,7 +89,7 @@ class SpoolWriter:
                     self._spill()
                 if self._memory or not self._write(row, nested=nested):
                     size = row_bytes(row)
-                    self.memory_total += size  # without a call, in which a signal handler could log
+                    self.memory_total += size  # no call here: a signal handler could run in it
                     self._memory.append(row)
             finally:
                 self._busy = nested
@@ -106,7 +104,7 @@ class SpoolWriter:
             self._exclusively(self._spill)
 
     def release(self) -> None:
-        """Give up the slot; a later record takes one again."""
+        """Unlock the slot; the next log call locks one again."""
         self._failed_at = -math.inf
         self._exclusively(self._spill, wait=False)
         self._exclusively(self._close, wait=False)
@@ -120,7 +118,7 @@ class SpoolWriter:
 
     @property
     def has_memory(self) -> bool:
-        """Whether there is something that only this process can ship."""
+        """Whether records or counts of drops are in memory, which only this process can ship."""
         return self.memory_settled < self.memory_total
 
     def take_memory(self, bytes_max: float) -> tuple[list[Row], int]:
@@ -180,33 +178,31 @@ class SpoolWriter:
     def _maintain(self) -> None:
         self._spill()
         self._measured_stamp = -1  # some file systems keep times only to the second
-        if self._segment is not None:
+        if (file := self._file) is not None:
             with suppress(OSError):
-                if self._was_deleted() or SegmentPosition.covers(*self._segment.positions()):
+                if file.was_deleted() or SegmentPosition.covers(*file.segment.positions()):
                     self._close()
 
-    def _was_deleted(self) -> bool:
-        try:
-            return self._file is not None and not os.fstat(self._file.fileno()).st_nlink
-        except OSError:
-            return True
+    def _can_append(self) -> bool:
+        """Return whether the open file has room, and the shipper would find a record in it."""
+        if (file := self._file) is None or file.size >= SEGMENT_BYTES or file.was_shortened():
+            return False
+        # An operator who clears a disk may delete the open file, which nobody would read again.
+        if (now := time.monotonic()) > self._checked_at + _CHECK_S:
+            self._checked_at = now
+            return not file.was_deleted()
+        return True
 
     def _write(self, row: Row, *, nested: bool = False) -> bool:
-        if not nested:
-            is_usable = self._file is not None and self._segment_bytes < SEGMENT_BYTES
-            # An operator who clears a disk may delete the open file, which nobody would read again.
-            if is_usable and (now := time.monotonic()) > self._checked_at + _CHECK_S:
-                is_usable, self._checked_at = not self._was_deleted(), now
-            if not is_usable:
-                self._close_file()
-                self._open()
+        if not (nested or self._can_append()):
+            self._close_file()
+            self._open()
         if (file := self._file) is None:
             return False
         size = len(frame := encode_frame(row))
-        self._segment_bytes += size
         self._slot_bytes += size
         try:
-            append(file, frame)
+            file.append(frame)
         except OSError as error:
             if not nested:
                 self._fail(error)
@@ -224,9 +220,9 @@ class SpoolWriter:
                 self._spilled += row_bytes(self._memory.popleft())
         finally:
             self._spilling = False
-        if self._segment is not None and (drops := self._take_drops()):
+        if self._file is not None and (drops := self._take_drops()):
             try:
-                self._segment.count_drops(drops)
+                self._file.segment.count_drops(drops)
                 self._spilled += drops
             except OSError as error:
                 self._drops.append(drops)
@@ -245,23 +241,19 @@ class SpoolWriter:
 
     def _claim(self) -> None:
         self._spool.create(self._destination)
-        for slot in range(_SLOTS_MAX):
+        for slot in range(SLOTS_MAX):
             self._slot, self._slot_lock = slot, self._spool.lock_slot(slot)
             if self._slot_lock is not None:
                 self._measure()
                 return
-        raise OSError(errno.EBUSY, f"{_SLOTS_MAX} other handlers write to it")
+        raise OSError(errno.EBUSY, f"{SLOTS_MAX} other handlers write to it")
 
     def _open_segment(self) -> None:
-        segment, file = max(self._own_segments(), default=None), None
-        if segment is not None:
+        last, file = max(self._own_segments(), default=None), None
+        if last is not None:
             with suppress(OSError):
-                file = segment.resume()
-        if file is None:
-            segment = SpoolSegment.following(self._spool.folder, self._slot, segment)
-            file = segment.create()
-        self._segment, self._segment_bytes = segment, file.seek(0, os.SEEK_END)
-        self._file = file
+                file = last.resume(partial(saved_end, last))
+        self._file = file or self._spool.create_segment(self._slot, last)
 
     def _fail(self, error: OSError) -> None:
         self._failed_at = time.monotonic()
@@ -275,13 +267,12 @@ class SpoolWriter:
             )
 
     def _close_file(self) -> None:
-        if self._was_deleted():
-            report(f"files of {self._spool.folder} were deleted: any records in them are lost")
-            self._unlock()  # its file may be gone too, and then it excludes nobody
-        file, self._file, self._segment = self._file, None, None
+        file, self._file = self._file, None
         if file is not None:
-            with suppress(OSError):
-                file.close()
+            if file.was_deleted():
+                report(f"files of {self._spool.folder} were deleted: any records in them are lost")
+                self._unlock()  # the lock file may be gone too, and then it excludes nobody
+            file.close()
 
     def _close(self) -> None:
         self._close_file()

@@ -18,6 +18,7 @@ import logging
 import os
 import re
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha3_256
 from pathlib import Path
@@ -32,14 +33,28 @@ a needless gap is better than a sequence that is signed twice."""
 _NAME: Final = re.compile(r"([0-9a-z]+)\.([0-9]{1,16})")
 _SHARD_LANES_MAX: Final = 256
 """Lanes in each of 256 folders; beyond it the one that was written longest ago is forgotten."""
+_WARNED_OF: Final[set[str]] = set()
 
 
-def state_folder() -> Path | None:
-    """Return the user's state folder, which may not exist; None for a user without a home."""
+def state_folder(warn: Callable[[str], None] = _LOG.warning) -> Path | None:
+    """Return the user's state folder, which may not exist; None for a user without a home.
+
+    The XDG specification says to ignore a relative path, but earlier releases have stored data
+    there. So it is used, and ``warn`` is called once.
+    """
     # Path.expanduser raises for such a user, as in many containers.
     default = os.path.expanduser("~/.local/state")  # noqa: PTH111
     home = os.environ.get("XDG_STATE_HOME") or default
-    return None if home.startswith("~") else Path(home, "luxrelay").absolute()
+    if home.startswith("~"):
+        return None
+    folder = Path(home, "luxrelay")
+    if not folder.is_absolute() and home != default and home not in _WARNED_OF:
+        _WARNED_OF.add(home)
+        warn(
+            f"XDG_STATE_HOME is the relative path {home!r}, so a program in another working folder "
+            f"finds none of the state and log records in {folder.absolute()}; make it absolute"
+        )
+    return folder.absolute()
 
 
 class LaneMark:

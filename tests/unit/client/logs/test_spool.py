@@ -1,5 +1,6 @@
 """The files of the logging handler: cut, damaged, full and foreign ones."""
 
+import json
 import logging
 import os
 from datetime import UTC, datetime
@@ -7,9 +8,12 @@ from datetime import UTC, datetime
 import pytest
 
 from luxrelay.bus._pack import decode_attributes, encode_attributes
+from luxrelay.client._logs import stranded
+from luxrelay.client._logs.destination import LogDestination, NewerSpoolError
+from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.records import RecordEncoder, as_repeated, dropped_in
 from luxrelay.client._logs.segment import FRAME_BYTES, SEGMENT_BYTES
-from luxrelay.client._logs.spool import LogDestination, LogSpool
+from luxrelay.client._logs.spool import LogSpool
 from luxrelay.client._logs.writer import SpoolWriter
 
 DESTINATION = LogDestination(topic="/audit/1/web", relays=["127.0.0.1:1"])
@@ -47,8 +51,105 @@ def test_a_write_that_was_cut_costs_no_other_record(spool):
         write(spool, b"a", b"b")
         (file,) = spool.folder.glob("*.records")
         os.truncate(file, file.stat().st_size - cut)
+        next(spool.folder.glob("*.length")).unlink()  # it never got so far
         write(spool, b"c")
         assert ship(spool) == [b"a", b"c"]
+
+
+def test_a_file_that_has_become_shorter_is_counted_and_costs_no_later_record(spool):
+    for size in range(48 + 2 * FRAME):
+        write(spool, b"a", b"b")
+        os.truncate(next(spool.folder.glob("*.records")), size)
+        write(spool, b"c")
+        assert ship(spool) == [b"a"] * (size >= 48 + FRAME) + [1, b"c"]
+
+
+@pytest.mark.parametrize("index", range(3))
+def test_a_file_that_has_vanished_is_counted_in_its_place(spool, capfd, index):
+    texts = [bytes([number]) * SEGMENT_BYTES for number in range(3)]
+    write(spool, *texts)
+    (file := sorted(spool.folder.glob("*.records"))[index]).unlink()
+    texts[index] = 1
+    assert ship(spool) == texts
+    assert f"{file} has vanished" in capfd.readouterr().err
+
+
+def test_files_that_a_power_cut_has_emptied_are_counted(spool):
+    write(spool, b"a")
+    for each in spool.folder.glob("*.records*"):
+        each.write_bytes(b"")
+    assert ship(spool) == [1]
+
+
+def test_a_file_that_is_emptied_while_it_is_open_costs_no_later_record(spool):
+    writer = SpoolWriter(spool, DESTINATION, 10**9)
+    writer.put((b"a", b""))
+    spool.mark_stored(spool.read(10**9)[1])
+    os.truncate(next(spool.folder.glob("*.records")), 48)
+    writer.put((b"b", b""))
+    writer.release()
+    assert ship(spool) == [b"b"]
+
+
+def test_no_record_is_written_below_the_end_of_the_saved_batch(spool):
+    write(spool, b"a")
+    synced = {each: each.read_bytes() for each in spool.folder.glob("*.records*")}
+    write(spool, b"b")
+    ends = spool.read(10**9)[1]
+    (spool.folder / "batch.json").write_text(json.dumps({"ends": ends}))
+    for file, data in synced.items():
+        file.write_bytes(data)
+    write(spool, b"c")
+    spool.mark_stored(ends)
+    assert ship(spool) == [b"c"]
+
+
+def test_an_empty_description_has_a_copy_and_a_newer_one_is_refused(spool):
+    write(spool, b"a")
+    (spool.folder / "spool.json").write_bytes(b"")
+    assert LogDestination.read(spool.folder).topic == DESTINATION.topic
+    (spool.folder / "spool.json").write_text('{"version": 2}')
+    with pytest.raises(NewerSpoolError):
+        LogDestination.read(spool.folder)
+
+
+def test_a_spool_is_stranded_while_it_has_records_and_no_process(spool):
+    writer = SpoolWriter(spool, DESTINATION, 10**9)
+    writer.put((b"a", b""))
+    assert not stranded.is_stranded(spool)
+    writer.release()
+    assert stranded.is_stranded(spool)
+    lock = spool.lock_serving()
+    assert not stranded.is_stranded(spool)
+    lock.release()
+    ship(spool)
+    assert not stranded.is_stranded(spool)
+
+
+def test_a_folder_that_cannot_be_read_is_named_unless_its_user_has_left_it_empty(
+    spool, monkeypatch
+):
+    def seen_by_another_user():
+        def refuse(folder, **_):
+            raise PermissionError(13, "Permission denied", folder)
+
+        stranded.note_if_empty(spool.folder.parent)
+        with monkeypatch.context() as patch:
+            patch.setattr(stranded, "spools_in", refuse)
+            return len(list(stranded.spools_of_all_users(spool.folder.parent.with_name("logs-7"))))
+
+    for _ in range(2):
+        write(spool, b"a")
+        assert seen_by_another_user() == 1
+        ship(spool)
+        assert seen_by_another_user() == 0
+
+
+def test_a_relative_state_folder_is_used_with_one_warning(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", tmp_path.name)
+    assert {spools_folder().parent for _ in range(2)} == {tmp_path / tmp_path.name / "luxrelay"}
+    assert capfd.readouterr().err.count("XDG_STATE_HOME is the relative path") == 1
 
 
 def test_a_damaged_byte_costs_at_most_its_record_which_is_counted(spool):
@@ -89,7 +190,7 @@ def test_records_move_from_memory_to_a_folder_that_works_again(spool):
     assert (ship(spool), writer.has_memory) == ([b"a", b"b", b"c"], False)
 
 
-def test_a_new_spool_points_out_left_records_and_deletes_unused_spools(spool, capfd):
+def test_a_new_spool_deletes_unused_spools(spool):
     others = [LogSpool(spool.folder.with_name(str(number))) for number in range(67)]
     write(others[0], b"left")
     for number, other in enumerate(others):
@@ -97,7 +198,6 @@ def test_a_new_spool_points_out_left_records_and_deletes_unused_spools(spool, ca
         other.create(DESTINATION)
         os.utime(other.folder / "turn.lock", (1, 1 + number))
     write(spool, b"new")
-    assert f"{others[0].folder} has log records" in capfd.readouterr().err
     assert [each.folder.name for each in others if not each.folder.exists()] == ["1", "2"]
 
 

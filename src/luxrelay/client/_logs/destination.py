@@ -1,0 +1,96 @@
+"""`LogDestination`: the settings that decide which spool a handler uses, and their file."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from hashlib import sha3_256
+from pathlib import Path
+from typing import Final
+
+from luxrelay._os.files import read_bounded, write_whole
+from luxrelay._os.formats import check_version
+from luxrelay._os.system import open_file
+from luxrelay._parsing.text import parse_json
+from luxrelay.client.connection import file_errors
+from luxrelay.client.exchange import Endpoint
+from luxrelay.errors import ClientFileError
+
+DESCRIPTION: Final = "spool.json"
+_COPY: Final = "spool.copy"
+"""Written once and synced. The original is rewritten in place, so a power cut can empty it."""
+_VERSION: Final = 1
+_BYTES_MAX: Final = 64 * 1024
+
+
+class NewerSpoolError(ClientFileError):
+    """A later release has written the spool."""
+
+
+def relay_places(urls: Sequence[str]) -> set[str]:
+    """Return addresses in a form in which two spellings of one are equal."""
+    return {each.place + each.prefix for each in (Endpoint.of(url, "") for url in urls)}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogDestination:
+    """What `luxrelay logs ship` has to know of a handler. It has no secret."""
+
+    topic: str
+    relays: Sequence[str]
+    sender: str = ""
+    """The address of the handler's key; empty if the spool has the key."""
+    key_file: str = ""
+    replicas: int = 1
+    trusted_relays: Sequence[str] = ()
+    withhold_topics: bool = False
+    bound_network: str | None = None
+
+    @property
+    def folder_name(self) -> str:
+        """Equal for the handlers that share a spool."""
+        relays = sorted(relay_places(self.relays))
+        identity: list[object] = [_VERSION, self.topic, relays, self.sender]
+        # Whoever has the turn ships with its own settings, which must not weaken another's.
+        identity += [self.replicas, sorted(self.trusted_relays)]
+        identity += [self.withhold_topics, self.bound_network]
+        return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]
+
+    @classmethod
+    def read(cls, folder: Path) -> LogDestination:
+        """Return the destination of a spool; raises `ClientFileError`."""
+        try:
+            return cls._read(folder / DESCRIPTION)
+        except NewerSpoolError:
+            raise
+        except ClientFileError:
+            with suppress(ClientFileError):
+                return cls._read(folder / _COPY)
+            raise
+
+    @classmethod
+    def _read(cls, path: Path) -> LogDestination:
+        with file_errors(path, "a log spool"):
+            found = parse_json(read_bounded(path, _BYTES_MAX))
+            version, name = found["version"], "the log spool"
+            check_version(version, supported=_VERSION, name=name, where=path, error=NewerSpoolError)
+            return cls(**{name: found[name] for name in cls.__dataclass_fields__})
+
+    def write(self, folder: Path) -> None:
+        """Describe a spool, unless it has this description already; raises OSError."""
+        data = json.dumps({"version": _VERSION, **asdict(self)}).encode()
+        path, is_current = folder / DESCRIPTION, False
+        with suppress(OSError):
+            is_current = read_bounded(path, _BYTES_MAX) == data
+        if not is_current:
+            # Not truncated first: on a full disk, the space might not come back.
+            handle = open_file(path, os.O_WRONLY | os.O_CREAT, follow_links=False)
+            with os.fdopen(handle, "wb") as file:
+                file.write(data)
+                file.truncate()
+        with suppress(OSError):
+            if not (folder / _COPY).exists():
+                write_whole(folder / _COPY, data)

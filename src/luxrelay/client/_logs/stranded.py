@@ -1,0 +1,152 @@
+"""Finds *stranded* spools: those with records that no running process will ship.
+
+A handler ships only the spool of its own user and settings, so a redeployment that changes either
+leaves the old spool behind. Nothing here ships such a spool, because its records may be meant for
+another network, or may not be ours to sign. They are named until an operator ships them.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shlex
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from luxrelay._os.system import open_file
+from luxrelay.client._blocking.threads import start_beside
+from luxrelay.client._logs.destination import LogDestination
+from luxrelay.client._logs.location import empty_marker, spools_folder
+from luxrelay.client._logs.reports import report
+from luxrelay.client._logs.spool import LogSpool, spools_in
+from luxrelay.errors import ClientFileError
+
+USER_FOLDER: Final = re.compile(r"logs(-[0-9]+)?")
+"""The name of any user's `spools_folder`."""
+_COUNTED_MAX: Final = 10_000
+_NAMED_MAX: Final = 64
+_SETTLE_S: Final = 1.0
+"""Time after a handler's start in which the application may start its other handlers."""
+
+
+def spools_of_all_users(own: Path) -> Iterator[LogSpool]:
+    """Yield the spools in a `spools_folder` and in those beside it.
+
+    A user's folder that cannot be listed is yielded as one spool, which cannot be read either.
+    Raises OSError if the state folder cannot be listed.
+    """
+    for folder in sorted(own.parent.iterdir()):
+        if USER_FOLDER.fullmatch(folder.name):
+            try:
+                yield from spools_in(folder, of_any_user=True)
+            except (FileNotFoundError, NotADirectoryError):
+                continue
+            except OSError:
+                if folder == own or not empty_marker(folder).exists():
+                    yield LogSpool(folder, of_any_user=True)
+
+
+def is_stranded(spool: LogSpool) -> bool:
+    """Return whether a spool has records and no process; True also if it cannot be read."""
+    try:
+        return spool.has_unstored() and not spool.is_served()
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return True
+
+
+def describe_stranded(spool: LogSpool) -> str:
+    """Return the line that names a stranded spool, and the command that ships it."""
+    folder, command = spool.folder, f"`luxrelay logs ship {shlex.quote(str(spool.folder))}`"
+    try:
+        spool.has_unstored()
+    except OSError as error:
+        return (
+            f"{folder} may have log records that are not stored, but cannot be read "
+            f"({error.strerror}); run {command} as its owner or as root"
+        )
+    count, topic = spool.count(_COUNTED_MAX), ""
+    with suppress(ClientFileError):
+        topic = f" for {LogDestination.read(folder).topic}"
+    return (
+        f"{'at least ' * (count == _COUNTED_MAX)}{count} log records{topic} wait in {folder}, and "
+        f"no running handler has that spool's user and settings; send them with {command}"
+    )
+
+
+class StrandedReport:
+    """Names the stranded spools on standard error, once for the handlers that start together.
+
+    An application with two handlers starts one after the other, and the first must not name the
+    spool of the second. So the report waits for the first log call, fork or exit, or `_SETTLE_S`.
+
+    Args:
+        own_spools: Returns the folders of this process's open handlers.
+    """
+
+    def __init__(self, own_spools: Callable[[], Collection[Path]]) -> None:
+        self._own_spools = own_spools
+        self._due_at = math.inf
+        self.pending: list[Path] = []
+        """The `spools_folder` to report on; a list, so that one caller takes it in one step."""
+
+    def postpone(self) -> None:
+        """Hold the report back while a handler starts, which may take seconds."""
+        self._due_at = math.inf
+
+    def schedule(self, *, may_start_thread: bool) -> None:
+        """Look for stranded spools, after a handler has started."""
+        due_at = self._due_at = time.monotonic() + _SETTLE_S
+
+        def write_later() -> None:
+            time.sleep(_SETTLE_S)
+            if self._due_at == due_at:
+                self.write()
+
+        if next(self._stranded(folder := spools_folder()), None) is not None:
+            self.pending[:] = [folder]
+            if may_start_thread:
+                with suppress(RuntimeError):  # no thread can be started
+                    start_beside(write_later, "luxrelay-stranded")
+
+    def write(self) -> None:
+        """Write the report now, if one is pending."""
+        try:
+            stranded = list(self._stranded(self.pending.pop()))
+        except IndexError:
+            return
+        for spool in stranded[:_NAMED_MAX]:
+            report(describe_stranded(spool))
+        if (more := len(stranded) - _NAMED_MAX) > 0:
+            report(f"log records wait in {more} more spools; `luxrelay logs list` shows them")
+
+    def _stranded(self, own: Path) -> Iterator[LogSpool]:
+        served = self._own_spools()
+        with suppress(OSError):  # without a state folder there is no spool; the writer says so
+            for spool in spools_of_all_users(own) if own.is_absolute() else ():
+                if not (spool.folder in served and spool.is_own()) and is_stranded(spool):
+                    yield spool
+
+
+def note_if_empty(own: Path) -> None:
+    """Create the `empty_marker` of a `spools_folder`, if no spool there has a segment."""
+
+    def is_empty() -> bool:
+        return not any(each.slots() for each in spools_in(own, of_any_user=True))
+
+    marker = empty_marker(own)
+    with suppress(OSError):
+        if own.is_absolute() and not marker.exists() and is_empty():
+            os.close(open_file(marker, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+            # A writer removes the marker after it has made a segment, which may be before this.
+            has_stayed_empty = False
+            try:
+                has_stayed_empty = is_empty()
+            finally:
+                if not has_stayed_empty:
+                    marker.unlink()
