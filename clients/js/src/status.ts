@@ -10,7 +10,10 @@ import { probeRelay } from "./probe.js";
 import { waitUpTo } from "./wait.js";
 
 export interface ClientStatus {
-  /** A relay has just accepted its token, and none of its subscriptions is interrupted. */
+  /**
+   * A relay has just accepted its token, and none of its subscriptions is interrupted or at a relay that says that it
+   * cannot serve it, such as one that is cut off from its peers.
+   */
   readonly connected: boolean;
   /** When the outage was first noticed. */
   readonly disconnectedSince: Date | undefined;
@@ -28,8 +31,21 @@ export type Outage = readonly [sinceMs: number, reason: string];
 /** What a subscriber, a member or a client knows of itself. */
 export class Health {
   outage: Outage | undefined;
+  #impairedSinceMs: number | undefined;
 
-  constructor(readonly lagMs?: () => number) {}
+  constructor(
+    /** Returns the relay that is in use, and the service that is needed of it. */
+    readonly use?: () => readonly [Http, string],
+    readonly lagMs?: () => number,
+  ) {}
+
+  /** Returns what that relay has last said against the service, and since when it has. */
+  impairment(): Outage | undefined {
+    const [http, service = ""] = this.use?.() ?? [];
+    const reason = http?.state.probe.impairment(service);
+    if (http && reason) return [(this.#impairedSinceMs ??= Date.now()), `${http.url}: ${reason}`];
+    return (this.#impairedSinceMs = undefined);
+  }
 
   /** Notes a failure; the first since `outage` was cleared sets its time. */
   fail(error: unknown): void {
@@ -43,9 +59,11 @@ export const healthOf = new WeakMap<object, Health | undefined>();
 /** Returns the status of a connection together with some of its users. */
 export async function readStatus(relay: Connection, users: readonly object[], timeoutMs = 2000): Promise<ClientStatus> {
   requirePositive({ timeoutMs });
-  const failed = await probe(relay, timeoutMs);
   const known = users.flatMap((each) => healthOf.get(each) ?? []);
-  const [outage] = [failed, ...known.map((each) => each.outage)].filter((x) => !!x).sort((x, y) => x[0] - y[0]);
+  const inUse = known.map((each) => each.use?.()[0].url);
+  const failed = await probe(relay, inUse, timeoutMs);
+  const outages = [failed, ...known.flatMap((each) => [each.outage, each.impairment()])];
+  const [outage] = outages.filter((x) => !!x).sort((x, y) => x[0] - y[0]);
   const lags = known.flatMap((each) => each.lagMs?.() ?? []);
   return {
     connected: !outage,
@@ -56,7 +74,7 @@ export async function readStatus(relay: Connection, users: readonly object[], ti
   };
 }
 
-async function probe(relay: Connection, timeoutMs: number): Promise<Outage | undefined> {
+async function probe(relay: Connection, inUse: readonly unknown[], timeoutMs: number): Promise<Outage | undefined> {
   const [stop, askedMs] = [new AbortController(), Date.now()];
   const all = relay.urls.map((url) => new Http(url, relay, "", stop.signal));
   let reason = `no relay has answered within ${timeoutMs} ms`;
@@ -68,7 +86,11 @@ async function probe(relay: Connection, timeoutMs: number): Promise<Outage | und
     });
     reason = "";
   };
-  await waitUpTo(timeoutMs, Promise.allSettled([Promise.any(all.map(ask))]));
+  const [answers, startedAt] = [all.map(ask), performance.now()];
+  await waitUpTo(timeoutMs, Promise.allSettled([Promise.any(answers)]));
+  // The relay in use may not be the fastest, and only its own answer says whether it is impaired.
+  const used = answers.filter((_, index) => inUse.includes(all[index]?.url));
+  await waitUpTo(timeoutMs / 4 - (performance.now() - startedAt), Promise.allSettled(used));
   stop.abort();
   for (const { state } of reason ? [] : all) state.probe.unansweredMs = undefined;
   return reason ? [Math.max(...all.map(({ state }) => (state.probe.unansweredMs ??= askedMs))), reason] : undefined;

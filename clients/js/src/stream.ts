@@ -38,6 +38,8 @@ export class Stream {
   readonly driver: ReaderDriver;
   /** Whether a frame is being handled, so that others may wait behind it. */
   isHandling = false;
+  /** How long the relay keeps messages; ten minutes until it has said. */
+  retentionMs = 600_000;
   #handledBytes = 0;
   /** The timestamp of the message that waits here, and the age of the last one when it came. */
   #readingMs = 0;
@@ -219,6 +221,7 @@ export class Stream {
   async #subscribed(subscribed: Subscribed, gateway: Gateway): Promise<void> {
     const { relays, position, start, driver } = this;
     const { nowMs, expiredMs, forgottenMs } = subscribed;
+    if (expiredMs) this.retentionMs = Math.max(1000, nowMs - expiredMs);
     driver.offsetMs = await clockOffset(relays, nowMs);
     if (start) {
       const clockMs = Date.now() + driver.offsetMs;

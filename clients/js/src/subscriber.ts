@@ -68,6 +68,7 @@ export class Subscriber implements AsyncIterable<Message> {
   readonly #onEvent: (event: SubscriberEvent) => void;
   readonly #acks: PendingAcks | undefined;
   readonly #health = new Health(
+    () => [this.#relays.current.http, "subscribe"],
     () => this.#stream?.lagMs(Math.min(this.#acks?.firstMs ?? this.#inHandMs, this.#inbox.oldestMs)) ?? 0,
   );
   #stream: Stream | undefined;
@@ -196,6 +197,7 @@ export class Subscriber implements AsyncIterable<Message> {
     }
     await this.#saved?.save(this.#stop.signal);
     this.#background(stream.driver.refill(refillMs));
+    if (this.#acks) this.#background(this.#acks.watch(() => stream.retentionMs, this.#stop.signal));
   }
 
   #background(task: Promise<never>): void {

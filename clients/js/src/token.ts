@@ -1,6 +1,6 @@
 /** A fixed token, or one that a callback refreshes. */
 
-import { ArgumentError, NoTokenError, RefusedError } from "./errors.js";
+import { ArgumentError, logWarning, NoTokenError, RefusedError } from "./errors.js";
 import { abortable } from "./wait.js";
 
 /**
@@ -11,6 +11,8 @@ export type TokenCallback = () => string | null | Promise<string | null>;
 
 /** The code in the problem of a logout. */
 export const LOGGED_OUT = Object.freeze({ code: "client.logged_out" });
+/** Time after which a call of the callback counts as hung, even if no single caller has waited so long. */
+const HUNG_MS = 20_000;
 const FORM = "a token is text of letters, digits and _ . ~ + -";
 
 /** These characters fit both a header and a WebSocket subprotocol. */
@@ -25,6 +27,7 @@ export class TokenSource {
   #token: string | undefined;
   /** Shared, so that many calls which fail together cause one refresh. */
   #pending: Promise<string> | undefined;
+  #askedAt = 0;
   #logouts = 0;
 
   constructor(token: string | TokenCallback) {
@@ -53,6 +56,10 @@ export class TokenSource {
   }
 
   async #ask(signal: AbortSignal): Promise<string> {
+    if (this.#pending && performance.now() - this.#askedAt > HUNG_MS) {
+      logWarning(new NoTokenError("the token callback has not returned; calling it again"));
+      this.#pending = undefined;
+    }
     const pending = (this.#pending ??= this.#refresh());
     const forget = (): void => {
       if (this.#pending === pending) this.#pending = undefined;
@@ -83,6 +90,7 @@ export class TokenSource {
 
   async #refresh(): Promise<string> {
     const logouts = this.#logouts;
+    this.#askedAt = performance.now();
     let token;
     try {
       token = this.#callback ? await this.#callback() : null;

@@ -115,3 +115,32 @@ test("a worker that cannot rejoin shows in its client's status", async (t) => {
   for (const socket of network.sockets) socket.close();
   await eventually(async () => (await client.status(60_000)).connected);
 });
+
+test("a message that is never acknowledged gets one warning, by the retention", async (t) => {
+  const [network, warn] = [new Network(), t.mock.method(console, "warn", () => undefined)];
+  network.onFrame = (frame) => {
+    const event = typeof frame === "string" && JSON.parse(frame);
+    return [event.expiredMs ? JSON.stringify({ ...event, expiredMs: event.nowMs - 4000 }) : frame];
+  };
+  const subscriber = await openSubscriber(t, { ack: "explicit", relay: network.connect([a]) });
+  await fill(t, 2);
+  await (await subscriber.receive()).ack();
+  await subscriber.receive();
+  await eventually(() => warn.mock.callCount());
+  assert.equal(await subscriber.receive(500), undefined);
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0].arguments[1], /^message 2 has not been acknowledged/);
+});
+
+test("a token callback that hangs is called again, also if nobody waits for it long", async (t) => {
+  const [now, warn] = [performance.now.bind(performance), t.mock.method(console, "warn", () => undefined)];
+  let calls = 0;
+  const client = new Client(
+    new Network().connect([a], { token: () => (calls++ ? a.token : new Promise(() => undefined)) }),
+  );
+  t.after(() => client.close());
+  assert.equal((await client.status(50)).connected, false);
+  t.mock.method(performance, "now", () => now() + 21_000);
+  assert.equal((await client.status(60_000)).connected, true);
+  assert.match(warn.mock.calls[0].arguments[1], /callback has not returned/);
+});

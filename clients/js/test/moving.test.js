@@ -106,3 +106,16 @@ for (const says of [true, false]) {
     await eventually(() => network.sockets.findLast(({ sent }) => JSON.stringify(sent).includes("join")).relay === a);
   });
 }
+
+test("the status shows that the relay in use cannot serve a subscriber", async (t) => {
+  const network = networkWith();
+  const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
+  assert.equal((await subscriber.status(60_000)).connected, true);
+  network.impaired.add(a);
+  const { connected, reason, disconnectedSince } = await subscriber.status(60_000);
+  assert.deepEqual([connected, reason], [false, `${a.url}: ${entry.reason}`]);
+  await eventually(async () => (await subscriber.status(60_000)).lagMs > 300);
+  assert.deepEqual((await subscriber.status(60_000)).disconnectedSince, disconnectedSince);
+  network.impaired.clear();
+  assert.equal((await subscriber.status(60_000)).connected, true);
+});

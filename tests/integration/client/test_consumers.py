@@ -156,3 +156,31 @@ def test_one_relay_that_takes_the_token_is_enough(module_node, eventually):
         assert client.status(PATIENCE_S).connected
         tokens.revoke(made.id)
         eventually(lambda: not client.status(PATIENCE_S).connected)
+
+
+def test_a_forgotten_acknowledgement_gets_one_warning_and_a_batch_none(
+    relay, topic, monkeypatch, caplog, eventually
+):
+    monkeypatch.setattr("luxrelay.client._core.subscriptions.subscription._OVERTAKEN_S", 0.2)
+    fill(relay, topic, 3)
+    with Client(relay) as client:
+        batch, forgetful = (client.subscribe(topic, ack="explicit") for _ in range(2))
+        taken(batch, 3)
+        first, _, last = taken(forgetful, 3)
+        first.ack()
+        last.ack()
+        eventually(lambda: caplog.messages)
+        assert batch.receive(0.6) is None
+    (warning,) = caplog.messages
+    assert warning.startswith("message 2 of lane ")
+    assert f"in {topic} has not been acknowledged" in warning
+
+
+def test_a_message_that_is_never_acknowledged_gets_a_warning_by_the_retention(
+    node, caplog, eventually
+):
+    relay = started(node, gossip={"carry": "open"}, store={"ttl_ms": 4000})
+    with Client(relay) as client, client.subscribe(ROOM, ack="explicit") as reader:
+        client.publish(ROOM, "forgotten")
+        taken(reader, 1)
+        eventually(lambda: "message 1 of lane" in caplog.text)

@@ -112,6 +112,10 @@ def test_the_pages_program_loses_nothing_to_sigterm(relay, tmp_path):
     code = page_settings(tmp_path) + textwrap.dedent(program)
     done = subprocess.run([sys.executable, "-c", code], check=False, **options)
     assert (done.returncode, done.stderr) == (-signal.SIGTERM, b"")
+    listed = subprocess.run(
+        [sys.executable, "-m", "luxrelay", "logs", "list"], check=True, **options
+    )
+    assert listed.stdout.decode().split()[:4] == page_block("queued").split()[:4]
     subprocess.run([sys.executable, "-m", *page_block("logs ship").split()], check=True, **options)
     assert texts_in(relay, TOPIC) == [f"user {number} logged in" for number in range(5000)]
     reader = page_block("client.history")

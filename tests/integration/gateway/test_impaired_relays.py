@@ -65,3 +65,22 @@ def test_an_open_subscription_is_told_and_moves(pair, caplog):
             assert reader.receive(0.05) is None
             assert time.monotonic() < deadline
     assert "it hears none of its peers; continuing at" in caplog.text
+
+
+@pytest.mark.slow
+def test_the_status_shows_that_the_relay_in_use_cannot_serve_a_reader(pair, eventually):
+    a, _ = pair
+    with Client(a.address) as idle, Client(a.address, a.token("read", "publish")) as client:
+        readers = client.subscribe(TOPIC), client.subscribe(TOPIC, group="workers"), client
+        assert all(each.status(PATIENCE_S).connected for each in readers)
+        impair(a, "cut-off")
+        first = [each.status(PATIENCE_S) for each in readers]
+        assert {(x.connected, x.reason.partition(": ")[2]) for x in first} == {
+            (False, "it hears none of its peers")
+        }
+        assert idle.status(PATIENCE_S).connected
+        eventually(lambda: readers[0].status(PATIENCE_S).lag_s > 0.3)
+        assert readers[0].status(PATIENCE_S).disconnected_since == first[0].disconnected_since
+
+        (monitor := a.relay.parts.fitness)._observe = list
+        eventually(lambda: (monitor.look(), client.status(PATIENCE_S).connected)[1])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
@@ -151,3 +152,30 @@ def test_a_callback_that_fails_or_is_misused(backend: Backend) -> None:
             RelayClient(backend.stand.address, token=callback).gaps(PARENT)
     with pytest.raises(ClientArgumentError, match="unencrypted"):
         connect("relay.example.org:9643", backend.token)
+
+
+def test_a_function_that_hangs_is_named_and_called_again(backend, monkeypatch, caplog):
+    monkeypatch.setattr("luxrelay.client._io.credentials._HUNG_S", 0.2)
+    calls, released, returned = [], threading.Event(), threading.Event()
+
+    def fetch_token():
+        calls.append(None)
+        if len(calls) > 1:
+            return backend.token()
+        released.wait(60)
+        returned.set()
+        return "outdated"
+
+    async def requests():
+        async with AsyncRelayClient(backend.stand.address, token=fetch_token) as client:
+            with anyio.move_on_after(0.1):
+                await client.gaps(PARENT)
+            await client.gaps(PARENT)
+            released.set()
+            returned.wait(60)
+            await anyio.sleep(0.1)
+            await client.gaps(PARENT)
+
+    anyio.run(requests)
+    assert len(calls) == 2
+    assert "fetch_token has not returned for" in caplog.text

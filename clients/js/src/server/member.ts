@@ -133,7 +133,7 @@ export class Member implements AsyncIterable<Job> {
   readonly #owners: OwnerCheck;
   #reports = 0;
   #failure: { error: unknown } | undefined;
-  readonly #health = new Health();
+  readonly #health = new Health(() => [this.#relays.current.http, "groups"]);
   #closed = false;
   /** When `hurry` was called. */
   #hurriedAt = Infinity;

@@ -126,11 +126,17 @@ class Activity:
         self.failure: Exception | None = None
         self.closed = False
         self._ended: Disconnection | None = None
+        self.impaired_since_ms: int | None = None
+        """When a status first found the present `impairment`."""
 
     @property
     def outage(self) -> Disconnection | None:
         """What keeps it from working, if anything does."""
         return self._ended
+
+    def impairment(self) -> str:
+        """Return why its relay last said that it cannot serve it fully; empty if it did not."""
+        return ""
 
     def lag_ms(self) -> int | None:
         """Return `ClientStatus.lag_s` in milliseconds."""

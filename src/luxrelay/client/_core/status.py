@@ -15,6 +15,7 @@ from typing import Final
 from luxrelay.client._core.activity import Activity, Disconnection
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.errors import LuxRelayError
 
 STATUS_TIMEOUT_S: Final = 2.0
@@ -27,7 +28,8 @@ class ClientStatus:
     """The result of ``status()`` of a client or a subscriber."""
 
     connected: bool
-    """A relay has just accepted its token, and none of its subscriptions is interrupted."""
+    """A relay has just accepted its token, and none of its subscriptions is interrupted or at a
+    relay that says that it cannot serve it, such as one that is cut off from its peers."""
     disconnected_since: datetime | None = None
     """When the outage was first noticed; None while it is connected."""
     reason: str = ""
@@ -57,13 +59,22 @@ async def read_status(
     since_ms = core.relays.note_outage(asked_ms if reason else None)
     outages, lags = [Disconnection(since_ms, reason) if since_ms else None], []
     for each in readers:
+        impairment = each.impairment()
+        each.impaired_since_ms = (each.impaired_since_ms or asked_ms) if impairment else None
         outages.append(each.outage)
+        if each.impaired_since_ms:  # its stream is open, but messages may wait at other relays
+            outages.append(Disconnection(each.impaired_since_ms, impairment))
         lags += [] if (lag_ms := each.lag_ms()) is None else [lag_ms]
     outage = min(filter(None, outages), default=None)
     if outage is not None:  # whatever was published since then waits too
         outage = outage._replace(reason=reason or outage.reason)
         lags += [core.runtime.wall_ms() - outage.since_ms] * bool(lags)
     return status_of(outage, max(0, *lags) / 1000 if lags else None)
+
+
+def impairment_at(relays: RelayChoice[ReadRelay], relay: ReadRelay) -> str:
+    """Return an `Activity.impairment` for the relay that is in use."""
+    return (why := relays.impairment(relay)) and f"{relays.place(relay)}: {why}"
 
 
 async def _probe(core: ClientCore[ReadRelay], timeout_s: float) -> str:
@@ -75,7 +86,7 @@ async def _probe(core: ClientCore[ReadRelay], timeout_s: float) -> str:
         if relay is not current:
             await has_failed.wait(_HEAD_START_SHARE * timeout_s)
         try:
-            await relay.limits()
+            relays.note(relay, (await relay.limits()).impaired)
         except LuxRelayError as error:
             if getattr(error, "status", 0) != 429:  # a rate only slows the client
                 faults.append(f"{relays.place(relay)}: {error.what}")

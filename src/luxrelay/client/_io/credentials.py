@@ -11,8 +11,9 @@ from __future__ import annotations
 import inspect
 import os
 import threading
+import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeAlias, TypeVar
 from urllib.parse import quote
 
@@ -171,12 +172,27 @@ def is_about_token(error: ClientRefusedError) -> bool:
     return error.status == 401 or error.problem.get("code") == "gateway.scope"
 
 
+_HUNG_S: Final = 20.0
+"""Time after which a call of a plain function counts as hung. It cannot be interrupted, so each
+one costs a thread. The time doubles until a call returns, which keeps their number small."""
+
+
+@dataclass(slots=True)
+class _Calls:
+    """Lets one thread at a time call a callback; it is replaced if that call hangs."""
+
+    hung_after_s: float
+    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108  gevent
+    began: float | None = None
+    """When the present call began, by `time.monotonic`."""
+
+
 class RenewedToken:
     """A callback's token; the clients of one `Connection` share it, and so one call of it."""
 
     def __init__(self, callback: TokenCallback, current: str = "") -> None:
         self._callback = callback
-        self._locks: dict[int, threading.Lock] = {}
+        self._calls: dict[int, _Calls] = {}
         """By process: a fork may copy a lock that is held, and gevent patches workers after it."""
         self.current = current
         """Empty until the callback has returned one, and after it has returned None."""
@@ -244,26 +260,61 @@ class RenewedToken:
                     raise _failed(describe_at(error)) from error
                 self.current = _checked(token, self.current)
             return
-        raise _failed(f"no token within {timeout_s:g} s")
+        raise self._late(timeout_s)
+
+    def _late(self, waited_s: float) -> ClientUnreachableError:
+        return _failed(
+            f"no token within {waited_s:g} s: the function {self._name} has not returned"
+        )
+
+    @property
+    def _name(self) -> str:
+        """The function's name; never its repr, which may show a secret among its arguments."""
+        function = getattr(self._callback, "func", self._callback)
+        return str(getattr(function, "__qualname__", type(function).__qualname__))
+
+    def _acquire(self, timeout_s: float) -> _Calls:
+        """Wait for the right to call the callback, and take it from a call that hangs."""
+        pid, until = os.getpid(), time.monotonic() + timeout_s
+        while True:
+            calls = self._calls.get(pid) or self._calls.setdefault(pid, _Calls(_HUNG_S))
+            began, now = calls.began, time.monotonic()
+            hung_at = (now if began is None else began) + calls.hung_after_s
+            if calls.lock.acquire(timeout=max(0, min(until, hung_at) - now)):
+                if self._calls[pid] is calls:
+                    return calls
+                calls.lock.release()
+            elif began is not None and calls.began == began and time.monotonic() >= hung_at:
+                # Made first: with no call between test and assignment, only one thread replaces it.
+                following = _Calls(2 * calls.hung_after_s)
+                if self._calls[pid] is calls:
+                    self._calls[pid] = following
+                    words = "the token function %s has not returned for %.0f s; calling it again"
+                    LOG.warning(words, self._name, time.monotonic() - began)
+            elif time.monotonic() >= until:
+                raise self._late(timeout_s)
 
     def _ask(self, stale: str, timeout_s: float) -> Awaitable[str | None] | None:
         """Take the token of a plain callback; return what an asynchronous one has returned."""
-        lock = self._locks.setdefault(os.getpid(), threading.Lock())
-        if not lock.acquire(timeout=timeout_s):
-            raise _failed(f"no token within {timeout_s:g} s")
+        calls = self._acquire(timeout_s)
         try:
             if self.current != stale:
                 return None
+            calls.began = time.monotonic()
             try:
                 found = self._callback()
             except Exception as error:
                 raise _failed(describe_at(error)) from error
+            calls.hung_after_s = _HUNG_S
             if inspect.isawaitable(found):
                 return found
-            self.current = _checked(found, self.current)
+            # A call that was given up must not replace the newer token of a later call.
+            if self._calls.get(os.getpid()) is calls or self.current == stale:
+                self.current = _checked(found, self.current)
             return None
         finally:
-            lock.release()
+            calls.began = None
+            calls.lock.release()
 
 
 class _Rereader:

@@ -11,9 +11,9 @@ from hashlib import sha3_256
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import read_bounded, write_whole
+from luxrelay._os.files import read_bounded
 from luxrelay._os.formats import check_version
-from luxrelay._os.system import open_file
+from luxrelay._os.system import open_file, sync
 from luxrelay._parsing.text import parse_json
 from luxrelay.client.connection import file_errors
 from luxrelay.client.exchange import Endpoint
@@ -82,15 +82,27 @@ class LogDestination:
     def write(self, folder: Path) -> None:
         """Describe a spool, unless it has this description already; raises OSError."""
         data = json.dumps({"version": _VERSION, **asdict(self)}).encode()
-        path, is_current = folder / DESCRIPTION, False
+        _overwrite(folder / DESCRIPTION, data)
         with suppress(OSError):
-            is_current = read_bounded(path, _BYTES_MAX) == data
-        if not is_current:
-            # Not truncated first: on a full disk, the space might not come back.
-            handle = open_file(path, os.O_WRONLY | os.O_CREAT, follow_links=False)
-            with os.fdopen(handle, "wb") as file:
-                file.write(data)
-                file.truncate()
-        with suppress(OSError):
-            if not (folder / _COPY).exists():
-                write_whole(folder / _COPY, data)
+            if not (copy := folder / _COPY).exists() or not copy.stat().st_size:
+                _overwrite(copy, data)
+
+
+def sync_description(folder: Path) -> None:
+    """Make the copy of a spool's description outlast a power cut; this may take long."""
+    with suppress(OSError):
+        handle = open_file(folder / _COPY, os.O_RDWR, follow_links=False)
+        try:
+            sync(handle)
+        finally:
+            os.close(handle)
+
+
+def _overwrite(path: Path, data: bytes) -> None:
+    with suppress(OSError):
+        if read_bounded(path, _BYTES_MAX) == data:
+            return
+    # Not truncated first: on a full disk, the space might not come back.
+    with os.fdopen(open_file(path, os.O_WRONLY | os.O_CREAT, follow_links=False), "wb") as file:
+        file.write(data)
+        file.truncate()

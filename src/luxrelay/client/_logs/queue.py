@@ -28,6 +28,7 @@ from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._blocking.threads import ThreadWakeup
 from luxrelay.client._io.flags import AsyncioFlag
 from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.client._logs.destination import sync_description
 from luxrelay.client._logs.records import dropped_in
 from luxrelay.client._logs.reports import SHIPPING, ThrottledReport, report
 from luxrelay.client._logs.shipper import LogRoute, LogShipper
@@ -288,8 +289,12 @@ class LogQueue:
                 self._thread.stop()
 
     async def _maintain(self) -> bool:
+        is_synced = False
         while True:
             await anyio.sleep(_WATCH_S)
+            if self._serving is not None and not is_synced:  # here, because no log call may wait
+                is_synced = True
+                sync_description(self.spool.folder)
             self.writer.maintain()
             if self._is_finished():
                 return True

@@ -140,9 +140,13 @@ class OpenSegment:
 
     def _note_length(self) -> None:
         if (file := self._length_file) is not None:
+            counter = _COUNTER.pack(size := self.size, size ^ _ALL_BITS)
             try:
-                file.seek(0)
-                file.write(_COUNTER.pack(size := self.size, size ^ _ALL_BITS))
+                if hasattr(os, "pwrite"):  # one system call less for each record
+                    os.pwrite(file.fileno(), counter, 0)
+                else:
+                    file.seek(0)
+                    file.write(counter)
             except OSError:
                 self._length_file = None
                 file.close()

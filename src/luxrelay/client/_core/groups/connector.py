@@ -22,6 +22,7 @@ from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.groups.placement import Destination, Placement
 from luxrelay.client._core.ports import ReadRelay, Stream
 from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
+from luxrelay.client._core.status import impairment_at
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import StreamEvent
 from luxrelay.client._wire.groups import Joined, NoGroupsError, join_frame
@@ -71,6 +72,10 @@ class GroupConnector:
         """Where `better` is joining."""
         self._opened = False
         self.needs_dead_letters = True
+
+    def impairment(self, link: JoinedStream) -> str:
+        """See `Activity.impairment`."""
+        return impairment_at(self._relays, link.relay)
 
     async def connect(self) -> JoinedStream:
         """Join at the first relay that allows it; once that has worked, outages are waited out."""

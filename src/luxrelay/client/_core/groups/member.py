@@ -151,6 +151,10 @@ class GroupMember(Activity):
         """Why it is not in its group."""
         return super().outage or (self._lost if self._link is None else None)
 
+    def impairment(self) -> str:
+        """See `Activity.impairment`."""
+        return "" if self._link is None else self._connector.impairment(self._link)
+
     # The application's calls.
 
     async def take(self, timeout_s: float | None, receiving: Receiving) -> TopicMessage | None:

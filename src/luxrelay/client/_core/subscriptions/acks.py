@@ -40,6 +40,16 @@ class PendingAcks:
         """The message before which the position waits, if there is one."""
         return self._waiting[0] if self._waiting else None
 
+    @property
+    def released(self) -> int:
+        """The number of the first message that is not released."""
+        return self._released
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether a message after `first` has been acknowledged."""
+        return not self.is_acknowledged(self._released) and bool(self._acknowledged)
+
     def add(self, item: Queued) -> None:
         """Keep a message that was received, or a change that follows one; payloads are dropped."""
         if isinstance(item, Message):

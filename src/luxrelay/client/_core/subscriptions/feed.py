@@ -39,6 +39,7 @@ from luxrelay.client._core.reader.lanes import ReaderMemory
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, may_retry
+from luxrelay.client._core.status import impairment_at
 from luxrelay.client._core.subscriptions.fetcher import RangeFetcher, lacks_payload, with_payload
 from luxrelay.client._core.subscriptions.follow import Reconnection
 from luxrelay.client._core.subscriptions.opening import FeedOpening
@@ -101,6 +102,10 @@ class StreamFeed:
         self._reading_ms = self._delay_ms = 0
         """The timestamp of the message that waits here, and the last one's age when it came."""
         self._has_read = False
+
+    def impairment(self) -> str:
+        """See `Activity.impairment`."""
+        return impairment_at(self._relays, self._relays.current)
 
     def lag_ms(self) -> int:
         """Return the age of the oldest message that is not queued yet, as far as that shows."""

@@ -64,6 +64,10 @@ if TYPE_CHECKING:
 
 _TOPICS_PER_STREAM: Final = 64
 """Unless the relay names another limit."""
+_RETENTION_S: Final = 600.0
+"""Unless the relay names another."""
+_OVERTAKEN_S: Final = 60.0
+"""How long a message may stay unacknowledged without a warning while later ones are."""
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
@@ -115,6 +119,7 @@ class ClientSubscription(Activity):
         self._sweeps, self._is_open = Sweeps(), False
         self._relay_lanes_max = LANES_MAX
         self._feeds: list[StreamFeed] = []
+        self._retention_s: float | None = None
         self._forgotten_ms = 0
         """`Began.forgotten_ms` of the latest stream."""
         self._missed_until_ms = 0
@@ -165,9 +170,41 @@ class ClientSubscription(Activity):
         self._core.readers.add(self)
         if self.acks:
             self.acks.wake = self._runtime.from_any_thread(self._release)
+            self._spawn(partial(self._watch_acks, self.acks))
         self._spawn(self._log.sync_periodically)
         self._spawn(self._core.identify_all)
         self._spawn(partial(summarize, self._on_event, self._runtime))
+
+    async def _watch_acks(self, acks: PendingAcks) -> None:
+        """Warn once of each message that holds the position back for long.
+
+        A restart would begin at that message, and miss all later ones that have expired. A batch
+        may take long to fill, so the limit is a quarter of the retention, unless acknowledgements
+        of later messages suggest that this one was forgotten.
+        """
+        number, since, warned = -1, 0.0, -1
+        while True:
+            limit_s = (self._retention_s or _RETENTION_S) / 4
+            await self._runtime.sleep(min(limit_s, _OVERTAKEN_S) / 8)
+            self._release()
+            first, now = acks.first or self._in_hand, self._runtime.now()
+            if not isinstance(first, Message):
+                number = -1
+            elif number != acks.released:
+                number, since = acks.released, now
+            elif warned != number and (
+                now - since >= limit_s or (now - since >= _OVERTAKEN_S and acks.is_overtaken)
+            ):
+                warned = number
+                LOG.warning(
+                    "message %d of lane %s in %s has not been acknowledged for %.0f s; the "
+                    "position stays before it, so a restart repeats all later messages and misses "
+                    "those that have expired",
+                    first.header.seq,
+                    first.header.namespace_id.hex()[:12],
+                    self._topics.name_of(first.parent) or "a topic",
+                    now - since,
+                )
 
     async def _save_policies(self) -> None:
         if self._is_open:  # before that the position lacks its start, and nothing is delivered
@@ -219,6 +256,10 @@ class ClientSubscription(Activity):
     def outage(self) -> Disconnection | None:
         """The longest of any of its streams."""
         return super().outage or min(filter(None, (x.outage for x in self._feeds)), default=None)
+
+    def impairment(self) -> str:
+        """Return that of any of its streams."""
+        return next(filter(None, (each.impairment() for each in self._feeds)), "")
 
     def lag_ms(self) -> int:
         """Return the age of the oldest message that the application has not finished."""
@@ -312,6 +353,9 @@ class ClientSubscription(Activity):
         """Note that a stream has begun."""
         self._relay_lanes_max = max(self._relay_lanes_max, began.positions_max)
         self._forgotten_ms = began.forgotten_ms
+        if began.expired_ms:  # at least a second, whatever a relay says
+            retention_s = max(1.0, (began.now_ms - began.expired_ms) / 1000)
+            self._retention_s = min(retention_s, self._retention_s or retention_s)
         self._changes.notify()
 
     @property
