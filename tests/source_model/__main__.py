@@ -1,15 +1,10 @@
 """Runs histories by their seeds, and prints those that fail."""
 
 import argparse
+import os
 import sys
-import time
-import traceback
 from collections import Counter
 from pathlib import Path
-
-sys.path.append(str(Path(__file__).parents[1] / "support"))
-
-from .history import run
 
 
 def seeds(text):
@@ -18,26 +13,34 @@ def seeds(text):
 
 
 def main():
+    from .history import run  # it needs tests/support on the path
+
     parser = argparse.ArgumentParser(prog="python -m tests.source_model", description=__doc__)
     parser.add_argument("--seeds", type=seeds, default="0-99", help="such as 0-99 or 7,12")
     parser.add_argument("--story", action="store_true", help="print what happens in each")
     parser.add_argument("--verbose", action="store_true", help="with offsets and warnings")
     given = parser.parse_args()
-    rules, seen = Counter(), Counter()
+    failed, seen = [], Counter()
     for seed in given.seeds:
         outcome = run(seed, verbose=given.verbose)
         seen.update(outcome.seen)
+        failed += [outcome] if outcome.violation else []
         if given.story or given.verbose:
             print(outcome)
         elif outcome.violation:
             print(f"seed {seed}: {outcome.violation}"[:240], flush=True)
-        if outcome.violation:
-            rules[outcome.violation.rule] += 1
-            if given.verbose and outcome.violation.__cause__:
-                traceback.print_exception(outcome.violation.__cause__)
-    print(f"{rules.total()} of {len(given.seeds)} histories fail: {dict(rules)}")
-    print(f"{dict(seen)}, {time.process_time():.0f} s of CPU")
-    return bool(rules)
+    if failed and not (given.story or given.verbose):
+        print("The shortest of them:", min(failed, key=lambda each: len(each.story)), sep="\n")
+    rules = Counter(outcome.violation.rule for outcome in failed)
+    print(f"{len(failed)} of {len(given.seeds)} histories fail: {dict(rules)}")
+    print(f"seen: {dict(seen)}")
+    return bool(failed)
 
 
+if os.environ.get("PYTHONHASHSEED") != "0":
+    # The order of a set decides, for example, which of two equally old lanes a store forgets.
+    os.environ["PYTHONHASHSEED"] = "0"
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606  this program
+
+sys.path.append(str(Path(__file__).parents[1] / "support"))
 sys.exit(main())

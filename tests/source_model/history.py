@@ -46,6 +46,18 @@ FEATURES = {
     "faulty": f"{_HARMLESS} {_LOSSY} wipes short_memory".split(),
     "liar": f"{_HARMLESS} {_LOSSY}".split(),
 }
+_TOGETHER = (
+    "changed_relays unequal_ttls",
+    "changed_relays changed_topics outages",
+    "tokens late_cycles limits",
+    "tokens late_cycles stops",
+    "narrow_tasks kills",
+    "unequal_topics slow_tasks",
+    "forgetting stops lag",
+    "forgetting returns restarts",
+    "lag late_payloads outages",
+)
+"""Features that act on each other; each history has one of these groups."""
 _BATCHES_MAX = 120
 
 
@@ -129,6 +141,7 @@ class History:
         self.world, self.law, self.tell, self._verbose = world, Law(world), world.tell, verbose
         self.kind, share = [*FEATURES][seed % 3], rng.choice([0.15, 0.3, 0.5])
         self.has = {name for name in FEATURES[self.kind] if rng.random() < share}
+        self.has |= {*rng.choice(_TOGETHER).split()} & {*FEATURES[self.kind]}
         if self.kind == "faulty":
             self.has.add(rng.choice(["stops", "stops", "slow_tasks"]))
         self.ttl_ms = rng.choice([40_000, 4 * MINUTE_MS, 4 * MINUTE_MS, 10 * MINUTE_MS])
@@ -172,7 +185,8 @@ class History:
             longer_ttls_ms=((longer, 20 * ttl_ms),) if chance("long_topic", 0.8) else (),
             lacks=() if is_denied else lacking,
             gateway=gateway,
-            denies=lacking if is_denied else (),
+            denies=(lacking if is_denied else ())
+            + ("/private",) * (gateway and rng.random() < 0.7),
             cycle_ms=2 * self.ttl_ms if chance("late_cycles", 0.7) else 1_000,
             quota_bytes=4_000 if chance("eviction", 0.7) else None,
             blob_ttl_ms=self.ttl_ms // 3 if chance("blob_ttl", 0.7) else None,
@@ -234,6 +248,8 @@ class History:
         for _ in range(rng.randrange(4)):  # before the query
             self.publish()
             self.wait(rng.choice([100, 100, self.ttl_ms // 2, self.ttl_ms + 5_000]))
+        if rng.random() < 0.5:
+            self.publish()
         self.job = self._draw_job()
         start = {x: getattr(self.job, x) for x in ("starts_latest", "starting_ms", "starting_seqs")}
         start["starting_ms"] = start["starting_ms"] and start["starting_ms"] - START_MS
@@ -321,8 +337,10 @@ class History:
         if self.kind == "healthy":  # what only a removed relay has would be lost
             self.settle()
             self.catch_up()
+        if self.rng.random() < 0.4:  # the offset has forgotten what an added relay may still have
+            self.idle()
         self.stop()
-        relays = self._draw_relays()
+        relays = self._draw_relays() if self.rng.random() < 0.6 else (*self.world.relays,)
         has_other = self.chance("changed_topics", 0.8)
         selection = self._draw_selection() if has_other else self.job.selection
         self.job = replace(self.job, relays=relays, selection=selection)
@@ -369,7 +387,7 @@ class History:
             lane = self._new_lane(topic)
         else:
             return
-        self.send(lane, rng.choice([1, 1, 2, 3, 6]))
+        self.send(lane, rng.choice([1, 1, 2, 4, 8]))
 
     def _origins(self, topic):
         """Return the relays at which a sender may publish."""
@@ -431,8 +449,8 @@ class History:
         if delay_ms or relay.fault == "down":
             again = partial(self._copy, message, relay, 0, bare=bare)
             self.world.later(delay_ms or max(1, self._back_ms[relay] - self.world.now_ms), again)
-        elif relay.put(message, bare=bare) and not bare:
-            self.law.stored(message, relay)
+        elif relay.put(message, bare=bare):
+            self.law.stored(message, relay, bare=bare)
 
     # Faults.
 
@@ -534,6 +552,9 @@ class History:
             self._disturb()
             if len(self.world.story) > told:
                 self.world.story[told] += f" (before {step})"
+        if step == "a task" and self.chance("slow_tasks", 0.15):
+            self.tell("a task starts late")
+            self.wait(self.ttl_ms + 5_000)
         if self.chance("kills", 0.1):
             self.tell(f"the driver is killed before {step}")
             raise Killed
@@ -604,14 +625,14 @@ class History:
             rows = query.run()
             self._tell_batch(rows, is_new=is_new)
             law.committed(self._planned_with, rows, query.status)
-        if is_new and away and not (self._available_now or query.is_older):
+        if away and not (has_batch or self._available_now or query.is_older):
             law.check_away(query.status, away)
         return has_batch
 
     def _tell_batch(self, rows, *, is_new):
         status = self.query.status
         whole = [self.law.by_id.get(row["content_id"]) for row in rows if row["payload"]]
-        names = ("lost", "missing", "missed", "disputed")
+        names = ("lost", "missing", "missed", "disputed_losses")
         shown = [f"{x}={getattr(status, x)}" for x in names if getattr(status, x, None)]
         delivered = listed(filter(None, whole)) + " null" * (len(rows) - len(whole))
         line = self._shown(" ".join(["batch" if is_new else "replay", f"[{delivered}]", *shown]))
@@ -641,6 +662,8 @@ class History:
                 break
             # A lane waits at a hole, and a relay that has hung is left alone for a while.
             self.world.wait(15_000 if self._is_calm else 3_000)
+        if self.query.reader and not (self.law.was_impaired or self.query.status.lag):
+            self.law.has_no_lag()
         if self._accepts_loss and self.query.reader and self.query.logged is None:
             self._accepts_loss = False
             self.stop()

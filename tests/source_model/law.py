@@ -5,7 +5,7 @@ after the start. What was deleted before its topic's first micro-batch is not du
 relay counts only for what is still within the retention.
 
 1. Conservation. Once faults end, the committed batches have each due message once, or a reported
-   loss covers it: `lost` counts it, it lies in `missed`, or `disputed` names its relay.
+   loss covers it: `lost` counts it, it lies in `missed`, or `disputed_losses` names its relay.
 2. Loudness. A strict stream fails before it commits past a loss that no relay contradicts.
 3. No false alarm. A query fails only for a fault of an honest relay, or for a message that one of
    them had and none has any more; so no liar or sender can stop it. `lost` counts nothing else
@@ -19,6 +19,7 @@ older relay fails nothing; and the count of a lane that has returned is an upper
 """
 
 import json
+import traceback
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -41,6 +42,9 @@ class Record:
 
     had: set = field(default_factory=set)
     """The honest relays that have had it whole."""
+    had_header: set = field(default_factory=set)
+    is_passed: bool = False
+    """The query has had no lag while a relay showed the header, so it knows of the payload."""
     acknowledged: set = field(default_factory=set)
     due_from: set = field(default_factory=set)
     """Those of them that make it due."""
@@ -86,10 +90,11 @@ class Law:
         self.records[message] = Record(concerns_query=concerns)
         self.by_id[message.content_id] = message
 
-    def stored(self, message, relay):
-        if relay.setting.lying:
-            return
+    def stored(self, message, relay, *, bare):
         record = self.records[message]
+        record.had_header.add(relay)
+        if bare or relay.setting.lying:
+            return
         record.had.add(relay)
         if relay.now_ms - message.header.timestamp <= ACKNOWLEDGED_MS:
             record.acknowledged.add(relay)
@@ -138,11 +143,16 @@ class Law:
         self.lost = status.lost
         if (missed := getattr(status, "missed", None)) and missed not in self._missed:
             self._missed.append(missed)
-        disputed = set(getattr(status, "disputed", ()))
+        disputed = set(getattr(status, "disputed_losses", ()))
         for _, record in self.gone():
             record.accepted |= not (job.strict and self.job.strict)
             record.disputed |= any(relay.address in disputed for relay in record.had)
         self._is_in_batch = False
+
+    def has_no_lag(self):
+        for message, record in self.records.items():
+            relays = (x for x in record.had_header if (x, message.topic) in self._counted)
+            record.is_passed |= any(x.shows(message) for x in relays)
 
     def failed(self, error):
         """Check that a run of the query has a reason to fail."""
@@ -151,7 +161,7 @@ class Law:
         is_loss = error.code == "archive.data_loss"
         if is_loss and not self.job.strict:
             raise Violation("needless failure", "it fails for a loss with failOnDataLoss=false")
-        if self.job.strict and (gone or (is_loss and self._may_not_know())):
+        if self.job.strict and (gone or (is_loss and (self._may_not_know() or self._looks_lost()))):
             self.seen["failures for a loss"] += 1
             for record in gone:
                 record.accepted = True
@@ -163,7 +173,7 @@ class Law:
     @staticmethod
     def check_error(error):
         if not isinstance(error, LuxRelayError):
-            raise Violation("crash", repr(error)) from error
+            raise Violation("crash", f"{error!r}\n{''.join(traceback.format_exception(error))}")
 
     # Who is owed what.
 
@@ -250,6 +260,18 @@ class Law:
         is_erased = self.records[message].erased and self.job.passes_erasures
         return is_erased and age_ms < self._ttls_ms(message.topic)[0]
 
+    def _looks_lost(self):
+        """Return whether a header has gone before the query could see that it had no payload."""
+        return any(
+            record.concerns_query
+            and not (record.delivered or self._passes_erasure(message))
+            and (record.erased or not record.is_passed)
+            and any(not x.setting.lying for x in record.had_header & self._ever_listed)
+            and not any(x.shows(message) for x in self.job.relays if not x.setting.lying)
+            for message, record in self.records.items()
+            if not record.had & self._ever_listed
+        )
+
     def _may_not_know(self):
         """Return whether a relay may be unable to say which lanes it has forgotten."""
         return self._was_wiped or any(x.setting.forgotten_max < 100 for x in self._ever_listed)
@@ -333,7 +355,7 @@ class Law:
                 "lost": status.lost,
                 "missing": status.missing,
                 "missed": not may_miss and self._periods(),
-                "disputed": getattr(status, "disputed", None),
+                "disputed": getattr(status, "disputed_losses", None),
             }
             if alarms := {name: value for name, value in alarms.items() if value}:
                 raise Violation("false alarm", f"a healthy history ends with {alarms}")
@@ -346,8 +368,8 @@ class Law:
     def _check_conservation(self):
         uncounted, quiet = [], []
         for message, record in self.records.items():
-            is_passed = record.erased and self.job.passes_erasures
-            if record.delivered or not record.due_from or is_passed:
+            is_excused = record.erased and self.job.passes_erasures
+            if record.delivered or not record.due_from or is_excused:
                 continue
             self.seen["losses"] += 1
             if record.disputed:

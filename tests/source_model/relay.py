@@ -96,6 +96,9 @@ class Relay:
     def __repr__(self):
         return self.name
 
+    def __hash__(self):
+        return ord(self.name)  # not its address in memory, by which sets would differ between runs
+
     @property
     def now_ms(self):
         return self.world.now_ms + self.setting.skew_ms
@@ -154,6 +157,11 @@ class Relay:
         """Return whether it has a message whole and unexpired."""
         content_id, now_ms = message.content_id, self.now_ms
         return self.store.is_whole(content_id, now_ms) or self.store.keeps_loser(content_id, now_ms)
+
+    def shows(self, message):
+        """Return whether the job can see a message's header here."""
+        found, _ = self.store.get_contents([message.content_id], self.now_ms)
+        return bool(found) and self.offers(message.topic)
 
     def may_serve(self, message):
         """Return the same, but a sync port also serves what waits for the deletion cycle."""
