@@ -5,6 +5,7 @@ import { Congestion } from "./congestion.js";
 import { type ExceededBudget, RefusedError } from "./errors.js";
 import type { Gap } from "./events.js";
 import type { Header } from "./header.js";
+import { requireWithinLimits } from "./firms.js";
 import type { Http } from "./http.js";
 import { array, hex, integer, jsonOf, type JsonObject, object, string } from "./json.js";
 import { isName, NAME_BYTES_MAX, openPolicyHash, type Topic } from "./namespace.js";
@@ -180,6 +181,7 @@ export class Gateway {
   /** With a clock, it also learns how far that is from the relay's. */
   async limits(clock?: () => number): Promise<Limits> {
     const { answer, limits: value, askedAt } = await probeRelay(this.http, !!clock);
+    await requireWithinLimits(this.http, this.subjects);
     const relayMs = Number(answer.headers.get("luxrelay-time"));
     if (clock) this.timeMs = this.offsetMs = 0;
     if (clock && relayMs > 0 && Number.isSafeInteger(relayMs)) {
@@ -208,6 +210,11 @@ export class Gateway {
         positionsMax: integer(value["positionsMax"] ?? 0),
       };
     });
+  }
+
+  /** The topic, or the patterns. */
+  protected get subjects(): readonly string[] {
+    return [this.http.topic];
   }
 
   async policyHash(): Promise<string> {
@@ -331,6 +338,7 @@ export class Gateway {
 
   /** Publishes the encoded messages with these content ids. A refused one has a verdict and is no error. */
   async publish(body: Uint8Array, contentIds: readonly string[], replication?: Replication): Promise<Verdict[]> {
+    await requireWithinLimits(this.http, this.subjects);
     // A new nonce each time: a receipt from before a relay lost its disk must prove nothing.
     const nonce = crypto.getRandomValues(new Uint8Array(16));
     const { timeoutMs, publishMs, connection } = this.http;

@@ -24,6 +24,10 @@ export class PatternGateway extends Gateway {
     throw olderRelay(this.http.url, { status: 404, problem: { code: "gateway.absent" } }, "patterns");
   }
 
+  protected override get subjects(): readonly string[] {
+    return this.patterns.texts;
+  }
+
   override get scopes(): string[] {
     return this.patterns.texts.map((text) => `pattern=${encodeURIComponent(text)}`);
   }

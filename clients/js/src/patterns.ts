@@ -32,6 +32,12 @@ function matches(pattern: readonly string[], name: readonly string[]): boolean {
   return fits && pattern.every((part, index) => part.startsWith("*") || part === name[index]);
 }
 
+/** Returns whether a pattern matches a name, or every name of another pattern. */
+export function covers(pattern: string, other: string): boolean {
+  const [own, parts] = [pattern.split("/"), other.split("/")];
+  return (own.at(-1) === "**" || parts.at(-1) !== "**") && matches(own, parts);
+}
+
 /** A wildcard of MQTT, AMQP or NATS. */
 const FOREIGN_WILDCARD = /(^|\/)[#+>](\/|$)|\.[#+>]$/;
 

@@ -17,6 +17,7 @@ from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
 from luxrelay._relay.limits.load import PublishLoad
+from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved.notices import LossNotices
 from luxrelay._relay.resolved.outlook import PartnerOutlook
 from luxrelay._relay.resolved.service import ResolvedTime
@@ -109,6 +110,7 @@ class RelayParts:
     load: PublishLoad = field(default_factory=PublishLoad)
     is_shared: Callable[[str], bool] = lambda _: False
     """Whether a topic crosses to the partners of a consortium."""
+    membership: PeerMembership | None = None
     partners: PartnerOutlook | None = None
     losses: LossNotices | None = None
     """Both are None without a roster."""

@@ -26,7 +26,7 @@ from luxrelay._relay.history.store_and_archive import Found, StoreAndArchive
 from luxrelay._relay.history.topic_page import HistoryAnswer, read_page
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
-from luxrelay._relay.reports import limits_report, peers_report, user_limits
+from luxrelay._relay.reports import firm_report, limits_report, peers_report, user_limits
 from luxrelay._relay.topics.changes import Wanted, changed_lanes
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay._relay.topics.listing import Listed, TopicListing
@@ -567,6 +567,8 @@ class Queries:
         limits["positionsMax"] = positions_max(parts.store.config.listed_heads_max())
         limits["envelopes"] = True  # its groups honour ids and delays
         limits["replicaRelays"] = list(parts.replicas.relays)
+        if parts.membership is not None and self._caller.scopes - {Scope.NOTHING}:
+            limits |= firm_report(parts.membership, self._caller)
         return limits if self._caller.topics is None else user_limits(limits, self._caller)
 
     async def status(self) -> dict[str, Any]:

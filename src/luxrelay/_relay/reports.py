@@ -10,8 +10,9 @@ from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.commit import repeats
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.limits.capacity import Capacity
+from luxrelay._relay.membership import PeerMembership
 from luxrelay.bus import constants as c
-from luxrelay.bus._patterns import PATTERNS_MAX
+from luxrelay.bus._patterns import PATTERNS_MAX, TopicPattern
 from luxrelay.gossip import PeerId
 from luxrelay.net import NetStats
 from luxrelay.net.addresses import peer_text
@@ -57,6 +58,22 @@ def user_limits(limits: Mapping[str, Any], caller: Caller) -> dict[str, Any]:
         "readTopics": list(caller.topics.read_names),
         "readTopicPrefixes": list(caller.topics.read_prefixes),
     }
+
+
+def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
+    """Return the relay's firm and the roster's limits, by which a client chooses among relays.
+
+    An end user learns only of the limits that concern the topics of its token.
+    """
+
+    def concerns(pattern: TopicPattern) -> bool:
+        if (own := caller.topics) is None:
+            return True
+        return any(map(pattern.matches, own.all_names)) or any(map(pattern.under, own.all_prefixes))
+
+    limits = sorted(x for x in membership.limits.items() if concerns(TopicPattern.parse(x[0])))
+    listed = [{"pattern": pattern, "members": sorted(to)} for pattern, to in limits]
+    return {"firm": membership.own_firm} | ({"limitedTopics": listed} if listed else {})
 
 
 def peers_report(net: NetStats, explain: Explain) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from luxrelay._model.resolution import PossibleLoss, Resolution
@@ -15,6 +15,7 @@ from luxrelay.client import Client
 
 EXIT_CODES: Final = {"complete": 0, "open": 3, "lost": 4, "unknown": 5}
 _WAIT_S_MAX: Final = 24 * 3600
+_TOPICS_SHOWN: Final = 8
 _SUMMARIES: Final = {
     "complete": "every message of the period has reached the relay",
     "open": "messages of the period may still arrive",
@@ -28,7 +29,7 @@ def register(commands: SubParsers) -> None:
         commands,
         "resolved",
         "say whether a period is complete (exit code 0), open (3), lost (4) or unknown (5)",
-        "luxrelay resolved '/freight/**' --since yesterday --until today --wait 600",
+        "luxrelay resolved /orders --since 'yesterday Europe/Oslo' --until 'today Europe/Oslo'",
         _run,
     )
     parser.add_argument("topic", metavar="TOPIC", help="a name, or a pattern such as '/freight/**'")
@@ -37,7 +38,8 @@ def register(commands: SubParsers) -> None:
         type=moment_ms,
         required=True,
         metavar="TIME",
-        help="start of the period, such as yesterday or 2026-12-24T18:00+01:00; UTC unless it says",
+        help="start of the period, such as yesterday, 'yesterday Europe/Oslo' or "
+        "2026-12-24T18:00+01:00; UTC unless it says",
     )
     parser.add_argument(
         "--until", type=moment_ms, metavar="TIME", help="its end, exclusive (default: now)"
@@ -73,6 +75,16 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _lines(found: Resolution) -> Iterator[str]:
     yield f"{found.state}: {_SUMMARIES.get(found.state, found.reason)}"
+    if found.reason and found.state != "unknown":
+        yield found.reason
+    yield f"period {utc_text(found.since_ms)} to {utc_text(found.until_ms)} UTC"
+    if found.relay:
+        yield f"relay {found.relay}" + f" of {found.firm}" * bool(found.firm)
+    if found.topics:
+        yield f"covers {_some(found.topics)} from its own cluster"
+    for each in found.members:
+        excluded = f", except {_some(each.excluded)}" if each.excluded else ""
+        yield f"covers {_some(each.topics)} from {each.name}{excluded}"
     if found.state == "unknown" and found.known_since_ms:
         yield f"known since {utc_text(found.known_since_ms + 999)} UTC"
     if found.resolved_ms is not None:
@@ -81,6 +93,11 @@ def _lines(found: Resolution) -> Iterator[str]:
     yield from map(loss_line, found.losses)
     if found.expired:
         yield "part of the period is older than the messages that this relay keeps"
+
+
+def _some(topics: Sequence[str]) -> str:
+    more = len(topics) - _TOPICS_SHOWN
+    return " ".join(topics[:_TOPICS_SHOWN]) + f" and {more} more (see --json)" * (more > 0)
 
 
 def loss_line(loss: PossibleLoss) -> str:

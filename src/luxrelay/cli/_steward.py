@@ -164,9 +164,13 @@ def _limit_notes(draft: RosterDraft, pattern: str) -> Iterator[str]:
     yield "All members see this entry, and the others keep what they have received so far."
     if not overlapping([pattern], draft.share):
         yield "The roster shares none of its topics yet; see `luxrelay consortium share`."
-    below = f"{pattern}/**"
+    below, to = f"{pattern}/**", draft.limits[pattern]
     if not pattern.endswith("**") and is_name(below) and uncovered([below], draft.limits):
         yield f"It does not cover the topics below it, such as {pattern}/replies."
+    bare = pattern.removesuffix("/**")
+    if bare and bare != pattern and uncovered([bare], draft.limits):
+        command = shlex.join(["luxrelay", "consortium", "limit", bare, "--to", *sorted(to)])
+        yield f"It does not cover {bare} itself; to limit that too, run `{command}`."
 
 
 def _cut_off(draft: RosterDraft, config: Path | None) -> Iterator[str]:

@@ -48,6 +48,7 @@ from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.credentials import TokenCallback
+from luxrelay.client._io.failover import call_first_firm
 from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
@@ -411,7 +412,8 @@ class AsyncClient(_OpensOnUse):
         """Return whether the relay has every message that is dated in a period.
 
         A period closes about 35 seconds after its end, once all relays of the cluster and of the
-        consortium have reported. The answer is the word of the relay in use.
+        consortium have reported. The answer is the word of the relay in use, which it names. If
+        relays of several firms are listed, only those of the first one's firm are asked.
 
         Args:
             topic: A name, or a pattern such as ``/freight/**``.
@@ -429,7 +431,7 @@ class AsyncClient(_OpensOnUse):
         self._require_open()
         core, wait_s = self._core, 0 if timeout_s == 0 else checked_timeout(timeout_s)
         end = core.runtime.wall_ms() + 1 if until is None else until
-        call = partial(core.client.call, resolved_call(topic, since, end, members))
+        call = partial(call_first_firm, core.client, resolved_call(topic, since, end, members))
 
         async def ask() -> Resolution:
             self._require_open()

@@ -26,10 +26,16 @@ from luxrelay._os.files import locked, make_folder, write_whole
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.textfile import read_text
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.firms import ListedFirms
 from luxrelay.client._core.network import ChosenChecks
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.credentials import RenewedToken, TokenCallback, checked_endpoint
-from luxrelay.client._io.failover import AsyncFailoverClient, Client, FailoverClient
+from luxrelay.client._io.failover import (
+    AsyncFailoverClient,
+    Client,
+    FailoverClient,
+    described_limits,
+)
 from luxrelay.client._io.waiting import StallLimit
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
@@ -127,8 +133,11 @@ class Connection:
         ]
         # Behind a reverse proxy, only their paths may tell the relays apart.
         places = [each.endpoint.place + each.endpoint.prefix for each in clients]
-        for client, probe, stall, place in zip(clients, probes, stalls, places, strict=True):
-            client._stall = probe._stall = stall  # noqa: SLF001
+        tokens = [self.tokens.get(url, self.token) for url in self.urls]
+        firms = ListedFirms(places, tokens, partial(described_limits, clients), time.monotonic)
+        for index, (client, probe, place) in enumerate(zip(clients, probes, places, strict=True)):
+            client._stall = probe._stall = stalls[index]  # noqa: SLF001
+            client._listed = probe._listed = firms, index  # noqa: SLF001
             probe._credentials.on_refusal = partial(self._log_refusal, place)  # noqa: SLF001
         return RelayChoice(
             clients,

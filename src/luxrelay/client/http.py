@@ -24,6 +24,7 @@ from luxrelay.bus._storage_receipt import TIMEOUT_MS
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
+from luxrelay.client._core.firms import ListedFirms
 from luxrelay.client._io.credentials import ClientCredentials, TokenCallback
 from luxrelay.client._io.transport import AsyncLine, Line
 from luxrelay.client._io.waiting import LateError, StallLimit
@@ -91,6 +92,7 @@ class RelayClient:
         self._timeout_s = timeout_s
         self._tls = tls
         self._stall: StallLimit | None = None
+        self._listed: tuple[ListedFirms, int] | None = None
         self._locks: dict[int, threading.RLock] = {}
         self._idle: list[tuple[Line, Exchanges]] = []
         self.posts_repeated = 0
@@ -353,6 +355,7 @@ class AsyncRelayClient:
         self._timeout_s = timeout_s
         self._tls = tls
         self._stall: StallLimit | None = None
+        self._listed: tuple[ListedFirms, int] | None = None
         self._idle: list[tuple[AsyncLine, Exchanges]] = []
         self._headers: dict[str, str] = {}
         """Of each request, beside those of the credentials."""

@@ -13,6 +13,7 @@ from tests.interop.test_old_node import source_of
 
 from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
+from luxrelay.cli._dates import utc_text
 from luxrelay.client import Outgoing
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, SyncRemoteError
 from luxrelay.sync import RelaySyncClient
@@ -77,6 +78,9 @@ def test_every_interface_names_the_holders_and_refuses_a_bad_question(firms):
             client.resolved(members=["nobody"])
     done = command(shipper, ORDERS, "--since", str(since), "--until", str(until))
     assert (done.returncode, "held by carrier" in done.stdout) == (3, True), done.stderr
+    assert f"period {utc_text(since)} to {utc_text(until)} UTC" in done.stdout
+    assert f"relay {shipper.peer_id} of shipper\n" in done.stdout
+    assert f"covers {ORDERS} from carrier\n" in done.stdout
     done = command(shipper, "/freight/**", "--since", "yesterday", "--json")
     assert "wildcard" not in done.stderr
     assert (done.returncode, json.loads(done.stdout)["state"]) == (5, "unknown")

@@ -34,6 +34,9 @@ NOW = datetime(2026, 12, 24, 23, 30, tzinfo=UTC)
         ("today", "2026-12-24 00:00"),
         ("Yesterday 18:00", "2026-12-23 18:00"),
         ("today+01:00", "2026-12-24 23:00"),
+        ("yesterday Europe/Oslo", "2026-12-23 23:00"),
+        ("2026-07-01T18:00[Europe/Oslo]", "2026-07-01 16:00"),
+        ("2026-09-06 America/Santiago", "2026-09-06 04:00"),  # that day has no midnight
         ("1900-01-01", "1970-01-01 00:00"),
     ],
 )
@@ -57,6 +60,9 @@ def test_time_is_read(text, utc):
         "2026-12-24 18:00 CET",
         "2026-12-24 18:00 01:00",
         "1798111200",
+        "today Europe/Atlantis",
+        "today America/Argentina",
+        "today+01:00 Europe/Oslo",
     ],
 )
 def test_nothing_is_guessed(text):

@@ -169,8 +169,9 @@ class MemberTable:
         if self._own in roster.relays and (absent := self._absent(rows)):
             text = f"no link to {', '.join(absent)} for {ABSENT_S:g} s or more"
             remedy = (
-                "check the addresses, the firewall and node.network; if no member answers, ask the "
-                "steward for the newest roster, which may no longer list this relay"
+                "check the addresses, the firewall and node.network; messages may pass through a "
+                "third member, but a period closes only over a direct link; if no member answers, "
+                "ask the steward for the newest roster, which may no longer list this relay"
             )
             yield Problem("member-absent", text, remedy, failing=False)
 

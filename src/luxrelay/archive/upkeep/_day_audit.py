@@ -37,7 +37,7 @@ class DayAudit:
     state: PeriodState
     """``complete``; ``lost`` if it is closed with losses; ``open``; or ``unknown``."""
     reason: str = ""
-    """Why it is not complete, where `losses` do not say it."""
+    """Why it is not complete, where `losses` do not say it; or which members it covers."""
     losses: tuple[PossibleLoss, ...] = ()
     """Periods in which messages may never have reached the relays."""
     accepted: bool = False

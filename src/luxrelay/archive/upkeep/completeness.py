@@ -168,7 +168,7 @@ class AuditReport:
     accepted_missed: tuple[tuple[int, int], ...] = ()
     """The same for `missed`."""
     days: tuple[DayAudit, ...] = ()
-    """The state of each day, in order. An open or unknown day does not affect `complete`."""
+    """The state of each day, in order. Only its losses affect `complete`."""
 
     @property
     def rows(self) -> int:

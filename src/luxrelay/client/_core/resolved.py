@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
 from luxrelay._model.resolution import OLDER_RELAY, Resolution, topic_or_pattern
+from luxrelay._model.verdict import PeriodQuestion, judge
 from luxrelay._parsing.text import is_text
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.client._core.ports import BasicRuntime
@@ -39,9 +42,23 @@ def resolved_call(
     if until_ms <= since_ms:
         raise ClientArgumentError("the period must end after its start", where="until")
     fields = {"topic": topic, "since_ms": since_ms, "until_ms": until_ms}
-    if members is not None:
-        fields["members"] = ",".join(_names(members))
-    return Call(target=f"/v1/resolved?{urlencode(fields)}", read=_read, taken=frozenset({200, 404}))
+    if (names := None if members is None else _names(members)) is not None:
+        fields["members"] = ",".join(names)
+    read = partial(_judged, topic, PeriodQuestion(since_ms, until_ms, names))
+    return Call(target=f"/v1/resolved?{urlencode(fields)}", read=read, taken=frozenset({200, 404}))
+
+
+def _judged(topic: str, question: PeriodQuestion, answer: GatewayResponse) -> Resolution:
+    """Return a relay's answer with the verdict on it; release 0.6.0 does not repeat the period."""
+    found = _read(answer)
+    verdict = judge(question, {topic: {"": found}})
+    return replace(
+        found,
+        state=verdict.state,
+        reason=found.reason or verdict.reason,
+        since_ms=question.since_ms,
+        until_ms=question.until_ms,
+    )
 
 
 def _time_ms(value: object, where: str) -> int:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from luxrelay._model.fitness import Service
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus._patterns import is_name
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, Round, may_have_stored
@@ -15,7 +17,7 @@ from luxrelay.client._io.listing import HeadListing, MessageListing
 from luxrelay.client._io.no_loop import result_of
 from luxrelay.client._io.probe import leave_impaired, leave_impaired_async
 from luxrelay.client._io.transport import AsyncLine, Line
-from luxrelay.client.calls import Call, Query, Search
+from luxrelay.client.calls import Call, Query, Search, described
 from luxrelay.client.exchange import Endpoint
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.values import Checks, Message, Outgoing
@@ -23,6 +25,8 @@ from luxrelay.errors import ClientUnreachableError
 
 Result = TypeVar("Result")
 Client = TypeVar("Client", bound=RelayClient | AsyncRelayClient)
+_NAMES_MAX: Final = 4096
+"""The last names of topics that are kept; a request carries fewer."""
 
 
 class _Several(Generic[Client]):
@@ -31,6 +35,7 @@ class _Several(Generic[Client]):
     def __init__(self, relays: RelayChoice[Client]) -> None:
         self.relays: RelayChoice[Client] = relays
         self._publishing: RelayChoice[Client] = relays.map(lambda each: each, Service.PUBLISH)
+        self._names = OrderedDict[NamespaceId, str]()
 
     @property
     def endpoint(self) -> Endpoint:
@@ -55,6 +60,18 @@ class _Several(Generic[Client]):
         """Send a topic's name with later requests to every relay."""
         for each in (*self.relays.clients, *self.relays.probes):
             each.name_topic(content_topic)
+        if is_name(content_topic):
+            self._names.pop(topic := topic_namespace(content_topic), None)
+            self._names[topic] = content_topic
+            if len(self._names) > _NAMES_MAX:
+                self._names.popitem(last=False)
+
+    async def _require_within_limits(self, relay: Client, messages: Sequence[Outgoing]) -> None:
+        """Raise unless a relay may have the messages, as far as `name_topic` has named them."""
+        if (listed := relay._listed) is not None and listed[0].may_differ:  # noqa: SLF001
+            parents = {each.parent for each in messages}
+            names = [name for topic, name in [*self._names.items()] if topic in parents]
+            await listed[0].require_within_limits(listed[1], names)
 
     async def _first_answer(
         self, ask: Callable[[Client], Awaitable[Result]], *, posts: bool = False
@@ -116,8 +133,13 @@ class FailoverClient(_Several[RelayClient], RelayClient):  # type: ignore[overri
 
     def publish(self, messages: Sequence[Outgoing], **options: Any) -> list[Receipt]:
         """Publish at the first relay that answers."""
+
+        async def publish(relay: RelayClient) -> list[Receipt]:
+            await self._require_within_limits(relay, messages)
+            return relay.publish(messages, **options)
+
         leave_impaired(self._publishing)
-        return self._first(lambda relay: relay.publish(messages, **options), posts=True)
+        return result_of(self._first_answer(publish, posts=True))
 
     def messages(self, query: Query | Search) -> Iterator[Message]:
         """Yield every message of a query once, also if the relay changes between two pages."""
@@ -158,10 +180,13 @@ class AsyncFailoverClient(_Several[AsyncRelayClient], AsyncRelayClient):  # type
 
     async def publish(self, messages: Sequence[Outgoing], **options: Any) -> list[Receipt]:
         """Publish at the first relay that answers."""
+
+        async def publish(relay: AsyncRelayClient) -> list[Receipt]:
+            await self._require_within_limits(relay, messages)
+            return await relay.publish(messages, **options)
+
         await leave_impaired_async(self._publishing)
-        return await self._first_answer(
-            lambda relay: relay.publish(messages, **options), posts=True
-        )
+        return await self._first_answer(publish, posts=True)
 
     async def messages(self, query: Query | Search) -> AsyncGenerator[Message, None]:
         """Yield every message of a query once, also if the relay changes between two pages."""
@@ -180,6 +205,25 @@ class AsyncFailoverClient(_Several[AsyncRelayClient], AsyncRelayClient):  # type
             page = await self._first_answer(lambda relay: relay.call(listing.call(relay)))
             for head in listing.take(page):
                 yield head
+
+
+async def described_limits(
+    clients: Sequence[RelayClient | AsyncRelayClient], index: int
+) -> dict[str, Any]:
+    """Return ``/v1/limits`` of one of some clients; a blocking one never suspends."""
+    client, call = clients[index], described("/v1/limits")
+    return client.call(call) if isinstance(client, RelayClient) else await client.call(call)
+
+
+async def call_first_firm(client: AsyncRelayClient, call: Call[Result]) -> Result:
+    """Return the answer of the first relay, or of another one of its firm."""
+
+    async def ask(relay: AsyncRelayClient) -> Result:
+        if (listed := relay._listed) is not None:  # noqa: SLF001
+            await listed[0].require_first_firm(listed[1])
+        return await relay.call(call)
+
+    return await Round(relays_of(client)).first_answer(ask)
 
 
 def relays_of(client: Client) -> RelayChoice[Client]:

@@ -79,6 +79,8 @@ class HttpRelay(HttpProbe):
         self._slots = FairSemaphore(runtime, LINES_MAX)
         self._topics: Sequence[str] = ()
         """Empty if their names are withheld."""
+        self._named: Sequence[str] = ()
+        """The same, also if they are withheld."""
         self._publisher = ""
         """By this random name the relay knows a request that a proxy repeats."""
 
@@ -90,6 +92,7 @@ class HttpRelay(HttpProbe):
 
     def _name(self, topics: Sequence[str]) -> None:
         self._topics = () if self._credentials.withholds else topics
+        self._named = topics
         self._publisher = secrets.token_hex(16)
         headers = self._credentials.topics_header(topics) | {"Luxrelay-Publisher": self._publisher}
         self._client = self._shared._with_headers(headers)  # noqa: SLF001
@@ -108,7 +111,17 @@ class HttpRelay(HttpProbe):
         """POST requests that were sent again because a kept connection had ended."""
         return self._client.posts_repeated
 
+    async def _require_within_limits(self, patterns: Sequence[str] = ()) -> None:
+        """Raise if the relay is of a firm from which the roster keeps one of the topics."""
+        if (listed := self._shared._listed) is not None and listed[0].may_differ:  # noqa: SLF001
+            topics = [*self._named, *patterns]
+            await listed[0].require_within_limits(listed[1], topics, self._in_slot)
+
     async def _in_turn(self, request: Job[Result]) -> Result:
+        await self._require_within_limits()
+        return await self._in_slot(request)
+
+    async def _in_slot(self, request: Job[Result]) -> Result:
         began, stall = anyio.current_time(), self._shared._stall  # noqa: SLF001
         await self._slots.acquire()
         with self._slots.releasing():
@@ -132,6 +145,8 @@ class HttpRelay(HttpProbe):
     async def limits(self) -> Limits:
         """Return what the relay says of itself."""
         limits = await self._limits()
+        if (listed := self._shared._listed) is not None:  # noqa: SLF001
+            listed[0].note(listed[1], limits.document)
         if self._shared._stall is None and limits.cluster_size > 1:  # noqa: SLF001
             self._further.is_possible = True
             if Service.PUBLISH not in limits.impaired:
@@ -140,7 +155,7 @@ class HttpRelay(HttpProbe):
 
     async def _limits(self) -> Limits:
         began = self._runtime.now()
-        limits = await self._call(lanes.limits())
+        limits = await self._in_slot(partial(self._client.call, lanes.limits()))
         self.uplink.window.measured(0, (now := self._runtime.now()) - began, now)
         return limits
 
@@ -282,6 +297,7 @@ class HttpRelay(HttpProbe):
 
     async def open_stream(self, request: Mapping[str, Any]) -> Stream:
         """Open a stream; if the relay refuses the token's scope, a callback is asked once."""
+        await self._require_within_limits(request.get("patterns", ()))
         if not self._credentials.renewed_token:
             return await self._open_in_parts(request)
 

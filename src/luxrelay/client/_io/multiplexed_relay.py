@@ -296,6 +296,7 @@ class MultiplexedRelay(HttpRelay):
 
     async def lane_status(self, parent: NamespaceId, lane: NamespaceId) -> LaneStatus:
         """Ask with one frame."""
+        await self._require_within_limits()
         if (socket := await self._dialler.socket()) is not None:
             answer = await socket.request({"type": "lanes", "lanes": [self._entry(parent, lane)]})
             if answer.status == 429:
@@ -333,6 +334,7 @@ class MultiplexedRelay(HttpRelay):
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
         """Publish in one frame."""
+        await self._require_within_limits()
         if (socket := await self._dialler.socket()) is None:
             return await super().submit(messages, replicas)
         if socket.token:  # it is a callback's, which is asked for another after a refusal
@@ -393,6 +395,7 @@ class WitnessRelay(HttpRelay):
 
     async def watch_heads(self, request: Mapping[str, Any]) -> Stream | None:
         """Open a stream; a relay without a free slot raises `ClientRefusedError`."""
+        await self._require_within_limits(request.get("patterns", ()))
         socket = await self._dialler.socket()
         if socket is None and (refusal := self._dialler.refusal) and is_busy(refusal):
             raise refusal

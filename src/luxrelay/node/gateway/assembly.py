@@ -53,6 +53,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         ingest=node.client_ingest,
         load=node.load,
         is_shared=node.membership.shares,
+        membership=node.membership,
         replicas=node.replicas,
         feed=node.feed,
         blocks=_block_calls(config, node),

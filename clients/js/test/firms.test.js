@@ -1,0 +1,59 @@
+// A topic that a roster limits to some members does not go to the relay of another firm.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { Client, connect } from "../dist/index.js";
+import { a, b, topicOf } from "./support.js";
+
+/** Returns a client of A and B, which state these firms; `topic` is limited to the shipper. */
+function between(t, topic, firms) {
+  const tap = { postsToB: 0, isDown: false };
+  const limitedTopics = [{ pattern: topic, members: ["shipper"] }];
+  const relay = connect({ [a.url]: a.token, [b.url]: b.token }, "", {
+    timeoutMs: 1000,
+    connectMs: 60_000,
+    async fetch(url, init) {
+      const isA = url.startsWith(`${a.url}/`);
+      if (isA && tap.isDown) throw new TypeError("fetch failed");
+      if (!isA && init.method === "POST") tap.postsToB++;
+      const response = await fetch(url, init);
+      const firm = firms[Number(!isA)];
+      if (!url.endsWith("/v1/limits")) return response;
+      const stated = { firm, replicaRelays: [], ...(firm && { limitedTopics }) };
+      return Response.json({ ...(await response.json()), ...stated }, { headers: { "luxrelay-time": Date.now() } });
+    },
+    webSocket() {
+      throw new Error("a publisher needs no socket");
+    },
+  });
+  tap.client = new Client(relay, { onWarning() {} });
+  t.after(() => tap.client.close({ flush: false }).catch(() => {}));
+  return tap;
+}
+
+for (const [kind, firm] of [
+  ["a competitor", "south"],
+  ["an older release", undefined],
+]) {
+  test(`a limited topic waits for its own relay and does not go to ${kind}`, async (t) => {
+    const topic = topicOf(t);
+    const tap = between(t, topic, ["shipper", firm]);
+    await tap.client.publish(topic, "first");
+    tap.isDown = true;
+
+    const order = tap.client.publish(topic, "second");
+    await tap.client.publish(`${topic}/open`, "for all");
+    const posts = tap.postsToB;
+    await new Promise((resolve) => setTimeout(resolve, 500));
+    tap.isDown = false;
+
+    await order;
+    assert.deepEqual([posts, tap.postsToB], [1, 1]);
+  });
+}
+
+test("a limited topic fails among other firms, and works within one firm", async (t) => {
+  const topic = topicOf(t);
+  await assert.rejects(between(t, topic, ["east", "south"]).client.publish(topic, "x"), /roster limits/);
+  await between(t, topic, ["south", "south"]).client.publish(topic, "stays in the firm");
+});

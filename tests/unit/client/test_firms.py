@@ -1,0 +1,96 @@
+"""Which of several firms' relays a limited topic may go to."""
+
+import pytest
+
+from luxrelay.client._core.firms import FRESH_S, ListedFirms
+from luxrelay.client._io.no_loop import result_of
+from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+
+ORDERS = "/freight/north/orders"
+LIMIT = {"pattern": "/freight/north/**", "members": ["north", "shipper"]}
+DOWN = None
+
+
+def relay(firm, peer_id="", cluster=(), limits=(LIMIT,)):
+    stated = {"firm": firm, "limitedTopics": [*limits]} if firm is not None else {}
+    return {"peerId": peer_id or firm, "replicaRelays": [peer_id or firm, *cluster], **stated}
+
+
+class Listed:
+    def __init__(self, *documents, tokens="abc"):
+        self.documents, self.now, self.asked = [*documents], 0.0, 0
+        count = len(documents)
+        self.firms = ListedFirms("xyz"[:count], tokens[:count], self.fetch, lambda: self.now)
+        for index, document in enumerate(documents):
+            if document:
+                self.firms.note(index, document)
+
+    async def fetch(self, index):
+        self.asked += 1
+        if self.documents[index] is DOWN:
+            raise ClientUnreachableError("down")
+        return self.documents[index]
+
+    def allowed(self, check):
+        def passes(index):
+            try:
+                result_of(check(index))
+            except ClientRefusedError:
+                return False
+            return True
+
+        return [x for x, document in enumerate(self.documents) if document and passes(x)]
+
+    def for_topic(self, topic=ORDERS):
+        return self.allowed(lambda index: self.firms.require_within_limits(index, [topic]))
+
+
+SHIPPER, NORTH, SOUTH = map(relay, ("shipper", "north", "south"))
+SOUTH_1, SOUTH_2 = relay("south", "s1", ["s2"]), relay("south", "s2", ["s1"])
+TO_ITSELF = {"pattern": "**", "members": ["south"]}
+CASES = {
+    "a competitor": ((SHIPPER, SOUTH, NORTH), "abc", [0, 2]),
+    "a competitor first": ((SOUTH, SHIPPER), "ab", [1]),
+    "the own relay was never reached": ((DOWN, SOUTH), "ab", []),
+    "one token at two firms": ((DOWN, SOUTH), "aa", []),
+    "an older roster": ((SHIPPER, relay("south", limits=())), "ab", [0]),
+    "an older release": ((SHIPPER, relay(None, "s1")), "ab", [0]),
+    "an older own relay": ((relay("shipper", "a", "b"), relay(None, "b", "a")), "ab", [0, 1]),
+    "it claims all topics": ((SHIPPER, relay("south", limits=[TO_ITSELF])), "ab", [0]),
+    "it states nonsense": ((SHIPPER, SOUTH | {"firm": 1, "limitedTopics": [2, {}]}), "ab", [0]),
+    "a firm's own relays": ((SOUTH_1, SOUTH_2), "ab", [0, 1]),
+    "one of them is down": ((DOWN, SOUTH_2), "aa", [1]),
+}
+
+
+@pytest.mark.parametrize(("documents", "tokens", "allowed"), CASES.values(), ids=CASES)
+def test_only_relays_within_the_limit_get_the_topic(documents, tokens, allowed):
+    assert Listed(*documents, tokens=tokens).for_topic() == allowed
+
+
+def test_a_pattern_is_kept_away_only_if_the_limit_covers_all_of_it():
+    topics = "/freight/north/*", "/freight/**", "/freight/north"
+    assert [*map(Listed(SHIPPER, SOUTH).for_topic, topics)] == [[0], [0, 1], [0, 1]]
+
+
+def test_a_new_limit_counts_within_seconds_and_one_firm_is_asked_nothing():
+    listed = Listed(relay("shipper", limits=()), relay("south", limits=()))
+    assert (listed.for_topic(), listed.for_topic(), listed.asked) == ([0, 1], [0, 1], 2)
+    listed.documents, listed.now = [SHIPPER, SOUTH], FRESH_S
+    assert listed.for_topic() == [0]
+    assert (own := Listed(SOUTH_1, SOUTH_2, tokens="aa")).for_topic() == [0, 1]
+    assert not own.asked
+
+
+@pytest.mark.parametrize(
+    ("documents", "allowed"),
+    [
+        ((SOUTH_1, SHIPPER, SOUTH_2), [0, 2]),
+        ((DOWN, SOUTH), []),
+        ((DOWN, relay(None, "old")), []),
+        ((DOWN, relay("", "without a roster", limits=())), [1]),
+    ],
+)
+def test_only_the_first_relays_firm_is_asked_about_a_period(documents, allowed):
+    listed = Listed(*documents)
+    assert listed.allowed(listed.firms.require_first_firm) == allowed
