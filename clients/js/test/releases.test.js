@@ -60,7 +60,7 @@ async function relayOn(t, release, folder) {
   return { gateway, options, shiftMs, expected };
 }
 
-for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"]) {
+for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"]) {
   test(`a store of ${release} gives its key, its unconfirmed message and its position`, async (t) => {
     const { gateway, options, shiftMs } = await relayOn(t, release, "applications");
 
@@ -75,7 +75,7 @@ for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3
   });
 }
 
-for (const release of ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"]) {
+for (const release of ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"]) {
   test(`positions of ${release} go on after most of their lanes have expired`, async (t) => {
     const { options, expected } = await relayOn(t, release, "fleet");
 

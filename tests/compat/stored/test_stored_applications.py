@@ -8,7 +8,9 @@ from luxrelay.errors import ClientRefusedError, PublishError
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.parametrize(
-        "stored", ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"], indirect=True
+        "stored",
+        ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"],
+        indirect=True,
     ),
 ]
 JOBS, CLUB, ROOM = "/jobs/1/work", "/club/1/talk", "/chat/1/room"

@@ -10,7 +10,10 @@ from ports import held_port
 
 from luxrelay.client import Client
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("stored", ["625272d3"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("stored", ["625272d3", "e0d429f9"], indirect=True),
+]
 ROOM = "/chat/1/room"
 
 

@@ -42,7 +42,9 @@ def jobs(*numbers):
 
 
 @pytest.mark.parametrize(
-    "stored", ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3"], indirect=True
+    "stored",
+    ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"],
+    indirect=True,
 )
 @pytest.mark.parametrize("in_time", [True, False], ids=["finished", "expired"])
 def test_groups_go_on_and_drop_their_lanes(stored, eventually, monkeypatch, in_time):

@@ -31,6 +31,7 @@ from write_firms import write_firms
 from write_fleet import write_fleet
 from write_jobs import write_jobs
 from write_logs import write_logs
+from write_periods import write_periods
 
 from luxrelay import channel, client
 from luxrelay.bus import topic_namespace
@@ -261,6 +262,10 @@ def write_all():
         Path("firms").mkdir()
         with chdir("firms"):
             expected["firms"] = write_firms(CONFIG)
+    if hasattr(client, "Resolution"):  # the release that also has limits and spools
+        Path("periods").mkdir()
+        with chdir("periods"):
+            expected["periods"] = write_periods(CONFIG)
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 

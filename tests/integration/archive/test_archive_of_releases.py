@@ -215,3 +215,16 @@ def test_a_stream_fills_a_table_of_nine_columns(spark, folder, relay, source):
 
     table = DeltaTable(own).to_pyarrow_table()
     assert (table.num_columns, table.num_rows) == (9, 15 if source == "luxrelay" else 14)
+
+
+@pytest.mark.parametrize("folder", ["e0d429f9"], indirect=True)
+def test_the_audit_has_the_closed_days_and_their_losses(spark, folder):
+    """The archive has no gap, and fails only for the loss that its relay has reported."""
+    saved = json.loads((folder / "expected.json").read_text())["periods"]["single"]["days"]
+    closed = {x["day"]: x["state"] for x in saved if x["state"] in {"complete", "lost"}}
+
+    found = audit(spark, out=folder / "periods/single/archive")
+
+    assert closed.items() <= {str(each.day): each.state for each in found.days}.items()
+    assert {loss.reason for each in found.days for loss in each.losses} == {"reset"}
+    assert (list(found.gaps), found.complete) == ([], False)
