@@ -24,6 +24,7 @@ import re
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final
 
 from luxrelay.errors import BusArgumentError
@@ -47,8 +48,10 @@ accept no new field and hide no other attribute, and no group's name has a colon
 _CLUSTER: Final = "cluster:"
 _ORIGINAL: Final = "original:"
 _FIXED: Final = struct.Struct(">BQ")
-_NAME: Final = re.compile(rf"[!-<>-~]{{1,{NAME_BYTES_MAX}}}")
+NAME_PATTERN: Final = rf"[!-<>-~]{{1,{NAME_BYTES_MAX}}}"
 """Visible ASCII without ``=``, so that ``NAME=VALUE`` has one reading."""
+_NAME: Final = re.compile(NAME_PATTERN)
+_NAMES_CACHED: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,29 +86,40 @@ class MessageEnvelope:
         if self.id is not None and not 0 < len(job_id) <= ID_BYTES_MAX:
             what = f"an id has 1 to {ID_BYTES_MAX} bytes, not {len(job_id)}"
             raise BusArgumentError(what, where="id")
-        if not isinstance(self.attributes, Mapping):
-            what = f"expected a mapping of str to str, not {type(self.attributes).__name__}"
-            raise BusArgumentError(what, where="attributes")
         listed = [*self.groups, *(_CLUSTER + each for each in self.cluster)]
         listed += (_ORIGINAL + each for each in self.originals)
-        groups = {_GROUPS: ",".join(listed)} if listed else {}
-        if (count := len(attributes := {**self.attributes, **groups})) > ATTRIBUTES_MAX:
-            what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
-            raise BusArgumentError(what, where="attributes", hint="move some into the payload")
+        attributes = {**self.attributes, _GROUPS: ",".join(listed)} if listed else self.attributes
         flags = _RETRY * self.retry | PACK_FLAG * self.pack
-        data = bytearray(MARKER + _FIXED.pack(flags, self.delay_ms))
-        data += bytes([len(job_id)]) + job_id + bytes([count])
-        for name, text in attributes.items():
-            if not _is_name(name):
-                what = f"a name has 1 to {NAME_BYTES_MAX} visible ASCII characters other than '='"
-                raise BusArgumentError(what, where=f"attribute {name!a:.80}")
-            value = _text_bytes(text, f"attribute {name}")
-            if len(data) + 3 + len(name) + len(value) > ENVELOPE_BYTES_MAX:
-                what = f"the attributes and the id take more than {ENVELOPE_BYTES_MAX:,} bytes"
-                hint = "move large values into the payload"
-                raise BusArgumentError(what, where=f"attribute {name}", hint=hint)
-            data += bytes([len(name)]) + name.encode() + len(value).to_bytes(2) + value
-        return bytes(data)
+        head = MARKER + _FIXED.pack(flags, self.delay_ms) + bytes([len(job_id)]) + job_id
+        return head + attribute_bytes(attributes, len(head))
+
+
+def attribute_bytes(attributes: Mapping[str, str], before: int) -> bytes:
+    """Return how an envelope ends that has so many bytes before; raises `BusArgumentError`."""
+    if type(attributes) is not dict and not isinstance(attributes, Mapping):  # that check is slow
+        what = f"expected a mapping of str to str, not {type(attributes).__name__}"
+        raise BusArgumentError(what, where="attributes")
+    if (count := len(attributes)) > ATTRIBUTES_MAX:
+        what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
+        raise BusArgumentError(what, where="attributes", hint="move some into the payload")
+    data = count.to_bytes()
+    for name, text in attributes.items():
+        start, where = _checked_name(name)
+        value = _text_bytes(text, where)
+        if before + len(data) + len(start) + 2 + len(value) > ENVELOPE_BYTES_MAX:
+            what = f"the attributes and the id take more than {ENVELOPE_BYTES_MAX:,} bytes"
+            raise BusArgumentError(what, where=where, hint="move large values into the payload")
+        data += start + len(value).to_bytes(2) + value
+    return data
+
+
+@lru_cache(_NAMES_CACHED)
+def _checked_name(name: str) -> tuple[bytes, str]:
+    """Return a name behind its length, and how an error calls it; records repeat their names."""
+    if not _is_name(name):
+        what = f"a name has 1 to {NAME_BYTES_MAX} visible ASCII characters other than '='"
+        raise BusArgumentError(what, where=f"attribute {name!a:.80}")
+    return len(name).to_bytes() + name.encode(), f"attribute {name}"
 
 
 def wrap(payload: bytes, envelope: MessageEnvelope | None = None) -> bytes:

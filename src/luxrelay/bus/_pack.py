@@ -15,11 +15,13 @@ Source: docs/reference/wire-formats.md.
 from __future__ import annotations
 
 import struct
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
+from operator import itemgetter
 from typing import Final, TypeAlias
 
-from luxrelay.bus._envelope import MARKER, MessageEnvelope, read_envelope
+from luxrelay.bus._envelope import MARKER, MessageEnvelope, attribute_bytes, read_envelope
 
 PACK_MARKER: Final = b"\xfflux.pack.1\x00"
 """Shows a reader of an earlier release what it has got, and is no text that it could misread."""
@@ -42,7 +44,7 @@ END_BYTES: Final = 4
 
 def encode_attributes(attributes: Mapping[str, str]) -> bytes:
     """Return a record's attributes; raises as `MessageEnvelope.encode` does."""
-    data = MessageEnvelope(attributes).encode()[len(BEFORE_ATTRIBUTES) :]
+    data = attribute_bytes(attributes, len(BEFORE_ATTRIBUTES))
     return data if attributes else b""
 
 
@@ -57,24 +59,42 @@ def pack(rows: Sequence[Row]) -> bytes:
     payloads, attributes = zip(*rows, strict=True)
     cells = payloads + attributes if any(attributes) else payloads
     ends = struct.pack(f">{len(cells)}I", *accumulate(map(len, cells)))
-    counts = _COUNTS.pack(len(rows), len(cells) // len(rows))
+    return pack_of_cells(len(rows), ends, cells)
+
+
+def pack_of_cells(count: int, ends: bytes, cells: Sequence[bytes | memoryview]) -> bytes:
+    """Return the blob of so many records, from the encoded ends of its cells and their data."""
+    counts = _COUNTS.pack(count, len(ends) // END_BYTES // count)
     return b"".join((_HEAD, PACK_MARKER, counts, ends, *cells))
 
 
 def packs(rows: Sequence[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
     """Yield as few blobs as hold the records, each with its count; a lone one may be larger."""
-    first, size, columns = 0, FIXED_BYTES, 1
-    for index, (payload, attributes) in enumerate(rows):
-        own, count = len(payload) + len(attributes), index - first
-        columns = 2 if attributes else columns
-        if count and (
-            size + own + END_BYTES * columns * (count + 1) > bytes_max or count == RECORDS_MAX
-        ):
-            yield pack(rows[first:index]), count
-            first, size, columns = index, FIXED_BYTES, 2 if attributes else 1
-        size += own
-    if rows:
-        yield pack(rows[first:]), len(rows) - first
+    columns = (map(len, map(itemgetter(column), rows)) for column in range(2))
+    payload_ends, attribute_ends = (list(accumulate(sizes, initial=0)) for sizes in columns)
+    for first, end in cuts(payload_ends, attribute_ends, bytes_max):
+        yield pack(rows[first:end]), end - first
+
+
+def cuts(
+    payload_ends: Sequence[int], attribute_ends: Sequence[int], bytes_max: int
+) -> Iterator[tuple[int, int]]:
+    """Yield the first record of each pack and the one after its last.
+
+    Both columns have the offset at which the first record begins, and then where each one ends.
+    """
+    first, total = 0, len(payload_ends) - 1
+
+    def size(end: int) -> int:
+        attributes = attribute_ends[end] - attribute_ends[first]
+        ends = END_BYTES * (end - first) * (2 if attributes else 1)
+        return FIXED_BYTES + ends + payload_ends[end] - payload_ends[first] + attributes
+
+    while first < total:
+        candidates = range(first + 1, min(total, first + RECORDS_MAX) + 1)
+        end = first + max(1, bisect_right(candidates, bytes_max, key=size))
+        yield first, end
+        first = end
 
 
 def counts(start: bytes, size: int) -> tuple[int, int] | None:

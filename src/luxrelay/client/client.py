@@ -552,6 +552,11 @@ class AsyncClient(_OpensOnUse):
         self._require_open()
         await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
+    async def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
+        await self._core.runtime.share()
+        self._require_open()
+        await self._lanes.lane(topic).send(blob, count=count)
+
     async def _send_and_open_intake(
         self, topic: str, payload: bytes | Row, ciphertext: TFHECiphertext | None, wait_s: float
     ) -> None:
@@ -707,6 +712,10 @@ class Client(BlockingForm[AsyncClient]):
             send = inner._send_and_open_intake  # noqa: SLF001
             self._call(send, topic, blob, ciphertext, wait_s, publish_s=wait_s)
         self._secure_queue(self._kept.flush)
+
+    def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
+        """Queue a finished pack of so many records, inside a ``with`` block; raises as `send`."""
+        self._call(self._inner._send_pack, topic, blob, count, publish_s=self._wait_s)  # noqa: SLF001
 
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncClient.flush`."""

@@ -7,7 +7,7 @@ atomic.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 Item = TypeVar("Item")
 
@@ -31,6 +31,11 @@ class SealableList(Generic[Item]):
     def get(self, index: int) -> Item | None:
         """Return the item at an index; None beyond the end."""
         return self._items.get(index)
+
+    def since(self, index: int) -> list[Item]:
+        """Return the items from an index on."""
+        items = list(map(self._items.__getitem__, range(index, len(self._items))))
+        return cast("list[Item]", items[:-1] if items and items[-1] is None else items)
 
     def seal(self) -> int:
         """Refuse all further items; return how many there are."""

@@ -45,8 +45,8 @@ class Intake(Generic[Lane]):
         self._collections += 1
         if seal:
             self._items.seal()
-        found = defaultdict(list)
-        while (item := self._items.get(self._collected)) is not None:
-            found[item[0]].append(item[1])
-            self._collected += 1
+        found, items = defaultdict(list), self._items.since(self._collected)
+        self._collected += len(items)
+        for lane, payload in items:
+            found[lane].append(payload)
         return found

@@ -252,8 +252,13 @@ class PublishLane(Activity):
         payload: bytes | Row,
         ciphertext: TFHECiphertext | None = None,
         wait_s: float | None = None,
+        *,
+        count: int = 1,
     ) -> None:
-        """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's."""
+        """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's.
+
+        ``count`` is the number of records, if the payload is a whole pack.
+        """
         if self._unreported is not None:
             try:
                 await self.raise_failed()
@@ -270,7 +275,7 @@ class PublishLane(Activity):
             self._count()
             self._wake()
         else:
-            await self._queue(payload, ciphertext, wait_s)
+            await self._queue(payload, ciphertext, wait_s, count=count)
 
     async def drain(self) -> None:
         """Wait until every message has an outcome."""
@@ -351,8 +356,8 @@ class PublishLane(Activity):
         return len(self._backlog) <= sum(not each.outcome for each in self._unwanted)
 
     def _add(self, message: QueuedMessage) -> None:
-        self._numbered += 1
-        message.number = self._numbered
+        message.number = self._numbered + 1
+        self._numbered += message.count
         self._backlog.add(message)
 
     def _add_records(self, rows: list[Row]) -> None:
@@ -371,6 +376,8 @@ class PublishLane(Activity):
         ciphertext: TFHECiphertext | None,
         wait_s: float | None,
         due: float = math.inf,
+        *,
+        count: int = 1,
     ) -> QueuedMessage:
         sender = self._sender
         checked_payload(payload)
@@ -378,7 +385,7 @@ class PublishLane(Activity):
             _check_ciphertext(ciphertext)
         if sender.kzg:
             payload = await self._runtime.compute(partial(attach_proofs, payload))
-        message = QueuedMessage(payload, kzg=sender.kzg, ciphertext=ciphertext)
+        message = QueuedMessage(payload, kzg=sender.kzg, ciphertext=ciphertext, count=count)
         await self._wait_for_room(message.size_bytes, wait_s, due)
         self._add(message)
         self._count()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 from luxrelay.bus import MsgHeader
@@ -21,6 +22,11 @@ _EARLIER_MAX: Final = 16
 def row_bytes(row: Row) -> int:
     """Return what a waiting record counts against the queue's limit."""
     return len(row[0]) + len(row[1]) + _ROW_BYTES
+
+
+def rows_bytes(rows: list[Row]) -> int:
+    """Return the sum of `row_bytes`, without a call for each record."""
+    return sum(map(len, chain.from_iterable(rows))) + _ROW_BYTES * len(rows)
 
 
 @dataclass(slots=True, eq=False)

@@ -34,7 +34,7 @@ from luxrelay.bus._pack import PACK_BYTES_MAX, Row, packs, rows_of
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import MIN_HEADER_BYTES
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._core.lanes.queued import QueuedMessage, row_bytes
+from luxrelay.client._core.lanes.queued import QueuedMessage, rows_bytes
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import QuotaError
@@ -91,12 +91,13 @@ class SigningQueue:
         """Queue a message."""
         self._unsigned.append(message)
         self.size_bytes += message.size_bytes
+        self._packs |= message.count > 1
 
     def add_records(self, rows: list[Row], number: int) -> None:
         """Queue records, of which the first has this `QueuedMessage.number`."""
         if not self._unsigned or self._unsigned[-1].run is None:
             self._unsigned.append(QueuedMessage(b"", number=number, count=0, run=[]))
-        last, size = self._unsigned[-1], sum(map(row_bytes, rows))
+        last, size = self._unsigned[-1], rows_bytes(rows)
         assert last.run is not None
         last.run += rows
         last.count += len(rows)
