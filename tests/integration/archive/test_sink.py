@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import random
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
@@ -19,12 +20,13 @@ from pyspark.sql.types import BinaryType, LongType, MapType, StringType, StructF
 from sink_relay import SinkRelay
 
 from luxrelay.archive import task_key
+from luxrelay.archive._sink import columns as sink_columns
 from luxrelay.archive._sink import publishing
 from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
-from luxrelay.bus._pack import rows_of
+from luxrelay.bus._pack import PACK_BYTES_MAX, packs, rows_of
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import (
     ArchiveArgumentError,
@@ -135,6 +137,80 @@ def test_rows_are_packed_on_request(relay, topic):
     Task().run(batch(relay, topic=topic, pack="true"), given := rows(b"a", 500))
     (blobs,) = relay.lanes(topic).values()
     assert [payload for blob in blobs for payload, _ in rows_of(blob)] == flat(given)
+
+
+def mixed_batch(rng, topics):
+    """Mostly records, with stretches that a job, an invalid row or a large one interrupts."""
+    odd = [
+        {"id": "7"}, {"wait": 1}, {"wait": -1}, {"payload": None}, {"payload": bytes(60_000)},
+        {"topic": None}, {"topic": ""}, {"headers": {"k=": ""}}, {"headers": {"k": "\0"}},
+    ]  # fmt: skip
+    given = [
+        {
+            "topic": rng.choice(topics),
+            "payload": rng.choice([b"", MARKER, b"%d" % n, rng.randbytes(300)]),
+            "headers": rng.choice([None, {}, {"no": None}, {"k": "é", "n": str(n)}]),
+            "id": None,
+            "wait": rng.choice([None, 0]),
+        }
+        for n in range(3_000)
+    ]
+    for place, change in zip(rng.sample(range(len(given)), 2 * len(odd)), odd * 2, strict=True):
+        given[place] |= change
+    types = pa.string(), pa.binary(), pa.map_(pa.string(), pa.string()), pa.string(), pa.int64()
+    return pa.RecordBatch.from_pylist(given, pa.schema(zip(given[0], types, strict=True)))
+
+
+def test_packs_of_columns_have_what_single_rows_would_give(relay, topic):
+    """With the same order in each topic, and the same rows skipped."""
+    text_map = partial(MapType, StringType(), StringType())
+    columns = schema(
+        topic=StringType, payload=BinaryType, headers=text_map, id=StringType, wait=LongType
+    )
+    names = {"attributesColumn": "headers", "idColumn": "id", "delayColumn": "wait"}
+    writer = batch(relay, columns, pack="true", skipInvalidRows="true", **names)
+    given = mixed_batch(random.Random(1), [f"{topic}/a", f"{topic}/b"])
+    single = [
+        (x["topic"], x["payload"], x["headers"] and dict(x["headers"]), x["id"], x["wait"])
+        for x in given.to_pylist()
+    ]
+
+    skipped = Task(0).run(writer, [given[:1_000], given[1_000:]]), Task(1).run(writer, single)
+
+    assert (skipped[0].counts, skipped[0].counts.total()) == (skipped[1].counts, 12)
+    for name in "ab":
+        first, second = (
+            [row for blob in blobs for row in rows_of(blob) or [blob]]
+            for blobs in relay.lanes(f"{topic}/{name}").values()
+        )
+        assert (first, len(first) > 1_000) == (second, True)
+
+
+def test_records_take_no_python_objects_and_fill_their_packs(relay, topic, monkeypatch):
+    monkeypatch.delattr(sink_columns, "MessageContent")
+    payloads = [b"%0100d" % n for n in range(4_000)]
+    given = pa.table({"payload": payloads}).to_batches(100)
+
+    Task().run(batch(relay, topic=topic, pack="true"), given)
+
+    (blobs,) = relay.lanes(topic).values()
+    assert blobs == [blob for blob, _ in packs([(x, b"") for x in payloads], PACK_BYTES_MAX)]
+
+
+def test_refused_packs_are_cut_again_or_counted_by_their_records(new_node, monkeypatch):
+    """The relay takes only small messages, and does not carry one of the topics."""
+    monkeypatch.setattr(publishing, "CHUNK_BYTES", 100_000)
+    (node := new_node("relay")).sections["store"]["blob_bytes_max"] = 10_000
+    relay, payloads = SinkRelay(node, ["/known"]), [b"%0100d" % n for n in range(10_000)]
+    given = pa.table({"topic": ["/known", "/typo"] * 5_000, "payload": payloads}).to_batches(500)
+    columns = schema(topic=StringType, payload=BinaryType)
+
+    skipped = Task().run(batch(relay, columns, pack="true", skipInvalidRows="true"), given)
+
+    (blobs,) = relay.lanes("/known").values()
+    assert [payload for blob in blobs for payload, _ in rows_of(blob)] == payloads[::2]
+    assert max(map(len, blobs)) <= 10_000
+    assert skipped.counts == {" of topic '/typo': the relay does not carry the topic": 5_000}
 
 
 def test_micro_batches_and_named_writes_continue_their_lanes(relay, topic):

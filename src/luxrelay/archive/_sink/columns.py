@@ -5,18 +5,29 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, repeat
+from itertools import repeat
 from typing import Any, Final
 
+import numpy as np
 import pyarrow as pa
 from pyspark.sql.types import BinaryType, DataType, MapType, NumericType, StringType, StructType
 
 from luxrelay.archive._sink.envelopes import EnvelopeCells, EnvelopeColumns, envelope_of
 from luxrelay.archive._sink.options import SinkOptions, refusal
+from luxrelay.archive._sink.packs import (
+    BYTES,
+    Records,
+    by_topic,
+    encoded_attributes,
+    is_utf8,
+    lengths,
+    no_attributes,
+)
 from luxrelay.archive._sink.publishing import MessageContent
 from luxrelay.archive._sink.unpublishable import Unpublishable
 from luxrelay.archive.source._tasks.columns import UNWRAPPED
 from luxrelay.bus._envelope import MARKER, MessageEnvelope
+from luxrelay.bus._pack import PACK_BYTES_MAX
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES, TFHECiphertext
@@ -33,6 +44,8 @@ _OF_SOURCE: Final = {
     "delay_s": ("delayColumn", NumericType),
 }
 """Columns that the source adds with ``includeAttributes``, and the options that send them."""
+_RECORDS_MIN: Final = 64
+"""Fewer records between two other rows are cheaper one by one, and then share their packs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +84,53 @@ class Columns:
 
     def messages(
         self, rows: Iterable[pa.RecordBatch | Sequence[Any]], invalid: Unpublishable
+    ) -> Iterator[tuple[str, MessageContent | Records]]:
+        """Yield the rows that can be published, each topic's in order; raises as ``invalid``."""
+        for each in rows:
+            if self.options.pack and isinstance(each, pa.RecordBatch):
+                yield from self._in_bulk(each, invalid)
+            else:
+                yield from self._one_by_one(each, invalid)
+
+    def _in_bulk(
+        self, batch: pa.RecordBatch, invalid: Unpublishable
+    ) -> Iterator[tuple[str, MessageContent | Records]]:
+        """Yield each stretch of records as a whole, and the rows between them one by one."""
+        (attributes, job_id, delay), done = self.envelope, 0
+        records = Records(
+            batch.column(self.payload).cast(BYTES),
+            no_attributes(len(batch))
+            if attributes is None
+            else encoded_attributes(batch.column(attributes)),
+        )
+        sizes = [*map(lengths, records)]
+        is_record = (np.minimum(*sizes) >= 0) & (sum(sizes) <= PACK_BYTES_MAX)
+        for place in {job_id, self.sidecar} - {None}:
+            is_record &= np.asarray(batch.column(place).is_null())
+        if delay is not None:
+            is_record &= np.asarray(batch.column(delay).cast("f8", safe=False).fill_null(0)) == 0
+        if not isinstance(self.topic, str):
+            topics = batch.column(self.topic).cast(BYTES)
+            is_record &= (lengths(topics) > 0) & (lengths(topics) <= MAX_PATH_BYTES)
+            is_record &= is_utf8(topics)
+
+        edges = np.flatnonzero(np.diff(is_record, prepend=False, append=False)).reshape(-1, 2)
+        for first, end in edges[edges[:, 1] - edges[:, 0] >= _RECORDS_MIN].tolist():
+            if done < first:
+                yield from self._one_by_one(batch[done:first], invalid)
+            stretch = records.between(first, end).copy()
+            if isinstance(self.topic, str):
+                yield self.topic, stretch
+            else:
+                yield from by_topic(topics[first:end], stretch)
+            done = end
+        if done < len(batch):
+            yield from self._one_by_one(batch[done:], invalid)
+
+    def _one_by_one(
+        self, rows: pa.RecordBatch | Sequence[Any], invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent]]:
-        """Yield topic and content of each row that can be a message; raises as ``invalid``."""
-        for named, payload, data, cells in chain.from_iterable(map(self._cells, rows)):
+        for named, payload, data, cells in self._cells(rows):
             topic = named if isinstance(named, str) else _topic(named, invalid)
             if topic is None:
                 continue
@@ -107,7 +164,7 @@ class Columns:
         def column(place: int) -> list[bytes | None]:
             if isinstance(rows, pa.RecordBatch):
                 # As bytes: Spark's strings need not be UTF-8, as after CAST(payload AS STRING).
-                values: list[bytes | None] = rows.column(place).cast(pa.large_binary()).to_pylist()
+                values: list[bytes | None] = rows.column(place).cast(BYTES).to_pylist()
                 return values
             value = rows[place]
             if value is None:

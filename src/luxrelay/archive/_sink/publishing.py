@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 from asyncio import CancelledError
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, NamedTuple
+from itertools import groupby
+from typing import Final, NamedTuple, cast
 
 from luxrelay.archive._sink.options import WHERE
+from luxrelay.archive._sink.packs import Records, packs_of
 from luxrelay.archive._sink.unpublishable import REMEDY, Unpublishable
 from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
 from luxrelay.bus._envelope import MessageEnvelope
@@ -21,7 +23,9 @@ from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PublishE
 
 CHUNK_ROWS: Final = 16_384
 CHUNK_BYTES: Final = 8 * 1024 * 1024
-"""Rows are sorted by topic in chunks of this size, so that mixed topics still go in batches."""
+"""Rows are sorted by topic in chunks of this size, so that mixed topics still go in batches.
+
+`Records` count as one row, so that the end of a chunk cuts few packs short."""
 _FINAL: Final[dict[int, str]] = {
     Code.INVALID_NAMESPACE: "the relay does not carry the topic",
     Code.POLICY_VIOLATION: "the topic's policy forbids it",
@@ -38,6 +42,11 @@ class MessageContent(NamedTuple):
     ciphertext: TFHECiphertext | None
     envelope: MessageEnvelope | None = None
     envelope_bytes: int = 0
+
+
+class _Pack(NamedTuple):
+    blob: bytes
+    records: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +89,7 @@ class Sender:
 
 
 def publish(
-    sender: Sender, messages: Iterable[tuple[str, MessageContent]], invalid: Unpublishable
+    sender: Sender, messages: Iterable[tuple[str, MessageContent | Records]], invalid: Unpublishable
 ) -> None:
     """Return once a relay has stored every message; those of one topic keep their order.
 
@@ -92,7 +101,8 @@ def publish(
     client = sender.open().__enter__()
     try:
         for topic, rows in _by_topic(messages):
-            _past_refusals(partial(_send, client, topic, deque(rows)), invalid)
+            waiting = deque(_packed(rows))
+            _past_refusals(partial(_send, client, topic, waiting), invalid, waiting)
         _past_refusals(client.flush, invalid)
     except BaseException:
         # Spark runs a failed task again as a whole, so nothing waits for what is still queued.
@@ -101,17 +111,26 @@ def publish(
     client.close()
 
 
-def _send(client: Client, topic: str, rows: deque[MessageContent]) -> None:
+def _packed(rows: Iterable[MessageContent | Records]) -> Iterator[MessageContent | _Pack]:
+    for kind, parts in groupby(rows, type):
+        if kind is Records:
+            yield from map(_Pack._make, packs_of(cast("list[Records]", list(parts))))
+        else:
+            yield from cast("Iterator[MessageContent]", parts)
+
+
+def _send(client: Client, topic: str, rows: deque[MessageContent | _Pack]) -> None:
     """Queue rows; after an error, those that are left."""
     while rows:
-        payload, ciphertext, envelope, _ = rows[0]
-        if envelope is None:
-            client.send(topic, payload, ciphertext=ciphertext)
+        if isinstance(row := rows[0], _Pack):
+            client._send_pack(topic, *row)  # noqa: SLF001  no user has finished packs
+        elif (envelope := row.envelope) is None:
+            client.send(topic, row.payload, ciphertext=row.ciphertext)
         else:
             client.send(
                 topic,
-                payload,
-                ciphertext=ciphertext,
+                row.payload,
+                ciphertext=row.ciphertext,
                 attributes=envelope.attributes,
                 id=envelope.id,
                 delay_s=envelope.delay_ms / 1000,
@@ -119,7 +138,9 @@ def _send(client: Client, topic: str, rows: deque[MessageContent]) -> None:
         rows.popleft()
 
 
-def _past_refusals(call: Callable[[], None], invalid: Unpublishable) -> None:
+def _past_refusals(
+    call: Callable[[], None], invalid: Unpublishable, waiting: Sequence[MessageContent | _Pack] = ()
+) -> None:
     """Call again after each refusal that is the row's own, where such rows are skipped."""
     while True:
         try:
@@ -130,19 +151,25 @@ def _past_refusals(call: Callable[[], None], invalid: Unpublishable) -> None:
             if not invalid.skip:
                 error.hint = f"{error.hint}; {REMEDY}".lstrip("; ")
                 raise
-            refused = len(error.payloads) - error.withdrawn  # the row at hand is sent again
+            refused = len(error.payloads)
+            if error.withdrawn:  # what was at hand is among them, and is sent again
+                refused -= waiting[0].records if isinstance(waiting[0], _Pack) else 1
             invalid.take(error.topics[0], _FINAL[error.verdict_code], "", refused)
 
 
 def _by_topic(
-    messages: Iterable[tuple[str, MessageContent]],
-) -> Iterator[tuple[str, list[MessageContent]]]:
-    chunk: dict[str, list[MessageContent]] = defaultdict(list)
+    messages: Iterable[tuple[str, MessageContent | Records]],
+) -> Iterator[tuple[str, list[MessageContent | Records]]]:
+    chunk: dict[str, list[MessageContent | Records]] = defaultdict(list)
     rows = size = 0
     for topic, row in messages:
         chunk[topic].append(row)
-        rows, size = rows + 1, size + len(row.payload) + row.envelope_bytes
-        size += len(row.ciphertext.data) if row.ciphertext else 0
+        rows += 1
+        if isinstance(row, Records):
+            size += row.size_bytes
+        else:
+            size += len(row.payload) + row.envelope_bytes
+            size += len(row.ciphertext.data) if row.ciphertext else 0
         if rows >= CHUNK_ROWS or size >= CHUNK_BYTES:
             yield from chunk.items()
             chunk, rows, size = defaultdict(list), 0, 0
