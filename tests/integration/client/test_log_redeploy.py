@@ -160,6 +160,20 @@ def test_a_private_spool_of_another_user_is_named_and_root_ships_it(
     assert container(50_002, words=ship)[0] == 0
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+def test_a_user_in_the_volume_s_group_ships_the_spool_of_another(container, volume, relay, topic):
+    settings = {"topic": topic, "relays": relay.url, "key": None}
+    for user, outage in ((50_001, True), (50_002, False)):
+        for each in (volume, *volume.rglob("*")):
+            os.chown(each, -1, user)
+        redeploy("modes", settings, volume, user)
+        output = container(user, texts=[str(user)], outage=outage, **settings)[1]
+
+    ((_, folder),) = NAMED.findall(output)
+    assert container(50_002, words=["logs", "ship", folder, "--gateway", relay.url])[0] == 0
+    assert sorted(texts_in(relay, topic)) == ["50001", "50002"]
+
+
 def test_handlers_that_start_together_do_not_name_each_other_s_spools(run, relay, topic):
     code = """
         import time
