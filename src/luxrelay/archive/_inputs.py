@@ -18,9 +18,8 @@ from luxrelay.archive.query.names import note_topics
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import PASSED
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._planning.forgetting import expected
 from luxrelay.archive.source._relays.absence import Coverage, saved_servers
-from luxrelay.archive.source._relays.standings import relay_standings
+from luxrelay.archive.source._relays.standings import expected, relay_standings
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import RelayStanding
 from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions

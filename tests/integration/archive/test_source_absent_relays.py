@@ -446,7 +446,7 @@ def test_what_expires_from_an_interrupted_batch_fails_or_is_counted_once(world, 
     world.publish(A, 3, 4, at=at)
     world.wait(TTL_MS // 2)
     world.publish(A, 5, at=at)
-    end = stream.plan()
+    end = PlannedStream(stream.options | LENIENT, stream.offset).plan()
     world.wait(TTL_MS // 2 + 60_000)
 
     with pytest.raises(ArchiveError, match="were deleted from the relays"):

@@ -15,7 +15,8 @@ from pyspark.sql.streaming.datasource import ReadMaxRows
 from luxrelay.archive._handoff import announce, hand_off
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._planning import forgetting, stream_reader
+from luxrelay.archive.source._ledger import forgetting
+from luxrelay.archive.source._planning import stream_reader
 from luxrelay.archive.source._relays import survey
 from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
@@ -483,13 +484,13 @@ def test_a_loss_in_a_named_topic_fails_every_start_until_it_is_accepted(relay, s
     lose(relay, 4, 5)
 
     for _ in range(2):
-        with pytest.raises(ArchiveError, match=r"at least .* to 5") as caught:
+        with pytest.raises(ArchiveError, match=r"sequences . to 5") as caught:
             stream.run()
         assert (caught.value.code, A in caught.value.where) == ("archive.data_loss", True)
         relay.reopen()
 
     stream.options["failOnDataLoss"] = "false"
-    assert (stream.run(), bool(stream.position.missed)) == ([], True)
+    assert (stream.run(), stream.status.lost >= 2) == ([], True)
     del stream.options["failOnDataLoss"]
     relay.publish([A], 6)
     assert stream.run() == said("hello", 6)

@@ -160,7 +160,7 @@ def test_a_stream_warns_of_an_added_topic_with_rows_behind_the_watermark(world, 
 
     assert (stream.run(), stream.run()) == (said(B, 1), [])
     (warning,) = (each for each in caplog.messages if "behind the watermark" in each)
-    assert warning.endswith(f"Added topics: {B}")
+    assert f"{B!r} is new to this checkpoint" in warning
 
 
 def test_a_period_that_expires_before_its_tasks_run_fails(world, state, day):

@@ -227,7 +227,7 @@ def test_a_start_that_does_not_come_leaves_the_stream_idle(world, listed):
     reader = stream.reader()
     assert stream.run(reader=reader) == said(A, 3)
     listed.clear()
-    with patch.object(batch_end.BatchEnd, "position", side_effect=AssertionError):
+    with patch.object(batch_end.BatchEnd, "propose", side_effect=AssertionError):
         assert stream.run(reader=reader) == []
 
     world.publish(A, 4)

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
-from bare_relay import bare_relay, lane_of
+from bare_relay import bare_relay
 from planned_stream import PlannedStream
 
 from luxrelay.archive.source._planning import stream_reader
@@ -14,7 +14,6 @@ from luxrelay.store import RelayStoreConfig
 pytestmark = pytest.mark.slow
 TOPIC, OTHER = "/freight/1/orders", "/freight/1/other"
 TTL_MS = 600_000
-LANE = lane_of(TOPIC).hex()
 
 
 @pytest.fixture
@@ -70,14 +69,14 @@ def test_a_lane_that_no_relay_knows_any_more_is_reported(relays, caplog):
 
 
 def expire_unread(own, partner, **selection):
-    """Return a stream whose lane has lost 3 to 7 at the partner, beside a relay of that topic."""
+    """Return a stream that has lost 3 to 7 at the partner, and one at the other relay."""
     stream = begun(own, partner, **selection)
     own._store([(b"x" * 20, topic_namespace(TOPIC), 1)], b"another sender")
     partner.publish([TOPIC], *range(3, 8))
     for relay in (own, partner):
         relay.wait(TTL_MS + 60_000)
     assert (stream.run(), stream.position.lost) == ([], 0)
-    assert (stream.position.lasts[LANE], stream.position.gone) == (2, {LANE: 7})
+    assert stream.status.disputed_losses == {own.address: 1, partner.address: 5}
     return stream
 
 
@@ -91,8 +90,8 @@ def test_a_deletion_that_the_other_relay_cannot_confirm_is_lost_at_the_horizon(
         relay.wait(30 * 86_400_000)
     stream.run()
 
-    assert (stream.position.lost, stream.position.gone) == (5, {})
-    assert "no longer waiting for 5 sequences" in caplog.text
+    assert (stream.status.lost, stream.status.disputed_losses) == (6, {})
+    assert "no longer waiting for 6 sequences" in caplog.text
 
 
 def test_such_messages_are_read_if_the_other_relay_gets_them(relays):
@@ -102,4 +101,4 @@ def test_such_messages_are_read_if_the_other_relay_gets_them(relays):
     own.publish([TOPIC], *range(3, 8))
 
     assert [seq for seq, _ in stream.run()] == [3, 4, 5, 6, 7]
-    assert (stream.position.lost, stream.position.gone) == (0, {})
+    assert (stream.status.lost, stream.status.disputed_losses) == (0, {own.address: 1})

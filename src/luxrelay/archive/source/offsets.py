@@ -43,11 +43,12 @@ LEAP_MAX: Final = 1_000_000
 
 _NAMESPACE: Final = re.compile(r"[0-9a-f]{40}")
 _OF_POSITION: Final = re.compile(
-    r"lost|lanes|horizon|complete|missed:[0-9]{1,20}|(at|began|gone|scope|left|plain):[0-9a-f]{40}"
-    r"|pattern:(?s:.+)"
+    r"lost|lanes|horizon|complete|missed:[0-9]{1,20}|(pattern|since):(?s:.+)"
+    r"|(at|began|gone|passed|horizon|scope|left|plain):[0-9a-f]{40}|horizon:\*"
     r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
     r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}|policy:[0-9a-f]{40}:[0-9a-f]{40}"
-    r"|behind|resolved|planned|(away|refused|served:[0-9a-f]{40}):\S+|token:\S+ (?s:.+)"
+    r"|behind|resolved|planned|(away|refused|disputed|relay|served:[0-9a-f]{40}):\S+"
+    r"|token:\S+ (?s:.+)"
 )
 """The other keys of a stream's offset (`_position`), which users copy into options."""
 
@@ -384,6 +385,11 @@ class RelayStanding:
 def head_seq(head: HeadView) -> int:
     """Return the highest sequence that a relay has seen, held or not; 0 for none."""
     return min(max(head.contiguous_seq, head.latest_seq), MAX_I64)
+
+
+def deleted_upto(head: HeadView) -> int:
+    """Return up to which sequence a head says that the relay has nothing, and expects nothing."""
+    return min(head.contiguous_seq, head.earliest_seq - 1 if head.earliest_seq else MAX_I64)
 
 
 def standing(heads: Iterable[HeadView], offsets: Mapping[str, int]) -> RelayStanding:

@@ -454,6 +454,7 @@ def _copied(offset: Any) -> Position:
         dates=whole.dates,
         restarts=whole.restarts,
         horizon_ms=whole.horizon_ms,
+        horizons=whole.horizons,
         policies=whole.policies,
     )
 

@@ -14,7 +14,7 @@ from luxrelay._model.resolution import PeriodState, PossibleLoss
 from luxrelay.archive.rows._days import day_of, days_between
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, Row
-from luxrelay.archive.source._relays.agreement import SKEW_MS
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.tables._account import gap_rows, restarts_of
 from luxrelay.archive.tables.commits import read_table

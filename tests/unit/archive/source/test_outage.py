@@ -65,7 +65,7 @@ def test_an_idle_stream_reports_nothing_new_and_goes_on(clock: Clock) -> None:
     for back_at in (200, 400):
         clock.relays.down, clock.back_at = {"a:1"}, back_at
         while clock.relays.down:
-            assert stream.latestOffset(START, ReadAllAvailable()) == START | {
+            assert stream.latestOffset(START, stream.getDefaultReadLimit()) == START | {
                 "away:a:1": ANY,
                 "behind": 5,
             }

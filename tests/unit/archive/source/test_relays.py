@@ -173,7 +173,7 @@ def test_no_relay_left_is_an_error(memory_relays: Any) -> None:
     """A task whose relays are all down says so."""
     memory_relays.down |= {"a:1", "b:1"}
 
-    with pytest.raises(SyncUnreachableError, match="no relay is left"):
+    with pytest.raises(SyncUnreachableError, match="does not answer"):
         _read(_options(), Span(NS, 1, 2), down=("a:1", "b:1"))
 
 
@@ -187,18 +187,20 @@ def test_a_relay_that_the_plan_found_down_is_the_last_resort(
     assert _read(_options(), Span(NS, 1, 1), down=("b:1",)) == [("b:1", 1)]
 
 
-@pytest.mark.parametrize("down", [(), ("b:1",)])
-def test_a_young_hole_is_not_passed_while_a_relay_is_absent(
-    memory_relays: Any, forge: Forge, down: tuple[str, ...]
+def test_a_hole_is_passed_unless_the_plan_saw_it_at_a_relay_that_is_away(
+    memory_relays: Any, forge: Forge
 ) -> None:
-    """One that was waited for is, whether the relay went before the plan or after it."""
-    young = replace(forge(OTHER, 3), received_at=2**62)
-    memory_relays.put("a:1", forge(seq=1), forge(seq=3), forge(OTHER, 1), young)
+    memory_relays.put("a:1", forge(seq=1), forge(seq=3))
     memory_relays.down.add("b:1")
 
-    assert _read(_options(), Span(NS, 1, 3), down=down) == [("a:1", 1), ("a:1", 3)]
+    def read(contiguous: int) -> list[int]:
+        holders = {NS: {"a:1": (1, 1, 3), "b:1": (1, contiguous, 3)}}
+        batches = read_spans(_options(), [Span(NS, 1, 3)], holders=holders)
+        return [seq for batch in batches for seq in batch["seq"].to_pylist()]
+
+    assert read(1) == [1, 3]
     with pytest.raises(SyncUnreachableError, match="b:1"):
-        _read(_options(), Span(OTHER, 1, 3), down=down)
+        read(3)
 
 
 def test_each_relay_that_answers_has_a_standing(memory_relays: Any, forge: Forge) -> None:

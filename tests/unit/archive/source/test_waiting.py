@@ -9,7 +9,8 @@ import pytest
 from planned_stream import without_dates
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive.source._planning import batch_end, stream_reader
+from luxrelay.archive.source._ledger import steps
+from luxrelay.archive.source._planning import stream_reader
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.archive.source.task_source import read_tasks
 from luxrelay.bus import topic_namespace
@@ -142,7 +143,7 @@ def test_what_is_owed_ends_when_it_expires_and_stops_nothing(query, caplog):
 
 
 def test_a_sender_cannot_grow_the_offset_without_end(query, monkeypatch):
-    monkeypatch.setattr(batch_end, "OWED_MAX", 2)
+    monkeypatch.setattr(steps, "OWED_MAX", 2)
     query.put(N, 3, 5, 7, 9)
     query.now_ms += PATIENCE_MS
 
@@ -162,7 +163,7 @@ def test_reading_too_late_stops_a_strict_query_and_is_counted_in_another(query):
 
 @pytest.mark.parametrize(
     ("before", "after", "stops"),
-    [("/a", "/a,/b", False), ("/a", None, False), (None, None, False), ("/a,/b", "/a,/b", True)],
+    [("/a", "/a,/b", False), ("/a", None, False), (None, None, True), ("/a,/b", "/a,/b", True)],
 )
 def test_expired_history_is_a_loss_only_in_a_topic_that_was_being_read(query, before, after, stops):
     query.offset = None
@@ -173,10 +174,10 @@ def test_expired_history_is_a_loss_only_in_a_topic_that_was_being_read(query, be
 
     if stops:
         with pytest.raises(ArchiveError, match="sequences 1 to 6"):
-            query.run(topics=after)
+            query.run(**{"topics": after} if after else {})
     else:
         assert query.run(**{"topics": after} if after else {}) == [(M, 7)]
-        assert query.offset.get("lost", 0) == (0 if before else 6)
+        assert query.offset.get("lost", 0) == 0
 
 
 def test_a_first_read_begins_at_what_is_left_when_its_task_runs(memory_relays, forge):

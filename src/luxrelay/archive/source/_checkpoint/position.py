@@ -9,13 +9,18 @@ other keys are there only when needed:
 
     at:<namespace>                      the lane's date: no message that was read is newer
     again:<namespace>:<after>:<upto>    a `Restart`, with its ``since_ms``
-    horizon                             lanes with this date or an earlier one may have been dropped
+    horizon                             a deleted message of this date or older is accounted for
+    horizon:*                           so is a stored one, in the topics that are selected now
+    horizon:<topic>                     both, for a topic with a shorter retention than others
     complete                            when relays last had nothing unseen, by their clocks
-    missed:<since>                      end of a time in which lanes may have come and gone unseen
-    owed:<namespace>:<first>            last sequence of a range that was passed unread
-    open:<namespace>:<first>            the same, if all relays that answered had deleted the range
-    began:<namespace>                   owed sequences up to this one precede the lane's first row
+    missed:<since>                      end of a time in which messages may have been lost uncounted
+    owed:<namespace>:<first>            last sequence of a passed range that some relay lacked
+    open:<namespace>:<first>            the same, if no relay lacked it: its deletion is a loss
+    began:<namespace>                   owed sequences up to this one are excused or counted already
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
+    passed:<namespace>                  no owed or gone message of the lane is dated later
+    relay:<address>                     what only this relay has deleted counts from this date
+    since:<topic, pattern or *>         the same for what was added to the selection
     scope:<namespace>                   0; a topic or namespace that the options named
     pattern:<text>                      0; a pattern of the options
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
@@ -26,7 +31,7 @@ other keys are there only when needed:
     policy:<topic>:<owner>              the highest version of that owner's policy (`owners`)
     lost                                sequences that expired unread, in total
 
-`status` has the keys that only describe the stream.
+`status.py` has the keys that only describe the stream.
 """
 
 from __future__ import annotations
@@ -34,7 +39,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
@@ -48,10 +52,22 @@ from luxrelay.archive.source.offsets import (
     overlap,
     spans_between,
 )
-from luxrelay.bus._patterns import TopicPattern
 
 OWED_MAX: Final = 1_024
 """Owed ranges of one namespace; beyond that its oldest are given up."""
+ALL: Final = "*"
+"""Stands for a topic in the keys that concern every selected topic."""
+_MARKS: Final = {
+    "at": "dates",
+    "began": "began",
+    "gone": "gone",
+    "passed": "passed",
+    "horizon": "horizons",
+    "relay": "relays",
+    "since": "since",
+    "policy": "policies",
+}
+"""The kinds of keys that map a name to a number, each with its field of `Position`."""
 
 
 class Content(NamedTuple):
@@ -73,18 +89,6 @@ class Restart(NamedTuple):
     """Of those, only messages that are dated later are read."""
 
 
-class Newness(Enum):
-    """Whether it is a loss that the first messages of a namespace expired unread."""
-
-    KNOWN = auto()
-    """The query was reading it or its topic, and came too late."""
-    ADDED = auto()
-    """The query begins to read it, at what the relays have."""
-    UNSURE = auto()
-    """A new topic of all, or of a pattern: the query came too late, or relays have only begun to
-    carry it or learnt its name."""
-
-
 @dataclass(frozen=True, slots=True)
 class Position:
     """What a stream has read."""
@@ -100,16 +104,16 @@ class Position:
     left: frozenset[str] = frozenset()
     """With patterns, all other lanes are known to match, whether or not their name still is."""
     dates: Mapping[str, int] = field(default_factory=dict)
-    """A checkpoint of an earlier release has none, and a lane may lose its own (`dated`)."""
+    """A checkpoint of an earlier release has none, and a lane may lose its own."""
     restarts: Mapping[str, Restart] = field(default_factory=dict)
     horizon_ms: int = 0
     complete_ms: int = 0
     missed: tuple[int, int] | None = None
     unconfirmed: tuple[Span, ...] = ()
-    """The owed ranges that are a loss as soon as a relay that did not answer confirms it."""
+    """The owed ranges that no relay has lacked; a relay that did not answer may still have them."""
     gone: Mapping[str, int] = field(default_factory=dict)
-    """Up to where all relays that know a lane have deleted it, if others do not know it. The lane
-    stays at its entry; what it has not passed when it is dropped counts as lost."""
+    """Up to where some relays say that they have deleted a lane, above its last signed message.
+    Such a claim moves no lane; what the lane has not passed when it is dropped counts as lost."""
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)
     """A new version alone makes no batch."""
     status: Status = field(default_factory=Status, compare=False)
@@ -117,8 +121,17 @@ class Position:
     """The namespaces that have proven to be lanes. Any key may sign in another namespace, so a
     relay that denied this could put its own messages in the place of the sender's."""
     began: Mapping[str, int] = field(default_factory=dict)
-    """Where the query began the lanes that it is owed a start of. That start may have expired
-    before the query began, so it is no loss if it never comes."""
+    """Owed sequences up to this one are read if they come, and are no new loss if they do not.
+    For example, a stream that begins at sequence 5 of a relay that is catching up has 4 here."""
+    passed: Mapping[str, int] = field(default_factory=dict)
+    """By lane, a date that none of its owed or gone messages exceeds."""
+    horizons: Mapping[str, int] = field(default_factory=dict)
+    """By topic, and under `ALL` for every selected one: each message of this date or older has
+    been read, counted or excused."""
+    relays: Mapping[str, int] = field(default_factory=dict)
+    """The listed relays, each with the date after which its deletions count."""
+    since: Mapping[str, int] = field(default_factory=dict)
+    """The same date for each topic, pattern or `ALL` that was added to the selection."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -129,15 +142,15 @@ class Position:
 
         """
         lasts, restarts, missed = lasts_of(offset), {}, None
-        marks: dict[str, dict[str, int]] = {"at": {}, "began": {}, "gone": {}}
+        marks: dict[str, dict[str, int]] = {kind: {} for kind in _MARKS}
         ranges: dict[str, list[Span]] = {"owed": [], "open": []}
         named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain")}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
         for key in offset.keys() - lasts.keys():
             value = offset[key]
             match key.split(":"):
-                case ["at" | "began" | "gone" as kind, name]:
-                    marks[kind][name] = value
+                case [kind, *parts] if parts and kind in marks:
+                    marks[kind][":".join(parts)] = value
                 case ["again", name, after, upto]:
                     restarts[name] = Restart(int(after), int(upto), value)
                 case ["missed", since]:
@@ -157,15 +170,19 @@ class Position:
             lost=offset.get("lost", 0),
             patterns=frozenset(named["pattern"]),
             left=frozenset(named["left"]),
-            dates=marks["at"],
             restarts=restarts,
             horizon_ms=offset.get("horizon", 0),
             complete_ms=offset.get("complete", 0),
             missed=missed,
             unconfirmed=tuple(sorted(ranges["open"])),
+            dates=marks["at"],
             gone=marks["gone"],
             began=marks["began"],
-            policies={x[len("policy:") :]: y for x, y in offset.items() if x.startswith("policy:")},
+            passed=marks["passed"],
+            horizons=marks["horizon"],
+            relays=marks["relay"],
+            since=marks["since"],
+            policies=marks["policy"],
             status=Status.parse(offset),
             lanes=frozenset(lasts.keys() - named["plain"] if "lanes" in offset else ()),
         )
@@ -183,9 +200,8 @@ class Position:
         for kind, contents in (("late", self.late), ("read", self.read)):
             for (name, seq, content), expires_at in contents.items():
                 keys[f"{kind}:{name.hex()}:{seq}:{content.hex()}"] = expires_at
-        for kind, marks in (("at", self.dates), ("began", self.began), ("gone", self.gone)):
-            keys |= {f"{kind}:{name}": number for name, number in marks.items()}
-        keys |= {f"policy:{name}": number for name, number in self.policies.items()}
+        for kind, attribute in _MARKS.items():
+            keys |= {f"{kind}:{name}": number for name, number in getattr(self, attribute).items()}
         keys |= {
             f"again:{name}:{x.after}:{x.upto}": x.since_ms for name, x in self.restarts.items()
         }
@@ -197,8 +213,8 @@ class Position:
         keys |= {key: number for key, number in numbers.items() if number}
         return dict(sorted({**self.lasts, **keys, **self.status.entries()}.items()))
 
-    def owed_starts(self) -> list[Span]:
-        """Return the owed ranges that lie below where the query began."""
+    def accounted(self) -> list[Span]:
+        """Return the owed ranges that are excused or counted already."""
         return overlap(self.owed, spans_between({}, self.began))
 
     def restarted(self, restarts: Mapping[str, Restart]) -> Position:
@@ -229,6 +245,7 @@ class Position:
             restarts={name: x for name, x in self.restarts.items() if name not in lanes},
             left=self.left - lanes,
             gone={name: last for name, last in self.gone.items() if name not in lanes},
+            passed={name: date for name, date in self.passed.items() if name not in lanes},
         )
 
     def new_since(self, start: Position) -> list[Span]:
@@ -260,31 +277,11 @@ class Position:
         left = self.lasts.keys() - listed - self.matching(patterns) if patterns else ()
         return replace(self, scope=scope, patterns=patterns, left=frozenset(left))
 
-    def newness(
-        self, parents: Mapping[str, str], names: Mapping[bytes, str], *, scoped: bool
-    ) -> dict[str, Newness]:
-        """Classify each namespace by whether a query at this position should have read it.
+    def horizon_of(self, topic: str, *, stored: bool = False) -> int:
+        """Return the date up to which a topic's deleted or ``stored`` messages are accounted for.
 
-        Args:
-            parents: The namespaces that relays have, each with its parent or itself.
-            names: Of topics, by id.
-            scoped: The options name topics, namespaces or patterns now.
-
+        Earlier releases also wrote a query's start into ``horizon``, so it does not show that a
+        stored message was read.
         """
-        topics = {parents[name] for name in (self.lasts.keys() & parents.keys()) - self.left}
-        patterns = [*map(TopicPattern.parse, self.patterns)]
-
-        def of(name: str, parent: str) -> Newness:
-            if self.scope:
-                return Newness.KNOWN if {name, parent} & self.scope else Newness.ADDED
-            if parent in topics:
-                return Newness.KNOWN
-            if patterns:
-                topic = names.get(bytes.fromhex(parent))
-                matched = topic is not None and any(each.matches(topic) for each in patterns)
-                return Newness.UNSURE if matched else Newness.ADDED
-            if scoped:
-                return Newness.ADDED
-            return Newness.KNOWN if parent == name else Newness.UNSURE
-
-        return {name: of(name, parent) for name, parent in parents.items()}
+        general_ms = self.horizons.get(ALL, 0) if stored else self.horizon_ms
+        return max(general_ms, self.horizons.get(topic, 0))

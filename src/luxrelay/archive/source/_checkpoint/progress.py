@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -18,7 +19,8 @@ class StreamStatus:
     """The state of a query's ``luxrelay`` sources. Counts are of messages, and a pack is one."""
 
     lag: int
-    """Unread messages at the relays that answer."""
+    """Unread messages at the relays that answer; after a slow micro-batch, at least those that
+    arrived while it ran."""
     away: Mapping[str, int]
     """The relays that cannot be read, each with the Unix milliseconds since when."""
     refused: frozenset[str]
@@ -31,6 +33,10 @@ class StreamStatus:
     """With ``waitForResolved``, the time before which rows may be delivered."""
     time_ms: int
     """When Spark began this trigger. It stands still while a micro-batch waits for a relay."""
+    missed: tuple[int, int] | None = None
+    """A period, in Unix milliseconds, in which messages may have been lost that `lost` omits."""
+    disputed_losses: Mapping[str, int] = field(default_factory=dict)
+    """By relay, the unread messages that it reports as deleted, and that another never had."""
 
 
 def stream_status(progress: object) -> StreamStatus | None:
@@ -61,6 +67,7 @@ def stream_status(progress: object) -> StreamStatus | None:
         raise ArchiveArgumentError(what, where="stream_status", hint=hint) from None
     if not (states := [each.status for each in positions]):
         return None
+    missed = [each.missed for each in positions if each.missed]
     return StreamStatus(
         lag=sum(each.behind for each in states),
         away=dict(sorted((x for each in states for x in each.away.items()), reverse=True)),
@@ -69,6 +76,8 @@ def stream_status(progress: object) -> StreamStatus | None:
         lost=sum(each.lost for each in positions),
         resolved_ms=min((each.resolved_ms for each in states if each.resolved_ms), default=None),
         time_ms=round(time_s * 1000),
+        missed=(min(x for x, _ in missed), max(x for _, x in missed)) if missed else None,
+        disputed_losses=dict(sum((Counter(each.disputed) for each in states), Counter[str]())),
     )
 
 

@@ -4,11 +4,12 @@ A source written in Python cannot report metrics, but Spark shows its offsets in
 
     away:<relay>              since when the relay has not answered
     refused:<relay>           the same, if it refuses the token, also for a single topic
-    behind                    messages that relays have above the offset
+    behind                    the lag: messages that wait at the relays
+    disputed:<relay>          sequences that it calls deleted, and that another relay never had
     resolved                  with ``waitForResolved``: the time before which rows are delivered
-    served:<topic>:<relay>    the relay has had the topic; a date to catch up with (`_absence`)
-    token:<relay> <name>      0; the relay has listed the topic to a token (`_token_topics`)
-    planned                   in a query's first offset: the messages of its batch (`_replay`)
+    served:<topic>:<relay>    the relay has had the topic; a date to catch up with (`absence`)
+    token:<relay> <name>      0; the relay has listed the topic to a token (`token_topics`)
+    planned                   in a query's first offset: the messages of its batch
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class Status:
     planned: int = 0
     token_topics: Mapping[str, str] = field(default_factory=dict)
     """A relay for each name."""
+    disputed: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Status:
@@ -50,7 +52,10 @@ class Status:
         behind, resolved_ms, planned = (offset.get(x, 0) for x in ("behind", "resolved", "planned"))
         pairs = (x.removeprefix("token:").split(" ", 1) for x in offset if x.startswith("token:"))
         topics = {name: relay for relay, name in pairs}
-        return cls(away, frozenset(refused), behind, resolved_ms, servers, planned, topics)
+        disputed = {x.partition(":")[2]: y for x, y in offset.items() if x.startswith("disputed:")}
+        return cls(
+            away, frozenset(refused), behind, resolved_ms, servers, planned, topics, disputed
+        )
 
     def entries(self) -> dict[str, int]:
         """Return its part of an offset."""
@@ -59,6 +64,7 @@ class Status:
         for relay, since_ms in self.away.items():
             keys[f"{'refused' if relay in self.refused else 'away'}:{relay}"] = since_ms
         keys |= {f"token:{relay} {name}": 0 for name, relay in self.token_topics.items()}
+        keys |= {f"disputed:{relay}": count for relay, count in self.disputed.items()}
         for topic, relays in self.servers.items():
             keys |= {f"served:{topic}:{relay}": date_ms for relay, date_ms in relays.items()}
         return keys

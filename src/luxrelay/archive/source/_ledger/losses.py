@@ -1,14 +1,90 @@
-"""The errors of a read whose messages no relay serves."""
+"""The errors and warnings for the ledger's entries."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
+from typing import Final
 
-from luxrelay.archive.source.offsets import Span, lane_text
-from luxrelay.errors import (
-    ArchiveError,
-    SyncUnreachableError,
-)
+from luxrelay.archive._times import period_text
+from luxrelay.archive.source._ledger.facts import Facts, Reader
+from luxrelay.archive.source._ledger.rules import Entry, Verdict
+from luxrelay.archive.source._ledger.steps import Step
+from luxrelay.archive.source.offsets import Span, beside, described, joined, lane_text, overlap
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.errors import ArchiveError, SyncUnreachableError
+
+_LOG: Final = logging.getLogger("luxrelay.archive")
+_LATE: Final = "going on without %s; what comes before it expires is read late"
+_WARNINGS: Final = {
+    Verdict.OWED: _LATE,
+    Verdict.OPEN: _LATE,
+    Verdict.GIVEN_UP: "no longer waiting for %s; they count as lost",
+    Verdict.MISSED: "no longer waiting for %s; they may never have been sent",
+    Verdict.ERASED: "erased before they were read: %s",
+    Verdict.WAIVED: "no relay has the message of %s",
+}
+
+
+def refuse_loss(options: SourceOptions, step: Step, facts: Facts) -> None:
+    """Fail a strict read for the step's losses.
+
+    Raises:
+        ArchiveError: ``archive.data_loss``.
+        SyncUnreachableError: the read waits for absent relays, and one may have the messages.
+
+    """
+    if not (options.fail_on_data_loss and (lost := step.spans(Verdict.LOST))):
+        return
+    cases = [x.case for x in step.entries if x.verdict is Verdict.LOST and x.case]
+    silent = sorted({relay for case in cases for relay in case.silent})
+    if silent and (options.outage_ms or not any(case.deleted for case in cases)):
+        raise held_back(lost, silent)
+    causes = _causes(lost, facts)
+    evicted, erased = (sum(span.size for span in causes[x]) for x in ("evicted", "erased"))
+    raise data_loss(lost, silent, facts.names_of(lost), evicted, erased=erased)
+
+
+def warn_of(step: Step, facts: Facts) -> None:
+    """Log what a step goes without."""
+    found = {
+        f"{cause} before they were read: %s": spans
+        for cause, spans in _causes(step.spans(Verdict.LOST), facts).items()
+    }
+    for entry in filter(_is_news, (*step.entries, *step.claims)):
+        # The archive has its table of gaps.
+        if entry.verdict is not Verdict.WAIVED or facts.reader is not Reader.ARCHIVE:
+            found.setdefault(_WARNINGS[entry.verdict], []).append(entry.span)
+    for text, spans in found.items():
+        if spans:
+            _LOG.warning(
+                "source luxrelay: %s", text % described(joined(spans), facts.names_of(spans))
+            )
+
+
+def _is_news(entry: Entry) -> bool:
+    was_expected = entry.is_kept and entry.case is not None and entry.case.was is not None
+    return entry.verdict in _WARNINGS and not was_expected
+
+
+def _causes(lost: Sequence[Span], facts: Facts) -> dict[str, list[Span]]:
+    """Return lost ranges by why the relays have deleted them."""
+    erased, evicted = list[Span](), list[Span]()
+    for span in lost:
+        name, heads = span.namespace, facts.heads.get(span.namespace.hex(), {}).values()
+        erased += overlap([span], (Span(name, *each) for x in heads for each in x.erased))
+        having = (x.evicted_seq for x in heads if x.contiguous_seq >= span.first)
+        evicted.append(span._replace(last=min(span.last, min(having, default=0))))
+    expired = beside(lost, [*evicted, *erased])
+    return {"expired": expired, "evicted": beside(evicted, erased), "erased": erased}
+
+
+def missed_text(missed: tuple[int, int]) -> str:
+    """Return the warning for a period in which messages may have been lost uncounted."""
+    return (
+        f"messages that arrived {period_text(*missed)} may have been missed:"
+        " the relays have deleted them and no longer list their lanes"
+    )
 
 
 def data_loss(
@@ -17,12 +93,11 @@ def data_loss(
     topics: Mapping[bytes, str],
     evicted: int = 0,
     *,
-    at_least: bool = False,
     erased: int = 0,
 ) -> ArchiveError:
     """Return the error for ranges that no relay still has; ``topics`` has names by lane."""
     first = lost[0]
-    messages = "at least " * at_least + str(sum(span.size for span in lost))
+    messages = sum(span.size for span in lost)
     namespaces = len({span.namespace for span in lost})
     silent = f"; {', '.join(down)} did not answer and may still have them" if down else ""
     early = f"; {evicted} were evicted because a quota or a store was full" if evicted else ""

@@ -1,57 +1,45 @@
-"""Where a stream's next micro-batch ends.
+"""Proposes where a stream's next micro-batch ends.
 
 The limit is shared among the lanes (`offsets.advance`, `time_order`). Each lane then advances as
-far as its messages have arrived with their payloads (`arrivals`), and the share that a waiting
-lane does not use goes to the others. A range that a lane passes unread is recorded in the position
-as *owed* (`position`), and is read once a relay has it, unless it expires first. The stream of
-``ingest`` records no such ranges, because ``ingest`` keeps its own account, which also covers
-rejected rows.
-
-A range that not every listed relay reports as deleted is such a hole too (`agreement`).
+far as its messages have arrived with their payloads (`arrivals`), and the share that a waiting lane
+does not use goes to the others. The ledger decides what becomes of a range that is passed unread.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, field, replace
-from itertools import groupby
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from luxrelay.archive.source._checkpoint.position import OWED_MAX, Newness, Position
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._ledger.facts import Findings
 from luxrelay.archive.source._planning.batch_size import candidates, cut_to_bytes
-from luxrelay.archive.source._planning.ranges import refuse_loss
-from luxrelay.archive.source._planning.starts import unseen_starts
+from luxrelay.archive.source._planning.evidence import findings_of
 from luxrelay.archive.source._planning.time_order import RelayTimes, advance_in_time
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder, Arrivals, Measures
 from luxrelay.archive.source._relays.survey import Survey
-from luxrelay.archive.source.offsets import (
-    Offsets,
-    Span,
-    advance,
-    beside,
-    described,
-    expired_spans,
-    joined,
-    overlap,
-    spans_between,
-)
+from luxrelay.archive.source.offsets import Offsets, Span, advance, joined, spans_between
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus.constants import MAX_U64
 
-_LOG = logging.getLogger("luxrelay.archive")
+
+class Proposal(NamedTuple):
+    """The arguments of `Ledger.settle`."""
+
+    lasts: Offsets
+    findings: Findings
+    examined: list[Span]
 
 
 @dataclass(slots=True)
 class BatchEnd:
-    """The planning of one micro-batch; `position` raises as `ArrivalFinder`, or for a loss."""
+    """The planning of one micro-batch; `propose` raises as `ArrivalFinder`."""
 
     options: SourceOptions
     survey: Survey
     finder: ArrivalFinder
     now_ms: int
-    horizon_ms: int
-    """Every listed relay may have forgotten the lanes that are no newer."""
     room: int | None
     """Sequences that the batch may still take; None for all."""
     waiting: set[str] = field(default_factory=set)
@@ -64,111 +52,56 @@ class BatchEnd:
     """Of the owed messages that the batch takes out of turn."""
     has_late: bool = False
     """Whether any owed message has come."""
+    _found: list[Arrivals] = field(default_factory=list)
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
 
-    def position(
-        self,
-        start: Position,
-        target: Offsets,
-        newness: Mapping[str, Newness],
-        *,
-        retry: bool = True,
-        deleted: Sequence[Span] = (),
-    ) -> Position:
-        """Return the end of the batch.
+    def propose(self, start: Position, skips: Offsets, target: Offsets, *, retry: bool) -> Proposal:
+        """Return how far the batch goes.
 
         Args:
             start: Where it begins.
+            skips: Where the ledger lets some lanes go on.
             target: How far the lanes are to be read in the end.
-            newness: Of each namespace.
             retry: Look whether owed messages have come.
-            deleted: What the only relays that carry its topic have deleted.
 
         """
-        added = {name for name in target if newness.get(name) is Newness.ADDED}
-        begin = dict(start.lasts)
-        for name in added:
-            if name in self.survey.reach:
-                begin[name] = max(begin.get(name, 0), self._before_first(name, target[name]))
-        owed, given_up, below = list(start.owed), list[Span](), Offsets()
-        if retry:
-            skipping = {span.namespace.hex() for span in deleted}
-            standing = {name: last for name, last in begin.items() if name not in skipping}
-            owed, given_up, below = self._still_owed(start, standing)
-        # The last relay has confirmed these now.
-        refuse_loss(self.options, self.survey, overlap(start.unconfirmed, given_up))
-        # With failOnDataLoss=false they become owed, so that a later strict run does not fail.
-        refuse_loss(self.options, self.survey, deleted)
+        begin = {**start.lasts, **skips}
+        examined, late, below = self._owed(start.owed if retry else (), begin)
         first = begin | below
-        lasts, passed = self._advance(first | {x.namespace.hex(): x.last for x in deleted}, target)
+        lasts, passed = self._advance(first, target)
         if ends := self._earlier_ends(first, target, passed):
-            passed, lasts = beside(passed, spans_between(lasts | ends, lasts)), lasts | ends
-            lasts = {name: last for name, last in lasts.items() if last or name in begin}
+            lasts = {name: last for name, last in (lasts | ends).items() if last or name in begin}
             self.waiting -= ends.keys()  # they have not reached their obstacles
-        owed = beside(owed, beside(spans_between(below, {x: lasts[x] for x in below}), passed))
-        lasts |= {name: max(lasts[name], begin[name]) for name in below}
-        passed = joined([*beside(passed, owed), *deleted])
-        selection = self.options.scope, self.options.pattern_texts, self.survey.reach.keys()
-        end = replace(start.selecting(*selection), lasts=lasts)
-        if self.options.deliver == "tasks":
-            return end
-        if passed:
-            _LOG.warning(
-                "source luxrelay: going on without %s; what comes before it expires is read late",
-                described(passed, self.survey.names_of(passed)),
-            )
-        moved = {name: last for name, last in begin.items() if last > start.lasts.get(name, 0)}
-        unseen = unseen_starts(self.options, self.survey, moved)
-        unseen = overlap(unseen, spans_between(start.lasts, moved))
-        owed, starts = [*owed, *unseen], joined([*start.owed_starts(), *unseen])
-        kept = _newest(joined([*owed, *passed]))
-        given_up += beside([*owed, *passed], kept)
-        if given_up:
-            text = described(given_up, self.survey.names_of(given_up))
-            _LOG.warning("source luxrelay: no longer waiting for %s", text)
-        expired = expired_spans(spans_between(begin, lasts), self.survey.reach)
-        known = [x for x in expired if newness.get(x.namespace.hex()) is Newness.KNOWN]
-        if start.horizon_ms:  # the start of a lane may have been read before the lane was dropped
-            given_up, known = ([x for x in each if x.first > 1] for each in (given_up, known))
-        if self.survey.down and self.options.heads == "contiguous":
-            expired = []  # it is owed, or a relay has served it against its own head
-        lost = sum(span.size for span in beside([*expired, *given_up], [*kept, *starts]))
-        unconfirmed = tuple(overlap(kept, [*start.unconfirmed, *known]))
-        began = {span.namespace.hex(): span.last for span in overlap(kept, starts)}
-        return replace(
-            end, owed=tuple(kept), unconfirmed=unconfirmed, began=began, lost=start.lost + lost
-        )
+        in_order = spans_between(first, lasts)
+        findings = findings_of(self.options, self.survey, in_order, late, self._found)
+        findings.failed = self.finder.faults.keys()
+        return Proposal(lasts | {x: max(lasts[x], begin[x]) for x in below}, findings, examined)
 
     def _before_first(self, name: str, last: int) -> int:
         return min(self.survey.reach[name].earliest - 1, last)
 
-    def _still_owed(
-        self, start: Position, lasts: Offsets
-    ) -> tuple[list[Span], list[Span], Offsets]:
-        """Return what stays owed, what has expired, and the lanes that go on from further below.
+    def _owed(self, owed: Sequence[Span], lasts: Offsets) -> tuple[list[Span], list[Span], Offsets]:
+        """Return what was looked at, what is read late, and lanes that go on from further below.
 
         Those have read nothing above an owed range. Its messages may be newer than the backlog of
         other lanes, so they take their turn in time, and do not move Spark's watermark ahead.
         """
-        kept, expired, below = list[Span](), list[Span](), Offsets()
-        for found in self.finder.arrivals(start.owed, enough=self.room):
-            name = found.span.namespace
-            awaited = found.awaited()
-            if name.hex() not in self.survey.reach and (
-                self.survey.listed == 1 or start.dates.get(name.hex(), 0) < self.horizon_ms
-            ):
-                awaited = []  # the relays have forgotten the lane
-            whole = [Span(name, seq, seq) for seq in sorted(found.whole)]
-            expired += beside([found.span], [*awaited, *whole])
-            kept += awaited
-            self.has_late |= bool(whole)
-            if whole and found.span.last == lasts.get(name.hex()):
-                kept += whole
-                below[name.hex()] = whole[0].first - 1
+        examined, late, below, enough = list[Span](), list[Span](), Offsets(), self.room
+        for found in self.finder.arrivals(owed, enough=enough):
+            name, _, last = found.span
+            self._found.append(found)
+            self.has_late |= bool(found.whole)
+            is_cut = enough is not None and len(found.whole) >= max(1, enough)
+            examined.append(found.span._replace(last=max(found.whole)) if is_cut else found.span)
+            if found.whole and last == lasts.get(name.hex()):
+                below[name.hex()] = min(found.whole) - 1
             else:
-                kept += [x for x in whole if not self._takes_late(found.measures[x.first])]
-        return kept, expired, below
+                taken = (
+                    seq for seq in sorted(found.whole) if self._takes_late(found.measures[seq])
+                )
+                late += (Span(name, seq, seq) for seq in taken)
+        return examined, late, below
 
     def _takes_late(self, message: Measures) -> bool:
         """Return whether an owed message that has come fits into the batch, and count it if so."""
@@ -236,6 +169,7 @@ class BatchEnd:
                 name = found.span.namespace.hex()
                 passage = found.passage(now_ms, is_final=is_final)
                 last = min(passage.last, target[name])
+                self._found.append(found)
                 self._measure(found, last)
                 if last >= found.span.first:
                     lasts[name] = last
@@ -267,8 +201,3 @@ class BatchEnd:
             with closing(RelayTimes(self.finder)) as times:
                 end = advance_in_time(start, target, self.room, times)
         return {name: last for name, last in end.items() if last > start[name]}
-
-
-def _newest(owed: Sequence[Span]) -> list[Span]:
-    lanes = groupby(owed, key=lambda span: span.namespace)
-    return [span for _, spans in lanes for span in list(spans)[-OWED_MAX:]]

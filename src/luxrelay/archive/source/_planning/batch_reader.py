@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
@@ -17,14 +18,26 @@ from pyspark.sql.datasource import (
 )
 
 from luxrelay.archive.jvm_errors import carried, carry
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.source._ledger.balance import check_balance
+from luxrelay.archive.source._ledger.facts import Reader
+from luxrelay.archive.source._ledger.losses import refuse_loss, warn_of
+from luxrelay.archive.source._ledger.rules import Verdict
+from luxrelay.archive.source._ledger.steps import Ledger, Step
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import last_offsets, require_known
+from luxrelay.archive.source._planning.division import (
+    partitions_of,
+    with_offers,
+    with_plan,
+    with_policies,
+)
+from luxrelay.archive.source._planning.evidence import by_heads, facts_of, without_hidden
 from luxrelay.archive.source._planning.period import Period
-from luxrelay.archive.source._planning.ranges import refuse_unconfirmed
+from luxrelay.archive.source._planning.selection import added_at_first
 from luxrelay.archive.source._planning.starts import (
     first_position,
-    newness_at_first,
     warning_of_doubts,
     warning_of_starts,
 )
@@ -38,16 +51,15 @@ from luxrelay.archive.source._tasks.late_contents import (
     within,
 )
 from luxrelay.archive.source._tasks.partitions import (
-    partitions_of,
     read_partition,
     windows_of,
-    with_offers,
-    with_policies,
 )
 from luxrelay.archive.source.offsets import (
+    Offsets,
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.task_source import Planned
 from luxrelay.errors import ArchiveArgumentError
 
 if TYPE_CHECKING:
@@ -78,13 +90,15 @@ class RelayBatchReader(DataSourceReader):
                 period.await_close()
             surveyor, outage = Surveyor(options), Outage(0)
             survey = outage.outlast(lambda: self._survey(surveyor, outage))
+            if options.starting == "earliest" and options.starting_ms is None:
+                survey = without_hidden(options, survey, survey.reach.keys())
             begin, survey = view_of(options, first_position(options, survey), survey)
             start = dict(begin.lasts)
             end = last_offsets(options, survey.reach, start, survey.doubted)
             if period:
                 end = period.last_offsets(survey, end)
                 period.check(survey)
-            refuse_unconfirmed(options, survey, begin)
+            step, added = self._settled(surveyor, survey, begin, end)
             spans = spans_between(start, end)
             if not spans and options.ending is None:
                 surveyor.refuse_stalled(survey.down, start)
@@ -95,10 +109,12 @@ class RelayBatchReader(DataSourceReader):
                 _LOG.warning("source luxrelay: %s", warning)
             if options.heads == "contiguous":
                 await_payloads(options, survey.heads, spans, self._clock)
-            newness, contests = newness_at_first(options, start, survey), Contests(options)
-            tasks = partitions_of(options, survey, spans, newness, windows=windows_of(begin))
+        read, contests = step.spans(Verdict.READ), Contests(options)
+        tasks = partitions_of(options, survey, read, added, windows=windows_of(begin))
         if options.deliver == "rows":
             contests.poll(survey.heads)
+        else:
+            tasks = with_plan(tasks, step, spans, added, Planned())
         offers = [x for each in within(contests, spans) for x in each.offers.values()]
         with carried():
             (owners := OwnerPolicies(options)).refresh(
@@ -106,6 +122,24 @@ class RelayBatchReader(DataSourceReader):
             )
         whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
         return with_policies(whole, owners)
+
+    def _settled(
+        self, surveyor: Surveyor, survey: Survey, start: Position, end: Offsets
+    ) -> tuple[Step, set[str]]:
+        """Return the read as one step of the ledger, and the lanes that begin where relays do."""
+        options, facts = self._options, facts_of(surveyor, survey, start, Reader.BATCH)
+        facts = replace(facts, added=(added := added_at_first(options, start, facts.topics)))
+        ledger = Ledger(start, start, facts, is_end_given=True)
+        findings = by_heads(survey, spans_between(start.lasts, end))
+        if not isinstance(options.starting, str) and options.ending is None:
+            # What was deleted above a given offset is a loss, also if nothing follows it.
+            skips = ((x, last) for x, last in ledger.skips().items() if x in start.lasts)
+            end = end | {lane: max(last, end[lane]) for lane, last in skips}
+        step = ledger.settle(end, findings)
+        check_balance(start, step)
+        refuse_loss(options, step, facts)
+        warn_of(step, facts)
+        return step, added
 
     def _survey(self, surveyor: Surveyor, outage: Outage) -> Survey:
         """Return the heads, unless a relay is absent that the read cannot do without."""

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from luxrelay.archive.source._relays.agreement import SKEW_MS, Heads
+from luxrelay.archive.source._ledger.facts import SKEW_MS
+from luxrelay.archive.source._relays.agreement import Heads
 from luxrelay.archive.source._relays.asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._relays.headers import First, firsts_since, headers_at, message_near
 from luxrelay.archive.source._relays.verifier import Verifier

@@ -7,13 +7,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-import pyarrow as pa
-import pyarrow.compute as pc
-
 from luxrelay.archive._times import period_text
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import firsts_at_relays
-from luxrelay.archive.source._relays.agreement import SKEW_MS
 from luxrelay.archive.source._relays.asking import ask_each
 from luxrelay.archive.source._relays.headers import HEADERS_ONLY
 from luxrelay.archive.source._relays.resolved import (
@@ -26,7 +23,6 @@ from luxrelay.archive.source._relays.resolved import (
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import Offsets
 from luxrelay.archive.source.options import OUTAGE_MS, SourceOptions
-from luxrelay.bus import constants as c
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 from luxrelay.sync.messages import LaneRange
 from luxrelay.sync.rpc.client import RelaySyncClient
@@ -75,7 +71,7 @@ class Period:
         outage.outlast(ask)
 
     def last_offsets(self, survey: Survey, heads: Offsets) -> Offsets:
-        """Return where the read ends; tasks leave out the later rows below that (`within`)."""
+        """Return where the read ends; tasks leave out the later rows below that."""
         # A sender's clock may go back within a lane, by as much as relays tolerate either way.
         after_ms = self._until_ms + SKEW_MS
         lanes = {name for name in heads if survey.dates.get(name, after_ms) >= after_ms}
@@ -148,15 +144,3 @@ def _with_messages(
             elif page.status.has_more:
                 lanes.insert(0, replace(lane, cursor=page.status.next_cursor))
     return found | {lane.namespace_id.hex() for lane in lanes}
-
-
-def within(rows: pa.RecordBatch, since_ms: int, until_ms: int) -> pa.RecordBatch:
-    """Return the raw rows or messages that were signed in a period, and the rows of faults."""
-    bounds: list[int] | list[bytes] = [since_ms, until_ms]
-    if "timestamp" in rows.schema.names:
-        times = rows["timestamp"]
-    else:  # big-endian numbers compare as their bytes do
-        times = pc.binary_slice(rows["header"], c.OFFSET_TIMESTAMP, c.OFFSET_TIMESTAMP + 8)
-        bounds = [since_ms.to_bytes(8), until_ms.to_bytes(8)]
-    inside = pc.and_(pc.greater_equal(times, bounds[0]), pc.less(times, bounds[1]))
-    return rows.filter(pc.fill_null(inside, fill_value=True))

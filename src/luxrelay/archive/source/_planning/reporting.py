@@ -92,6 +92,8 @@ class Reporter:
         due = (
             has_batch
             or (status.away, status.refused) != (before.away, before.refused)
+            or status.disputed != before.disputed
+            or before.behind > status.behind == 0
             or any({*status.servers.get(x, ())} != y.keys() for x, y in before.servers.items())
             or (status.behind != before.behind and now - self._reported_at >= _LAG_EVERY_S)
         )

@@ -11,25 +11,22 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from luxrelay._model.resolution import PossibleLoss
-from luxrelay.archive._times import period_text
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._checkpoint.position import Newness, Position
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._planning.bounds import firsts_at_relays
-from luxrelay.archive.source._relays.agreement import SKEW_MS
 from luxrelay.archive.source._relays.asking import Faults
 from luxrelay.archive.source._relays.headers import First
 from luxrelay.archive.source._relays.resolved import (
     ResolvedQuestions,
     Said,
     loss_text,
-    printable,
     waiting_text,
 )
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import Offsets
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import due_ms
-from luxrelay.bus import topic_namespace
 from luxrelay.errors import ArchiveError
 
 _ASK_EVERY_MS: Final = 1_000
@@ -46,7 +43,6 @@ class ResolvedBound:
         self._options = options
         self._questions = ResolvedQuestions(options)
         self._said: Said | None = None
-        self._is_new = True
         self._asked_ms = self._warned_ms = 0
         self._losses: Sequence[PossibleLoss] = ()
         self.resolved_ms = 0
@@ -103,7 +99,6 @@ class ResolvedBound:
         if found.strays and is_strict:  # the rows of their cluster would come behind the watermark
             until_ms = min(until_ms, start.status.resolved_ms)
         self.resolved_ms = until_ms
-        self._warn_of_added(start, survey)
         unread = (name for name, last in target.items() if last > start.lasts.get(name, 0))
         lanes = {name for name in unread if survey.dates.get(name, until_ms) >= until_ms}
         firsts, _ = firsts_at_relays(self._options, survey.heads, lanes, until_ms)
@@ -116,22 +111,6 @@ class ResolvedBound:
             raise ArchiveError(what, where="waitForResolved", hint=hint, code="archive.data_loss")
         _LOG.warning("source luxrelay: %s. They are delivered, and older rows may follow", what)
         return target, None
-
-    def _warn_of_added(self, start: Position, survey: Survey) -> None:
-        """Warn once if the options have gained topics since the checkpoint was written."""
-        is_new, self._is_new, options = self._is_new, False, self._options
-        if not (is_new and start.status.resolved_ms and (start.scope or start.patterns)):
-            return
-        newness = start.newness(survey.parents, survey.topics, scoped=True)
-        ids = {bytes.fromhex(survey.parents[x]) for x, y in newness.items() if y is Newness.ADDED}
-        if ids:
-            names = {bytes(topic_namespace(each)): each for each in options.topics}
-            added = sorted(names.get(x) or survey.topics.get(x) or x.hex() for x in ids)
-            what = (
-                f"rows from {period_text(0, start.status.resolved_ms)} come behind the watermark, "
-                "and Spark may drop them as late; use a new checkpoint to count them. Added topics"
-            )
-            _LOG.warning("source luxrelay: %s", printable(what, added))
 
 
 def _is_overdue(lanes: Iterable[Sequence[First]], now_ms: int) -> bool:

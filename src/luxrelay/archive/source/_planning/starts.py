@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
-from luxrelay.archive.source._checkpoint.position import Newness, Position
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._planning.bounds import below_holes, first_offsets
 from luxrelay.archive.source._relays.restarts import current
 from luxrelay.archive.source._relays.survey import Survey
@@ -72,32 +73,13 @@ def holes_at_time(options: SourceOptions, survey: Survey, begin: Mapping[str, in
     return spans_between(below_holes(options, survey.heads, inside), inside)
 
 
-def unseen_added(
-    options: SourceOptions,
-    survey: Survey,
-    start: Position,
-    spans: Iterable[Span],
-    newness: Mapping[str, Newness],
-) -> list[Span]:
-    """Return the same for the account of ``ingest``, also where a relay still expects messages."""
-    if options.deliver != "tasks":
-        return []
-    firsts = {span.namespace.hex(): span.first for span in spans}
-    new = {name for name, first in firsts.items() if first == 1 or name not in start.lasts}
-    added = (name for name in new & survey.reach.keys() if newness.get(name) is Newness.ADDED)
-    return may_still_come(survey, {name: survey.reach[name].earliest - 1 for name in added})
+def unseen_added(survey: Survey, start: Position, added: AbstractSet[str]) -> list[Span]:
+    """Return the same for the account of ``ingest``, for the lanes that a batch adds."""
+    new = (name for name in added if name in survey.reach and not start.lasts.get(name))
+    return may_still_come(survey, {name: survey.reach[name].earliest - 1 for name in new})
 
 
 def may_still_come(survey: Survey, starts: Mapping[str, int]) -> list[Span]:
     """Return what lies below some starts, in the lanes where relays have not deleted all of it."""
     lanes = {x for x, y in survey.reach.items() if y.before_first < starts.get(x, 0)}
     return spans_between({}, starts if survey.down else {name: starts[name] for name in lanes})
-
-
-def newness_at_first(
-    options: SourceOptions, start: Mapping[str, int], survey: Survey
-) -> dict[str, Newness]:
-    """Return how namespaces stand to a first read: only a start that was given can be too old."""
-    is_period = options.starting_ms is not None and options.ending_ms is not None
-    given = () if options.starting == "earliest" and not is_period else start
-    return {name: Newness.KNOWN if name in given else Newness.ADDED for name in survey.reach}

@@ -8,52 +8,50 @@ payload, for ``holePatienceMs``, while the others go on (`batch_end`).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import logging
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
+from luxrelay.archive.source._ledger.balance import check_balance
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, Findings, Reader
+from luxrelay.archive.source._ledger.forgetting import (
+    blind_relays,
+    complete_ms,
+    is_stale,
+    missed_until,
+    with_lanes_dropped,
+)
+from luxrelay.archive.source._ledger.losses import missed_text, refuse_loss, warn_of
+from luxrelay.archive.source._ledger.replay import deleted_since, stored_count
+from luxrelay.archive.source._ledger.rules import Verdict
+from luxrelay.archive.source._ledger.steps import Ledger, Step, with_missed
 from luxrelay.archive.source._planning.batch_end import BatchEnd
 from luxrelay.archive.source._planning.bounds import require_known
-from luxrelay.archive.source._planning.forgetting import (
-    complete_ms,
-    dated,
-    forgotten_unread_ms,
-    is_stale,
-    missed_since,
-    pruned,
-    with_gone,
-    with_missed,
-)
-from luxrelay.archive.source._planning.replay import stored_count
+from luxrelay.archive.source._planning.evidence import facts_of, oldest_recalled_ms, without_hidden
 from luxrelay.archive.source._planning.reporting import backlog
-from luxrelay.archive.source._planning.starts import (
-    first_position,
-    holes_at_time,
-    unseen_starts,
+from luxrelay.archive.source._planning.selection import (
+    warning_of_changes,
+    warning_of_repeats,
+    with_selection,
 )
-from luxrelay.archive.source._planning.stream_tasks import Seen
+from luxrelay.archive.source._planning.starts import first_position, holes_at_time, unseen_starts
+from luxrelay.archive.source._planning.stream_tasks import Batch
 from luxrelay.archive.source._planning.stream_view import REST_TIMES, StreamView
-from luxrelay.archive.source._pyspark import (
-    ReadLimit,
-    ReadMaxRows,
-)
-from luxrelay.archive.source._relays.arrivals import ArrivalFinder
+from luxrelay.archive.source._pyspark import ReadLimit, ReadMaxRows
 from luxrelay.archive.source._relays.restarts import current, view_of
 from luxrelay.archive.source._relays.survey import Survey
-from luxrelay.archive.source._tasks.late_contents import (
-    with_contests,
-)
-from luxrelay.archive.source.offsets import (
-    Offsets,
-    Span,
-    end_offsets,
-    spans_between,
-)
+from luxrelay.archive.source._tasks.late_contents import with_contests
+from luxrelay.archive.source._tasks.reading import CHUNK_SEQUENCES
+from luxrelay.archive.source.offsets import Offsets, described, end_offsets, spans_between
 from luxrelay.archive.source.options import SourceOptions
 
+_LOG: Final = logging.getLogger("luxrelay.archive")
+_SLOW_BATCH_S: Final = 1.0
+"""After a batch that took this long, what has arrived meanwhile counts as lag."""
 _QUICK_S: Final = 0.05
 _RETRY_MAX_S: Final = 5.0
 """After a planning that took longer than the first, lanes that wait and ranges that are owed are
@@ -71,6 +69,10 @@ class _Idle(NamedTuple):
     listed: Survey
     survey: Survey
     """The heads of ``listed`` that count."""
+    news: object
+    """What the relays said of lanes that they do not list."""
+    retention_ms: int
+    """The time back to the latest horizon."""
 
 
 class EndPlanner:
@@ -86,7 +88,7 @@ class EndPlanner:
         """Whether owed messages are left for a later batch."""
 
         # What the last planning has found.
-        self.seen = Seen({}, {}, ())
+        self.batch: Batch | None = None
         self.available: Offsets | None = None
         self.behind = self.first_size = 0
         self.left_out: list[str] = []
@@ -98,6 +100,9 @@ class EndPlanner:
         self._complete_ms = 0  # the offset has this only as of the last batch
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
+        self._recalled_ms = MAX_I64
+        self._ran: Batch | None = None  # the batch whose tasks have run since the last planning
+        self._ran_at = 0.0
 
     def first_position(self) -> Position:
         """Return where a new query begins."""
@@ -106,25 +111,25 @@ class EndPlanner:
             self._view.surveyor.refuse_stalled(survey.down, {})
         require_known(self._options, survey.stated)
         self._view.first = set(survey.down)
-        first, horizon = first_position(self._options, survey), self._view.surveyor.horizon
+        survey = without_hidden(self._options, survey, survey.reach.keys())
+        first = first_position(self._options, survey)
+        if not isinstance(self._options.starting, str):
+            return first
         unseen = unseen_starts(self._options, survey, first.lasts)
         unseen = sorted([*unseen, *holes_at_time(self._options, survey, first.lasts)])
-        if (survey.doubted or unseen) and isinstance(self._options.starting, str):
-            # Should the other relays confirm these deletions, they were before the query began.
-            now_ms = horizon.now_ms if horizon else self._view.now_ms()
-            began = {span.namespace.hex(): span.last for span in unseen}
-            first = replace(first, horizon_ms=now_ms, owed=tuple(unseen), began=began)
-        return first
+        began = {span.namespace.hex(): span.last for span in unseen}
+        return replace(first, owed=tuple(unseen), began=began)
 
     def latest_position(self, survey: Survey) -> Position:
         """Return the same for ``startingOffsets=latest``."""
         with carried():
             require_known(self._options, survey.stated)
-        scope, patterns = self._options.scope, self._options.pattern_texts
-        survey, horizon = current(Position(), survey), self._view.surveyor.horizon
-        newest = Position(end_offsets(survey.reach), scope=scope, patterns=patterns)
-        newest = dated(newest, newest, survey)
-        if horizon is not None:  # what relays have deleted by now is not a loss
+        survey, surveyor = current(Position(), survey), self._view.surveyor
+        lasts = end_offsets(survey.reach)
+        newest = Position(lasts, dates={x: y for x, y in survey.dates.items() if x in lasts})
+        facts = facts_of(surveyor, survey, newest, Reader.STREAM)
+        newest = with_selection(self._options, newest, facts, is_first=True)
+        if horizon := surveyor.horizon:  # what relays have deleted by now is not a loss
             newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
         self._view.reporter.unserved(newest, survey)
         return self._with_lanes(self._with_contests(newest, newest, survey), survey)
@@ -133,22 +138,66 @@ class EndPlanner:
         """End this run at the current heads."""
         self.fixed = self._view.resolved_survey()
 
+    def note_run(self, batch: Batch) -> None:
+        """Note that the tasks of a batch run now."""
+        if self._ran is None:
+            self._ran_at = self._view.monotonic()
+        self._ran = batch
+
     def next_end(self, start: Position, limit: ReadLimit | None) -> tuple[Position, Survey]:
         """Return the end of the next batch, and the heads that count for it."""
-        idle = self._idle if self._idle and self._idle.start is start else None
-        if not idle and self._view.surveyor.keep(start) and self.fixed:
+        view, idle = self._view, self._idle if self._idle and self._idle.start is start else None
+        if not idle and view.surveyor.keep(start) and self.fixed:
             self.fix_end()  # it was fixed before Spark named the start
-        listed = self.fixed or self._view.resolved_survey()
-        self._view.watch(listed, start, once=bool(self.fixed))
-        if idle and idle.listed is listed:
-            end, survey = start, idle.survey
-        else:
-            end, survey = self._advance(start, listed, limit)
-        end = self._kept_up(start, self._with_contests(start, end, survey), survey)
-        if end != start:
-            end = self._with_lanes(end, survey)
-            end = replace(end, policies=self._view.policies(start, end, survey))
-        return end, survey
+        listed, known_ms = self.fixed or view.resolved_survey(), self._known_ms(start)
+        if not (idle and idle.listed is listed):
+            horizon_ms = view.surveyor.horizon.horizon_ms if view.surveyor.horizon else 0
+            self._recalled_ms = oldest_recalled_ms(self._options, start, listed, horizon_ms)
+        since_ms = min([known_ms or MAX_I64, self._recalled_ms, *start.status.away.values()])
+        if (
+            since_ms < MAX_I64
+            and view.surveyor.recall(max(0, since_ms - SKEW_MS))
+            and not self.fixed
+        ):
+            listed = view.survey()
+        view.watch(listed, start, once=bool(self.fixed))
+        if idle and idle.listed is listed and self._stays_idle(idle):
+            return start, idle.survey
+        with carried():
+            self.batch = batch = self._plan(start, listed, limit)
+        self._ran = None
+        return batch.step.end, batch.survey
+
+    def _known_ms(self, start: Position) -> int:
+        return max(start.complete_ms, self._complete_ms)
+
+    def _news(self, start: Position) -> object:
+        """Return what relays say of unlisted lanes that a position may not have seen."""
+        known_ms, found = self._known_ms(start), []
+        for relay, each in self._view.surveyor.horizons.items():
+            times = (
+                each.forgotten_ms,
+                each.store_since_ms,
+                *(x.arrived_ms for x in each.last_forgotten),
+            )
+            found += [(relay, time_ms) for time_ms in times if time_ms > known_ms]
+        return found
+
+    def _stays_idle(self, idle: _Idle) -> bool:
+        """Return whether nothing but the time has changed since a planning that found nothing."""
+        start, now_ms = idle.start, self._view.surveyor.now_ms
+        if self._news(start) != idle.news or self._is_stale(start, now_ms, idle.retention_ms):
+            return False
+        if self._with_contests(start, start, idle.survey) != start:
+            return False
+        if start.complete_ms and not idle.news:
+            self._complete_ms = now_ms
+        return True
+
+    def _is_stale(self, start: Position, now_ms: int, retention_ms: int) -> bool:
+        # A run that is to end makes no second empty batch, however slow the first one was.
+        is_done = self._view.surveyor.horizon is None or (self.fixed and self.has_batch)
+        return not is_done and is_stale(start, now_ms, retention_ms)
 
     def _with_lanes(self, end: Position, survey: Survey) -> Position:
         if survey.listed == 1 or self._options.scope:
@@ -158,57 +207,124 @@ class EndPlanner:
         proven = {x.namespace_id.hex() for x in heads if x.parent_id != x.namespace_id}
         return replace(end, lanes=(end.lanes | proven).intersection(end.lasts))
 
-    def _advance(
-        self, start: Position, listed: Survey, limit: ReadLimit | None
-    ) -> tuple[Position, Survey]:
-        """Return how far the lanes go in the next batch, and the heads that count for it."""
-        options, began = self._options, self._view.monotonic()
-        with carried():
-            begin, survey = view_of(options, start, self._view.survey() if self.fixed else listed)
-        target = end_offsets(survey.reach, begin.lasts)
+    def _plan(self, start: Position, listed: Survey, limit: ReadLimit | None) -> Batch:
+        """Return the next batch; its end is ``start`` itself if there is none."""
+        options, view, began = self._options, self._view, self._view.monotonic()
+        begin, survey = view_of(options, start, view.survey() if self.fixed else listed)
+        begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start))
+        ledger = Ledger(start, begin, facts)
+        begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
         if self.fixed:  # what came later, or is only at a relay that is down, waits for a later run
             fixed = self.fixed.reach
             target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
-        self.available = target
-        room, bytes_max = _limits(options, limit)
-        retry = bool(self.fixed or self._view.bound) or began >= self._retry_at
+        retry = bool(self.fixed or view.bound) or began >= self._retry_at
         retry &= not self.keeps_owed
-        waiting = set() if retry else self._waiting
-        # `ingest` needs no proof of each message: its account finds what a batch has lacked.
-        verifies = len(options.relays) > 1 and options.deliver == "rows"
-        finder = ArrivalFinder(
-            options, survey.heads, self._view.surveyor.verifier if verifies else None
-        )
-        horizon = self._view.surveyor.horizon
-        horizon_ms = horizon.horizon_ms if horizon and survey.tell_horizons else 0
-        now_ms, horizon_ms = self._view.now_ms(), 0 if survey.down else horizon_ms
+        finder, (room, bytes_max) = view.finder(survey), _limits(options, limit)
         if retry:
             self.unreadable = finder.faults  # filled below, also if the planning then fails
-        batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting, bytes_max)
-        with carried():
-            newness, deleted = self._view.newness(start, survey), self._view.deleted(begin, survey)
-            allowed, batch.until_ms = self._allowed(begin, target, listed, survey)
-            end = batch.position(begin, allowed, newness, retry=retry, deleted=deleted)
-        if not batch.waiting:  # the other relays had everything
+        waiting = set() if retry else self._waiting
+        planner = BatchEnd(options, survey, finder, view.now_ms(), room, waiting, bytes_max)
+        allowed, planner.until_ms = self._allowed(begin, target, listed, survey)
+        proposal = planner.propose(begin, ledger.skips(), allowed, retry=retry)
+        step = ledger.settle(*proposal)
+        refuse_loss(options, step, facts)
+        if not planner.waiting:  # the other relays had everything
             self.unreadable = ()
-        self.seen = Seen(finder.copies, survey.parents, survey.down)
         self.left_out = [*finder.faults, *survey.down]
-        self._view.rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
-        end = dated(begin, end, survey)
-        if options.deliver == "rows":  # `ingest` has its audit
-            end, self.behind = with_gone(end, survey), backlog(survey.reach, end.lasts)
-            if self._view.first is not None and options.starting == "earliest":
-                self.first_size = stored_count(begin, end, survey)
-        settled = end == start and not spans_between(start.lasts, target)
-        settled &= not start.owed or (retry and _heads_will_show(start.owed, survey))
-        self._idle = (
-            _Idle(start, listed, survey) if settled and survey.down == listed.down else None
-        )
-        self._waiting, took_s = batch.waiting, self._view.monotonic() - began
+        view.rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
+        self._waiting, took_s = planner.waiting, view.monotonic() - began
         # No pause while late messages come: the limits may have left some for the next batch.
-        if retry and took_s > _QUICK_S and not batch.has_late:
+        if retry and took_s > _QUICK_S and not planner.has_late:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
-        return end, survey
+        step = self._finished(start, begin, step, survey, facts)
+        self._measure(begin, step.end, facts, target)
+        is_idle = step.end is start and not spans_between(start.lasts, target)
+        is_idle &= not start.owed or (retry and _heads_will_show(step, proposal.findings))
+        retention_ms = facts.now_ms - facts.latest_horizon_ms
+        idle = _Idle(start, listed, survey, self._news(start), retention_ms)
+        self._idle = idle if is_idle and survey.down == listed.down else None
+        return Batch(step, facts, survey, finder.copies, {})
+
+    def _measure(self, start: Position, end: Position, facts: Facts, target: Offsets) -> None:
+        """Set the figures of the status."""
+        before, self.available = self.available, target
+        if self._options.deliver != "rows":  # `ingest` has its audit
+            return
+        self.behind = backlog(facts.reach, end.lasts)
+        # Each batch may take all that there is, and the job still be slower than the senders.
+        is_slow = self._ran and self._view.monotonic() - self._ran_at >= _SLOW_BATCH_S
+        if is_slow and before and not self.fixed:
+            self.behind = max(self.behind, backlog(facts.reach, {**start.lasts, **before}))
+        if self._view.first is not None and self._options.starting == "earliest":
+            self.first_size = stored_count(start, end, facts)
+
+    def _finished(
+        self, start: Position, begin: Position, step: Step, survey: Survey, facts: Facts
+    ) -> Step:
+        """Return a step with all else that its offset has, checked; warn of what it leaves out."""
+        options, view = self._options, self._view
+        end = self._with_contests(start, self._after_last_batch(step.end, survey, facts), survey)
+        end, now_ms = self._with_unseen_lanes(begin, end, facts)
+        has_news = end != start or end.status.disputed != start.status.disputed
+        if not (has_news or self._is_stale(start, now_ms, facts.now_ms - facts.latest_horizon_ms)):
+            return step._replace(end=start)
+        given = frozenset(() if isinstance(options.starting, str) else options.starting)
+        step = with_lanes_dropped(
+            begin, step._replace(end=replace(end, complete_ms=now_ms)), facts, given
+        )
+        check_balance(begin, step)
+        warn_of(step, facts)
+        if step.end.missed and step.end.missed != start.missed:
+            _LOG.warning("source luxrelay: %s", missed_text(step.end.missed))
+        if view.first is None and options.deliver == "rows":
+            view.warn_once("changes", warning_of_changes(options, start, facts))
+            view.warn_once("repeats", warning_of_repeats(start, step, facts))
+        end = self._with_lanes(step.end, survey)
+        return step._replace(end=replace(end, policies=view.policies(start, end, survey)))
+
+    def _after_last_batch(self, end: Position, survey: Survey, facts: Facts) -> Position:
+        """Return an end with a missed period if the last batch's tasks may have lacked rows."""
+        options, ran = self._options, self._ran
+        if ran is None or options.fail_on_data_loss or options.deliver != "rows":
+            return end
+        # A task gets its first chunk at once, so what that lacks precedes the first row.
+        read = [
+            x._replace(first=x.first + CHUNK_SEQUENCES)
+            if x.namespace.hex() in ran.facts.added
+            else x
+            for x in ran.step.spans(Verdict.READ)
+        ]
+        shown = without_hidden(options, survey, {span.namespace.hex() for span in read})
+        if shown is not survey:
+            facts = facts_of(self._view.surveyor, shown, end, facts.reader)
+        if not (gone := deleted_since(read, facts)):
+            return end
+        _LOG.warning(
+            "source luxrelay: deleted while their batch ran, or soon after: %s", described(gone)
+        )
+        return with_missed(end, ran.facts.horizon_ms(), ran.facts.now_ms + SKEW_MS)
+
+    def _with_unseen_lanes(
+        self, start: Position, end: Position, facts: Facts
+    ) -> tuple[Position, int]:
+        """Return an end with a missed period if lanes may have come and gone, and its new time."""
+        if self._view.surveyor.horizon is None:
+            return end, end.complete_ms
+        known_ms = self._known_ms(start)
+        now_ms = max(known_ms, complete_ms(end, facts))
+        if self._view.first is not None and not known_ms:
+            return end, now_ms
+        blind = blind_relays(start, known_ms, facts, holds=self._options.handoff)
+        if until_ms := missed_until(blind, facts.listed, start.status.servers):
+            since_ms = min(facts.seen_ms[relay] for relay in blind)
+            return with_missed(end, since_ms, until_ms), max(now_ms, until_ms)
+        if blind and known_ms:
+            self._view.warn_once("forgotten", _FORGOTTEN_BY_SOME)
+            if blind.keys() == facts.relays.keys():  # that time is judged when all relays answer
+                return end, known_ms
+        if start.complete_ms:
+            self._complete_ms = now_ms
+        return end, now_ms
 
     def _allowed(
         self, start: Position, target: Offsets, listed: Survey, survey: Survey
@@ -220,42 +336,6 @@ class EndPlanner:
         if self._view.unserved(start, listed) or self._view.unserved(start, survey):
             return {}, 0
         return self._view.bound.limit(start, target, survey, listed.down, self._view.now_ms())
-
-    def _kept_up(self, start: Position, end: Position, survey: Survey) -> Position:
-        """Return the end of a batch, updated for the lanes that the relays have forgotten."""
-        options, horizon = self._options, self._view.surveyor.horizon
-        if horizon is None:
-            return (
-                end if end is start or end == start else pruned(options, start, end, survey, None)
-            )
-        known_ms = max(start.complete_ms, self._complete_ms)
-        idle = self._idle is not None and self._idle.start is start
-        now_ms = max(known_ms, horizon.now_ms if idle else complete_ms(end, survey, horizon))
-        by_any = (forgotten_unread_ms(options, x) for x in self._view.surveyor.horizons.values())
-        if max(by_any, default=0) > known_ms > 0 and (
-            survey.down or forgotten_unread_ms(options, horizon) <= known_ms
-        ):
-            self._view.warn_once("forgotten", _FORGOTTEN_BY_SOME)
-        if survey.down and known_ms and forgotten_unread_ms(options, horizon) > known_ms:
-            now_ms = known_ms  # that time is judged when all relays answer
-        elif missed := self._missed(start, known_ms, survey):
-            end, now_ms = with_missed(end, *missed), max(now_ms, missed[1])
-        elif start.complete_ms:
-            self._complete_ms = now_ms
-        # A run that is to end makes no second empty batch, however slow the first one was.
-        if end == start and (
-            (self.fixed and self.has_batch) or not is_stale(start, now_ms, horizon)
-        ):
-            return start
-        return pruned(options, start, replace(end, complete_ms=now_ms), survey, horizon)
-
-    def _missed(self, start: Position, known_ms: int, survey: Survey) -> tuple[int, int] | None:
-        horizon = self._view.surveyor.horizon
-        begins_now = self._view.first is not None and not known_ms
-        if horizon is None or begins_now or survey.down:
-            return None
-        with carried():
-            return missed_since(self._options, start, known_ms, survey, horizon)
 
     def _with_contests(self, start: Position, end: Position, survey: Survey) -> Position:
         if self._options.deliver == "tasks":  # `ingest` knows which contents it has
@@ -276,15 +356,11 @@ class EndPlanner:
     def with_restarts(self, before: Position, after: Position) -> Position:
         """Return an end that was planned without its start, with the restarts between them.
 
-        It also looks for losses, as the planning would have: the next one begins at this end.
+        Spark must then ask for the batch's tasks, which judges its losses.
         """
-
-        def looked() -> tuple[Position, Survey, tuple[int, int] | None]:
-            begin, survey = view_of(self._options, before, self._view.survey())
-            return begin, survey, self._missed(before, before.complete_ms, survey)
-
-        begin, survey, missed = self._view.outlast(looked)
-        after = with_missed(after, *missed) if missed else after
+        begin, survey = self._view.outlast(
+            lambda: view_of(self._options, before, self._view.survey())
+        )
         found = {x: y for x, y in begin.restarts.items() if after.dates.get(x, 0) > y.since_ms}
         for name in after.lasts.keys() - before.lasts.keys() - survey.reach.keys():
             if after.dates.get(name, MAX_I64) <= before.horizon_ms:  # read and dropped
@@ -292,10 +368,11 @@ class EndPlanner:
         return replace(after, restarts={**after.restarts, **found})
 
 
-def _heads_will_show(owed: Iterable[Span], survey: Survey) -> bool:
-    """Return whether no owed message can come or expire without a change of some relay's heads."""
-    lanes = ((span, survey.reach.get(span.namespace.hex())) for span in owed)
-    return all(reach and reach.held and span.last < reach.earliest for span, reach in lanes)
+def _heads_will_show(step: Step, findings: Findings) -> bool:
+    """Return whether no owed range can change its verdict before some relay's heads change."""
+    starts = (x.case for x in step.entries if x.verdict is Verdict.OWED and x.span.first == 1)
+    is_young = any(case and not case.is_overdue for case in starts)
+    return not (is_young or findings.bare or findings.deferred or findings.failed)
 
 
 def _limits(options: SourceOptions, limit: ReadLimit | None) -> tuple[int | None, int | None]:

@@ -25,10 +25,11 @@ from luxrelay.archive.source._planning.bounds import LATEST
 from luxrelay.archive.source._planning.corrections import Corrections
 from luxrelay.archive.source._planning.reporting import backlog
 from luxrelay.archive.source._planning.stream_ends import EndPlanner
-from luxrelay.archive.source._planning.stream_tasks import BatchPlan, TaskPlanner
+from luxrelay.archive.source._planning.stream_tasks import Batch, TaskPlanner
 from luxrelay.archive.source._planning.stream_view import StreamView
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
+    ReadAllAvailable,
     ReadLimit,
     ReadMaxRows,
     SupportsTriggerAvailableNow,
@@ -70,9 +71,10 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._initial: dict[str, int] | None = None
         self._parsed: tuple[dict[str, int], Position] = {}, Position()
         self._proposed = self._parsed
+        self._batch: Batch | None = None  # that of the proposed end
         self._rests_at: Position | None = None  # where the last planning found nothing to read
         self._unserved = Outage(options.outage_ms)
-        self._has_read = self._has_failed = False
+        self._has_planned = self._has_read = self._has_failed = False
         self._notices = 0  # the batches that only had a new status
         # An older Spark does not say when its first batch is the only one.
         self._may_be_only = not has_pyspark(READ_LIMITS)
@@ -108,18 +110,24 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         logged, right = self._parsed[1], self._corrections.of(self._parsed[0])
         # A batch must not read what only the correction owes: its logged start does not say so.
         begin, self._ends.keeps_owed = right or logged, right is not None
-        if right and not self._may_be_only:
+        # Spark 4.2 drops the limit for a run of one batch, as with the trigger `once`.
+        is_only = isinstance(limit, ReadAllAvailable) and not (
+            self._ends.fixed or self._has_planned
+        )
+        is_only, self._has_planned = is_only or self._may_be_only, True
+        self._ends.batch = None
+        if right and not is_only:
             end = right  # an empty batch takes it into the checkpoint at once
-        elif (
-            self._ends.fixed or self._may_be_only
-        ):  # "nothing is new" would end such a run as a success
+        elif self._ends.fixed or is_only:  # "nothing is new" would end such a run as a success
             end = self._view.outlast(lambda: self._next_of_run(begin, limit))
+            if end is begin or is_only:
+                self._warn_of_rest(end)
         else:
             end = self._next_of_stream(begin, limit)
         self._may_be_only = False
         if end is logged:
             return start
-        self._proposed = end.offset(), end
+        self._proposed, self._batch = (end.offset(), end), self._ends.batch
         return dict(self._proposed[0])
 
     def _position(self, offset: dict[str, int]) -> Position:
@@ -173,6 +181,16 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._has_failed = False
         return end
 
+    def _warn_of_rest(self, end: Position) -> None:
+        """Warn if a run ends before the messages that the relays had at its start."""
+        survey = self._ends.fixed or self._view.surveyor.last
+        count = backlog(survey.reach, end.lasts) if survey else 0
+        if count and self._options.deliver == "rows":  # `ingest` reports each relay's lag
+            cause = "the resolved time" if self._view.bound else "a missing message or a limit"
+            away = f"; {', '.join(end.status.away)} cannot be read" if end.status.away else ""
+            text = f"this run may end with {count} messages unread, behind {cause}{away}"
+            self._view.warn_once("rest", f"{text}. The next run reads them")
+
     def _with_status(self, start: Position, end: Position, down: Collection[str]) -> Position:
         """Return the end of a batch with the stream's status; ``start`` itself for no batch."""
         has_batch = end is not start and end != start
@@ -185,14 +203,20 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             start.status, {*down, *self._ends.unreadable}, _now_ms()
         )
         status = replace(
-            status, behind=self._ends.behind, planned=self._ends.first_size if has_batch else 0
+            status,
+            behind=self._ends.behind,
+            planned=self._ends.first_size if has_batch else 0,
+            disputed=end.status.disputed,
         )
         resolved_ms = (
             (self._view.bound.resolved_ms or status.resolved_ms) if self._view.bound else 0
         )
         status = replace(status, resolved_ms=resolved_ms)
+        # The last offset of a run is all that its user sees of it.
+        is_last = bool(self._ends.fixed) and status.behind != start.status.behind
+        now = time.monotonic()
         if not self._view.reporter.is_due(
-            start.status, status, time.monotonic(), has_batch=has_batch
+            start.status, status, now, has_batch=has_batch or is_last
         ):
             return start
         self._notices += not has_batch
@@ -212,29 +236,34 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start == LATEST:
             return []
         before, logged = self._position(start), self._position(end)
-        is_replay = logged is not self._proposed[1]
-        is_first_again = is_replay and self._view.first is not None and logged.status.planned > 0
+        batch = self._batch if logged is self._proposed[1] else None
+        is_first_again = not batch and self._view.first is not None and logged.status.planned > 0
         if not (is_first_again or self._tasks.has_tasks(before, logged)):
             return []
-        # A sink may have kept the rows of an earlier attempt, so its correction stays.
-        after, self._has_read = self._corrections.of(end) or logged, True
-        if is_first_again:
-            attempt = partial(self._tasks.first_again, after)
-        else:
-            attempt = partial(
-                self._tasks.plan, before, after, None if is_replay else self._ends.seen
-            )
-        plan = self._view.outlast(lambda: self._checked(attempt(), after))
-        if plan.end != after:
-            self._corrections.save(end, plan.end)
-        return plan.tasks
+        self._has_read = True
+        if batch is None:
+            again = partial(self._again, before, end, logged, is_first=is_first_again)
+            before, batch = self._view.outlast(again)
+        self._ends.note_run(batch)
+        return self._view.outlast(partial(self._tasks.tasks, before, batch))
 
-    def _checked(self, plan: BatchPlan, end: Position) -> BatchPlan:
+    def _again(
+        self, start: Position, offset: dict[str, int], logged: Position, *, is_first: bool
+    ) -> tuple[Position, Batch]:
+        """Return the start of a batch that an earlier run has planned, and the batch."""
+        # A sink may have kept the rows of an earlier attempt, so its correction stays.
+        end = self._corrections.of(offset) or logged
+        start, batch = (
+            self._tasks.first_again(end) if is_first else (start, self._tasks.again(start, end))
+        )
+        right, down = batch.step.end, batch.survey.down
         # The next run may be on another machine, so a strict query does not rely on a correction.
-        must_wait = self._options.fail_on_data_loss and (plan.down or self._may_be_only)
-        if must_wait and (holes := beside(plan.end.owed, end.owed)):
-            raise held_back(holes, plan.down)
-        return plan
+        must_wait = self._options.fail_on_data_loss and (down or self._may_be_only)
+        if must_wait and (holes := beside(right.owed, [*end.owed, *right.accounted()])):
+            raise held_back(holes, down)
+        if right != end:
+            self._corrections.save(offset, right)
+        return start, batch
 
     def with_restarts(self, start: dict[str, int], end: dict[str, int]) -> dict[str, int]:
         """Return an end that was planned without its start, with the restarts between them."""

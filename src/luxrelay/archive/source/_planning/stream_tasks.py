@@ -1,79 +1,71 @@
 """Plans the tasks of a micro-batch whose end is in the checkpoint.
 
-Only which relays have its messages can still change. If none has some of them, the plan has a
-corrected end (`replay`).
+The tasks read what the ledger has entered as read. If an earlier run has planned the end, the
+ledger judges the batch again, and the plan has a corrected end for what is gone by then.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from pyspark.sql.datasource import (
-    InputPartition,
-)
+from pyspark.sql.datasource import InputPartition
 
-from luxrelay.archive.source._checkpoint.position import OWED_MAX, Position
-from luxrelay.archive.source._ledger.losses import held_back
-from luxrelay.archive.source._planning.ranges import refuse_loss
-from luxrelay.archive.source._planning.replay import corrected, corrected_first, stored_count
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._ledger.facts import Facts, Reader
+from luxrelay.archive.source._ledger.losses import held_back, refuse_loss, warn_of
+from luxrelay.archive.source._ledger.replay import corrected, stored_count, with_lost_start
+from luxrelay.archive.source._ledger.rules import Verdict
+from luxrelay.archive.source._ledger.steps import Ledger, Step
+from luxrelay.archive.source._planning.division import (
+    partitions_of,
+    with_offers,
+    with_plan,
+    with_policies,
+)
+from luxrelay.archive.source._planning.evidence import findings_of, without_hidden
 from luxrelay.archive.source._planning.starts import (
     first_position,
     may_still_come,
     unseen_added,
+    unseen_starts,
 )
 from luxrelay.archive.source._planning.stream_view import StreamView
-from luxrelay.archive.source._relays.arrivals import ArrivalFinder
+from luxrelay.archive.source._relays.absence import not_served
 from luxrelay.archive.source._relays.contests import Offer
 from luxrelay.archive.source._relays.restarts import as_planned, current
 from luxrelay.archive.source._relays.survey import Survey
-from luxrelay.archive.source._tasks.late_contents import (
-    offers_of,
-)
-from luxrelay.archive.source._tasks.partitions import (
-    RelayPartition,
-    partitions_of,
-    windows_of,
-    with_offers,
-    with_policies,
-)
+from luxrelay.archive.source._tasks.late_contents import offers_of
+from luxrelay.archive.source._tasks.partitions import windows_of
 from luxrelay.archive.source._tasks.reading import Window
 from luxrelay.archive.source.offsets import (
     Span,
     beside,
     described,
-    expired_spans,
-    joined,
     lost_spans,
     overlap,
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import Copies
+from luxrelay.archive.source.task_source import Planned
+from luxrelay.errors import ArchiveError
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 
 
-class Seen(NamedTuple):
-    """What the planning of a batch's end has found."""
+class Batch(NamedTuple):
+    """A micro-batch as the ledger has judged it."""
 
+    step: Step
+    facts: Facts
+    survey: Survey
     copies: Copies
-    """The messages that it has verified."""
-    parents: dict[str, str]
-    """Of their lanes."""
-    down: tuple[str, ...]
-
-
-class BatchPlan(NamedTuple):
-    """The tasks of a micro-batch."""
-
-    tasks: list[InputPartition]
-    end: Position
-    """Where the stream stands after them."""
-    down: tuple[str, ...]
+    """The messages that the planner has verified."""
+    until_ms: dict[bytes, int]
+    """The date of each lane that has begun again since the batch was first planned."""
 
 
 class TaskPlanner:
@@ -86,88 +78,94 @@ class TaskPlanner:
         """Return whether a batch has anything to read, or to enter into an archive's account."""
         return end.has_rows_since(start) or bool(self._unseen_at_first(start))
 
-    def first_again(self, end: Position) -> BatchPlan:
-        """Return `plan` for a query's interrupted first batch, whose start Spark has not saved."""
+    def first_again(self, end: Position) -> tuple[Position, Batch]:
+        """Return the start of an interrupted first batch, which is not saved, and `again`."""
         self._view.resting.clear()
         options, survey = self._options, self._view.survey()
+        survey = without_hidden(options, survey, survey.reach.keys())
         start, self._view.first = first_position(options, survey), set(survey.down)
-        right = corrected_first(options, start, end, survey, self._view.surveyor.faults)
-        plan = self.plan(start, replace(right, lost=end.lost))
+        batch = self.again(start, end)
+        facts, right = batch.facts, batch.step.end
+        if (count := end.status.planned - stored_count(start, end, facts)) > 0:
+            awaited = self._awaited_start(start, end, batch, count)
+            right = with_lost_start(replace(right, lost=end.lost), count, awaited)
         # A further attempt compares with the size that is left, and so counts nothing twice.
-        status = replace(end.status, planned=stored_count(start, plan.end, survey))
-        if right.lost > end.lost:
-            return plan._replace(end=replace(right, status=status))
-        return plan._replace(end=replace(plan.end, status=status))
+        status = replace(end.status, planned=stored_count(start, right, facts))
+        return start, batch._replace(step=batch.step._replace(end=replace(right, status=status)))
 
-    def plan(self, start: Position, end: Position, seen: Seen | None = None) -> BatchPlan:
-        """Return the tasks of a batch; ``seen`` is None if an earlier run has planned its end."""
-        options, begin = self._options, start.restarted(end.restarts)
-        survey, windows = self._survey_for(begin, end), windows_of(begin)
-        newness, survey = self._view.newness(start, survey), current(begin, survey)
-        if seen is None:  # lanes may have begun again since
-            survey, later = as_planned(options, end, survey)
-            for lane, until_ms in later.items():
-                windows[lane] = windows.get(lane, Window())._replace(until_ms=until_ms)
-        exact = options.heads == "contiguous" and options.deliver == "rows"
-        # Beyond this limit a lane passes holes that it does not record.
-        exact &= max(Counter(x.namespace for x in end.owed).values(), default=0) < OWED_MAX
-        copies, parents, down = seen or Seen({}, {}, ())
-        if copies:
-            survey = survey._replace(parents=parents | survey.parents)
-        copied = [Span(name, seq, seq) for name, seq in copies]
-        if exact and not options.fail_on_data_loss and {*survey.down} - {*down}:
-            end = self._without_absent(begin, end, survey, copied)
-        spans, kept = end.new_since(begin), {name for name, _ in copies}
-        late = [
-            x
-            for x in end.late_since(begin)
-            if survey.down or x.namespace.hex() in survey.reach or x.namespace in kept
-        ]
-        tasks_of = partial(partitions_of, exact=exact, windows=windows, copies=copies)
-        tasks = tasks_of(options, survey, spans, newness)
-        unseen = self._unseen_at_first(start) + unseen_added(options, survey, start, spans, newness)
-        if (tasks or unseen) and options.deliver == "tasks":
-            tasks = tasks or [RelayPartition(())]
+    def _awaited_start(
+        self, start: Position, end: Position, batch: Batch, count: int
+    ) -> list[Span]:
+        """Fail or warn for messages that a first batch has lost; return where they may yet come."""
+        options, survey = self._options, batch.survey
+        what = f"{count} messages of the interrupted first micro-batch"
+        erased = survey.erased(spans_between({}, start.lasts)) if options.pass_erasures else []
+        if options.fail_on_data_loss and count > sum(span.size for span in erased):
+            if survey.down:
+                raise not_served(what, survey.down, self._view.surveyor.faults)
+            what += " were deleted from the relays before they were read"
+            what += ", or the starting options have changed"
+            raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
+        _LOG.warning("source luxrelay: no relay that answers has %s", what)
+        if not survey.down or options.fail_on_data_loss:
+            return []
+        unlisted = {lane: last for lane, last in end.lasts.items() if lane not in survey.reach}
+        below = unseen_starts(options, survey, start.lasts) + spans_between({}, unlisted)
+        return overlap(below, spans_between({}, end.lasts)) if options.heads == "contiguous" else []
+
+    def again(self, start: Position, end: Position) -> Batch:
+        """Return a batch whose end an earlier run has planned; its step has the corrected end."""
+        options, view, begin = self._options, self._view, start.restarted(end.restarts)
+        new, late = end.new_since(begin), end.late_since(begin)
+        # Lanes may have begun again since.
+        survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
+        begin, survey, facts = view.facts(start, begin, survey, start.complete_ms)
+        finder, spans = view.finder(survey), [*new, *late]
+        found = finder.arrivals(sorted(spans)) if facts.reader is Reader.STREAM else ()
+        findings = findings_of(options, survey, spans, (), found)
+        findings.failed = finder.faults.keys()
+        step = Ledger(begin, begin, facts, is_end_given=True).settle(
+            dict(begin.lasts), findings, spans
+        )
+        refuse_loss(options, step, facts)
+        warn_of(step, facts)
+        step = step._replace(end=corrected(begin, end, step))
+        return Batch(step, facts, survey, finder.copies, until_ms)
+
+    def tasks(self, start: Position, batch: Batch) -> list[InputPartition]:
+        """Return the tasks of a batch."""
+        options, (step, facts, survey, copies, until_ms) = self._options, batch
+        end, begin = step.end, start.restarted(step.end.restarts)
+        windows = windows_of(begin)
+        for lane, date_ms in until_ms.items():
+            windows[lane] = windows.get(lane, Window())._replace(until_ms=date_ms)
+        read, exact = step.spans(Verdict.READ), facts.reader is Reader.STREAM
+        tasks_of = partial(
+            partitions_of, options, survey, exact=exact, windows=windows, copies=copies
+        )
+        tasks = tasks_of(beside(read, begin.owed), facts.added)
+        if facts.reader is Reader.ARCHIVE:
+            spans = end.new_since(begin)
             lanes = (span.namespace.hex() for span in spans)
             dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)
-            tasks[0].planned = tasks[0].planned._replace(dates=tuple(dates), unseen=tuple(unseen))
-        tasks += tasks_of(options, survey, late, None)
-        if options.deliver == "rows":
-            deleted = (
-                beside(overlap(self._view.deleted(begin, survey), spans), copied) if exact else []
-            )
-            refuse_loss(options, survey, deleted)
-            asked = [span for task in tasks for span in task.spans]
-            end = corrected(
-                begin, end, survey, newness, asked=asked, kept=copied, deleted=deleted, exact=exact
-            )
+            unseen = self._unseen_at_first(start) + unseen_added(survey, start, facts.added)
+            more = Planned(dates=tuple(dates), unseen=tuple(unseen))
+            tasks = with_plan(tasks, step, spans, facts.added, more)
+        tasks += tasks_of(overlap(read, begin.owed), facts.added, late=True)
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
         self._view.policies(start, end, survey)  # an earlier run may have planned it
-        whole = with_policies(with_offers(tasks, survey, offers, apart), self._view.owners)
-        return BatchPlan(whole, end, survey.down)
+        return with_policies(with_offers(tasks, survey, offers, apart), self._view.owners)
 
-    def _survey_for(self, start: Position, end: Position) -> Survey:
-        """Return a survey, with the resting relays if the others lack a part of the batch."""
+    def _survey_for(self, spans: list[Span], end: Position) -> Survey:
+        """Return a survey, with the resting relays if the others lack a part of a batch."""
         self._view.surveyor.keep(end)
         survey = self._view.survey()
-        if self._view.resting and lost_spans(end.new_since(start), survey.reach):
+        if self._view.resting and lost_spans(spans, survey.reach):
             self._view.resting.clear()
             survey = self._view.survey()
         return survey
-
-    def _without_absent(
-        self, start: Position, end: Position, survey: Survey, copied: list[Span]
-    ) -> Position:
-        """Return the end of a batch, owed what only the relays that have gone since may have."""
-        spans = beside([*end.new_since(start), *end.late_since(start)], copied)
-        if end.lost > start.lost:  # the planning has counted these
-            spans = beside(spans, expired_spans(spans, survey.reach))
-        # Heads do not show the holes within a lane.
-        finder = ArrivalFinder(self._options, survey.heads, self._view.surveyor.verifier)
-        absent = [span for found in finder.arrivals(spans) for span in found.awaited()]
-        return replace(end, owed=tuple(joined([*end.owed, *absent])))
 
     def _unseen_at_first(self, start: Position) -> list[Span]:
         """Return what the first batch of ``ingest`` begins above, if it may still come."""

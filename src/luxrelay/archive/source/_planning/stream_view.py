@@ -5,29 +5,34 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.source._checkpoint.position import Newness, Position
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._ledger.facts import Facts
 from luxrelay.archive.source._outage import Outage, ResultT
-from luxrelay.archive.source._planning.forgetting import (
-    expected,
+from luxrelay.archive.source._planning.evidence import (
+    facts_of,
+    repeats_of,
+    stream_reader,
+    without_hidden,
 )
 from luxrelay.archive.source._planning.reporting import Reporter
 from luxrelay.archive.source._planning.resolved_stream import ResolvedBound
-from luxrelay.archive.source._planning.starts import (
-    newness_at_first,
-    warning_of_doubts,
+from luxrelay.archive.source._planning.selection import (
+    added_at_first,
+    of_added_relays,
+    of_added_topics,
+    since_by_topic,
+    with_selection,
 )
-from luxrelay.archive.source._relays.agreement import deleted_by_carriers
+from luxrelay.archive.source._planning.starts import warning_of_doubts
+from luxrelay.archive.source._relays.arrivals import ArrivalFinder
 from luxrelay.archive.source._relays.contests import Contests
 from luxrelay.archive.source._relays.owners import OwnerPolicies
-from luxrelay.archive.source._relays.restarts import current
-from luxrelay.archive.source._relays.standings import standings_by_heads
+from luxrelay.archive.source._relays.standings import expected, standings_by_heads
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
-from luxrelay.archive.source.offsets import (
-    Span,
-)
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import SyncUnreachableError
 
@@ -109,25 +114,42 @@ class StreamView:
             end = began + waited_s + min(REST_TIMES * waited_s, REST_MAX_S)
             self.resting |= dict.fromkeys(failed, end)
 
-    def newness(self, start: Position, survey: Survey) -> dict[str, Newness]:
-        """Return for each namespace whether the query should have read it before."""
+    def facts(
+        self, start: Position, begin: Position, survey: Survey, known_ms: int
+    ) -> tuple[Position, Survey, Facts]:
+        """Return the start with the present options, the heads that count, and their facts.
+
+        Args:
+            start: The saved position.
+            begin: The same with its restarts.
+            survey: The heads that apply to it.
+            known_ms: Up to when it is complete.
+
+        Raises:
+            SyncUnreachableError: every relay fails.
+
+        """
+        options, reader = self._options, stream_reader(self._options)
+        facts = facts_of(self.surveyor, survey, begin, reader, known_ms)
         # A relay that has gone since the start is waited for: it may have the first messages.
         if self.first is not None and self.first.issuperset(survey.down):
-            return newness_at_first(self._options, start.lasts, survey)
-        scoped = bool(self._options.scope or self._options.patterns)
-        return start.newness(survey.parents, survey.topics, scoped=scoped)
+            added = added_at_first(options, start, facts.topics)
+        else:
+            added = of_added_topics(options, start, facts) | of_added_relays(options, start, facts)
+        if (shown := without_hidden(options, survey, added)) is not survey:
+            survey, facts = shown, facts_of(self.surveyor, shown, begin, reader, known_ms)
+        facts = replace(facts, added=added)
+        begin = with_selection(options, begin, facts, is_first=self.first is not None)
+        repeats = repeats_of(options, start, survey, facts) if options.deliver == "rows" else {}
+        return begin, survey, replace(facts, since=since_by_topic(begin, facts), repeats=repeats)
 
-    def deleted(self, start: Position, survey: Survey) -> list[Span]:
-        """Return the losses in topics that not every relay carries."""
-        if survey.down or survey.listed == 1 or self.first is not None:
-            return []
-        if not survey.doubted and all(len(x.said) == survey.listed for x in survey.reach.values()):
-            return []
-        forgotten = {relay: each.forgotten_ms for relay, each in self.surveyor.horizons.items()}
-        stated = current(start, survey.as_stated())
-        newness = self.newness(start, stated)
-        lasts = {x: last for x, last in start.lasts.items() if newness.get(x) is Newness.KNOWN}
-        return deleted_by_carriers(stated.heads, lasts, start.dates, forgotten)
+    def finder(self, survey: Survey) -> ArrivalFinder:
+        """Return the finder for one batch."""
+        # `ingest` needs no proof of each message: its account finds what a batch has lacked.
+        verifies = len(self._options.relays) > 1 and self._options.deliver == "rows"
+        return ArrivalFinder(
+            self._options, survey.heads, self.surveyor.verifier if verifies else None
+        )
 
     def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
         """Return the error for topics that no relay serves, if those fail the query."""

@@ -22,7 +22,7 @@ from typing import Final
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._checkpoint.status import Servers
-from luxrelay.archive.source._relays.agreement import SKEW_MS
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._relays.asking import Faults
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import head_seq

@@ -1,40 +1,28 @@
-"""What a read believes of its relays: the one rule for moving an offset and for a loss. Pure.
+"""Which of the relays' heads a read believes. Pure.
 
 Theory of operation
 -------------------
 *Decides* which of the relays' unsigned statements count. Any listed relay may be the only honest
-one, so:
-
-- A message exists if every listed relay says so, or if one of them shows it with a valid signature.
-  No offset and no date goes beyond such a message (`believed`; `arrivals` within a lane).
-- A message is lost if every listed relay says that it has deleted it (`gone_upto`, `erased_by_all`,
-  `agreed_horizon`). A relay that is down, lags or does not know the lane has not said so.
-- Whatever lies between is a hole. A stream waits for it and then owes it (`batch_end`), and the
-  archive has a gap. Neither fails the read.
-
-With a single listed relay, all that it says counts. Relays may also carry different topics. Then a
-read still fails for what the relays of a topic have deleted, but the range stays open
-(`deleted_by_carriers`).
+one. So a message exists if every listed relay says so, or if one of them shows it with a valid
+signature (`believed`; `arrivals` within a lane). With a single listed relay, all that it says
+counts. The ledger decides what becomes of a message that relays call deleted.
 *Does not know* how relays are asked (`survey`, `proofs`), Spark, clocks.
 *Bounds*: one pass over the heads.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from luxrelay._proto.relay_sync_pb2 import ForgottenLane
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source.offsets import Span, head_seq
-from luxrelay.bus.seq_ranges import minus, union, within
+from luxrelay.bus.seq_ranges import minus, union
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
-
-SKEW_MS: Final = 60_000
-"""How far the clock of a sender or a relay may be ahead of this machine's."""
 
 Heads = Mapping[str, Sequence[PeerHead]]
 """The heads of each relay that answers."""
@@ -118,7 +106,7 @@ def held_by_all(span: Span, heads: Collection[PeerHead], listed: int) -> Span | 
 
 
 def gone_upto(reported: Collection[int], listed: int) -> int:
-    """Return up to which sequence a message that no relay serves is lost.
+    """Return up to which sequence no relay expects a message that it does not serve.
 
     Args:
         reported: Of each relay that knows the lane, up to where it expects no further message.
@@ -126,47 +114,6 @@ def gone_upto(reported: Collection[int], listed: int) -> int:
 
     """
     return min([*reported, MAX_I64]) if len(reported) >= listed else 0
-
-
-def deleted_by_carriers(
-    heads: Heads,
-    lasts: Mapping[str, int],
-    dates: Mapping[str, int],
-    forgotten_ms: Mapping[str, int],
-) -> list[Span]:
-    """Return the unread messages that are deleted, in the topics that only some relays carry.
-
-    A relay does not carry a topic if it lists none of its lanes, and would still list one that the
-    position has read. The honest relay may look like that after the loss of its store, so no offset
-    passes these messages for good.
-
-    Args:
-        heads: As all listed relays state them.
-        lasts: The last sequence that was read of each lane.
-        dates: The date of each lane.
-        forgotten_ms: The latest arrival in a lane that each relay no longer lists.
-
-    """
-    topics = {relay: {x.parent_id for x in held if head_seq(x)} for relay, held in heads.items()}
-    found = []
-    for name, stated in disputes(heads, len(heads)).items():
-        parents, others = {x.parent_id for x in stated.values()}, heads.keys() - stated.keys()
-        last, date_ms = lasts.get(name.hex(), 0), dates.get(name.hex(), MAX_I64)
-        if (
-            last
-            and others
-            and not any(
-                parents & topics[x] or forgotten_ms.get(x, 0) >= date_ms - SKEW_MS for x in others
-            )
-        ):
-            gone = gone_upto([*map(deleted_upto, stated.values())], len(stated))
-            found += [Span(name, last + 1, gone)] if gone > last else []
-    return sorted(found)
-
-
-def deleted_upto(head: PeerHead) -> int:
-    """Return up to which sequence a head says that the relay has nothing, and expects nothing."""
-    return min(head.contiguous_seq, head.earliest_seq - 1 if head.earliest_seq else MAX_I64)
 
 
 def erased_by_all(span: Span, heads: Collection[PeerHead], listed: int) -> list[Span]:
@@ -178,12 +125,6 @@ def erased_by_all(span: Span, heads: Collection[PeerHead], listed: int) -> list[
     return [Span(span.namespace, *each) for each in minus(whole, kept)]
 
 
-def erased_by_any(span: Span, heads: Iterable[PeerHead]) -> list[Span]:
-    """Return what of a span some relay calls erased, so that not all of them call it a loss."""
-    found = within(union(*(head.erased for head in heads)), span.first, span.last)
-    return [Span(span.namespace, *each) for each in found]
-
-
 def agreed_now_ms(horizons: Collection[HorizonFields], listed: int, own_ms: int) -> int:
     """Return the time by the relays' clocks; where those differ, this machine's decides."""
     nows = [each.now_ms for each in horizons] or [own_ms]
@@ -192,49 +133,14 @@ def agreed_now_ms(horizons: Collection[HorizonFields], listed: int, own_ms: int)
 
 
 def agreed_horizon(
-    horizons: Mapping[str, HorizonFields | None], disputed: Disputes, now_ms: int
+    horizons: Mapping[str, HorizonFields | None], now_ms: int
 ) -> HorizonFields | None:
-    """Return what the relays that answer all say of the lanes that they no longer list.
-
-    Relays forget a lane at different times. So one that still lists it as deleted, and others
-    that have forgotten it, report the same loss.
-    """
-    reported = [each for each in horizons.values() if each]
-    if not reported:
+    """Return the times that the relays which answer all confirm."""
+    if not (reported := [each for each in horizons.values() if each]):
         return None
-    listing_ms = dict.fromkeys(horizons, 0)
-    for stated in disputed.values():
-        for relay, head in stated.items() if len(stated) < len(horizons) else ():
-            if relay in listing_ms and not head.earliest_seq:
-                listing_ms[relay] = max(listing_ms[relay], head.newest_ms)
-
-    def agreed(field: str) -> int:
-        times = {x: getattr(each, field) if each else 0 for x, each in horizons.items()}
-        return min(now_ms, max(times.values()), *(max(times[x], listing_ms[x]) for x in times))
-
-    lanes = []
-    for name, said in _forgotten(horizons).items():
-        stated = disputed.get(name, {})
-        heads = [stated[x] for x in horizons.keys() - said.keys() if x in stated]
-        if len(said) + sum(not head.earliest_seq for head in heads) == len(horizons):
-            lanes.append(
-                ForgottenLane(
-                    parent_id=min(each.parent_id for each in said.values()),
-                    namespace_id=name,
-                    last_seq=min([*(x.last_seq for x in said.values()), *map(head_seq, heads)]),
-                    newest_timestamp=min(each.newest_timestamp for each in said.values()),
-                    arrived_ms=min(each.arrived_ms for each in said.values()),
-                )
-            )
     horizon_ms = min(now_ms, *(each.horizon_ms for each in reported))
-    return HorizonFields(now_ms, horizon_ms, agreed("forgotten_ms"), agreed("unread_ms"), lanes)
-
-
-def _forgotten(
-    horizons: Mapping[str, HorizonFields | None],
-) -> dict[bytes, dict[str, ForgottenLane]]:
-    found: dict[bytes, dict[str, ForgottenLane]] = {}
-    for relay, horizon in horizons.items():
-        for lane in horizon.last_forgotten if horizon else ():
-            found.setdefault(lane.namespace_id, {})[relay] = lane
-    return found
+    if len(reported) < len(horizons):
+        return HorizonFields(now_ms, horizon_ms, 0, 0)
+    forgotten_ms = min(now_ms, *(each.forgotten_ms for each in reported))
+    unread_ms = min(now_ms, *(each.unread_ms for each in reported))
+    return HorizonFields(now_ms, horizon_ms, forgotten_ms, unread_ms)

@@ -20,16 +20,11 @@ from typing import Any, Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._clock import Clock
-from luxrelay.archive.source._relays.agreement import (
-    SKEW_MS,
-    Heads,
-    deleted_upto,
-    gone_upto,
-    held_by_all,
-)
+from luxrelay.archive.source._ledger.facts import SKEW_MS
+from luxrelay.archive.source._relays.agreement import Heads, gone_upto, held_by_all
 from luxrelay.archive.source._relays.asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._relays.verifier import Verifier
-from luxrelay.archive.source.offsets import Span, joined
+from luxrelay.archive.source.offsets import Span, deleted_upto, joined
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import (
     CHUNK_ALONE,
@@ -40,6 +35,7 @@ from luxrelay.archive.source.relays import (
     size_of,
     timestamp_of,
 )
+from luxrelay.bus.seq_ranges import minus, of_seqs
 from luxrelay.errors import SyncRemoteError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage
@@ -84,6 +80,10 @@ class Arrivals:
     bare_due: dict[int, list[int]] = field(default_factory=dict)
     """For each header without a payload: that time by its sender's clock, and by each relay's."""
     measures: dict[int, Measures] = field(default_factory=dict)
+    stripped: set[int] = field(default_factory=set)
+    """In one relay's answer: the headers whose payloads it has had and deleted."""
+    deleted: dict[str, list[Span]] = field(default_factory=dict)
+    """By relay: what it does not serve and no longer expects, or has deleted the payload of."""
 
     def note(self, messages: Iterable[WireMessage], patience_ms: int) -> None:
         """Record the messages that a relay served."""
@@ -95,6 +95,8 @@ class Arrivals:
             )
             if not is_whole(message):
                 self.bare_due.setdefault(seq, [timestamp_of(message) + patience_ms]).append(due)
+                if message.blob_deleted:
+                    self.stripped.add(seq)
             elif seq <= self.span.last:
                 self.whole.add(seq)
 
@@ -140,16 +142,6 @@ class Arrivals:
         else:
             reached = max(reached, min(self.span.last, self.gone))
         return Passage(reached, holes, joined(bare))
-
-    def awaited(self) -> list[Span]:
-        """Return what of the range may still become whole."""
-        name, first, last = self.span
-        above = max(first, self.gone + 1)
-        present = sorted(seq for seq in self.due if above <= seq <= last)
-        edges = zip([above - 1, *present], [*present, last + 1], strict=True)
-        holes = [Span(name, low + 1, high - 1) for low, high in edges if low + 1 < high]
-        bare = [Span(name, seq, seq) for seq in self.due if seq <= last and seq not in self.whole]
-        return joined([*holes, *bare])
 
 
 @dataclass(slots=True)
@@ -205,6 +197,7 @@ class ArrivalFinder:
             for number, question in lacking:
                 if answered:
                     found[number].add(question.arrivals)
+                    found[number].deleted[relay] = question.deleted()
                 reported[number].append(question.gone(answered=bool(answered)))
         for each, marks in zip(found, reported, strict=True):
             each.gone = gone_upto(marks, len(self.options.relays))
@@ -314,6 +307,16 @@ class _Question:
         if not answered:
             return deleted_upto(self.head)
         return min(self.head.contiguous_seq, self.reached if self.stopped else MAX_I64)
+
+    def deleted(self) -> list[Span]:
+        """Return what the relay has deleted, up to its first header above the span."""
+        found, (name, first, last) = self.arrivals, self.arrivals.span
+        if len(found.whole) == found.span.size:
+            return []
+        last = min((seq - 1 for seq in found.due if seq > last), default=last)
+        last = min(last, self.gone(answered=True))
+        unserved = minus([(first, last)], of_seqs(found.due)) if first <= last else []
+        return joined(Span(name, *each) for each in (*unserved, *of_seqs(found.stripped)))
 
 
 @dataclass(slots=True)

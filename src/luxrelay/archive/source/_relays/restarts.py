@@ -86,22 +86,26 @@ def current(position: Position, survey: Survey) -> Survey:
 
     def counts(head: PeerHead) -> bool:
         name = head.namespace_id.hex()
-        _, upto, since_ms = position.restarts.get(name, _NO_RESTART)
-        if not head.newest_ms:
-            return True
-        if head.newest_ms <= since_ms and head.latest_seq <= upto:
-            return False
-        if head.earliest_seq:
-            return True
-        if name not in unknown:
-            return head.newest_ms >= position.dates.get(name, 0)
-        return head.newest_ms > position.horizon_ms and not any(
+        if head.earliest_seq or not head.newest_ms or name not in unknown:
+            return is_current(position, head)
+        return head.newest_ms > position.horizon_of(head.parent_id.hex()) and not any(
             x.newest_ms > head.newest_ms and head_seq(x) < head_seq(head) for x in unknown[name]
         )
 
     if not empty and not position.restarts:
         return survey
     return survey.with_heads({x: [*filter(counts, held)] for x, held in survey.heads.items()})
+
+
+def is_current(position: Position, head: PeerHead) -> bool:
+    """Return whether a head is no older than its lane's restart, or if empty than its date."""
+    name = head.namespace_id.hex()
+    _, upto, since_ms = position.restarts.get(name, _NO_RESTART)
+    if not head.newest_ms:
+        return True
+    if head.newest_ms <= since_ms and head.latest_seq <= upto:
+        return False
+    return bool(head.earliest_seq) or head.newest_ms >= position.dates.get(name, 0)
 
 
 def as_planned(
@@ -320,51 +324,48 @@ def _of_answering(
 
 
 def _returning(options: SourceOptions, start: Position, survey: Survey) -> dict[str, Restart]:
-    """Return the restarts of lanes that may have been read and dropped.
+    """Return the restarts of dropped lanes whose old messages ``ingest`` reads again, and merges.
 
-    Their messages that relays have deleted up to the horizon are not a loss. Those from before the
-    horizon that relays still have are read again, which ``ingest`` must know. A refill may bring
-    more of them, so the restart has no end until the lane has a newer message.
+    A refill may bring more of them, so the restart has no end until the lane has a newer message.
     """
-    if not start.horizon_ms:
+    if options.deliver != "tasks" or not start.horizon_ms:
         return {}
-    fresh = survey.by_lane(survey.reach.keys() - start.lasts.keys())
-    old = _with_old_messages(options, survey, fresh, start.horizon_ms)
+
+    def horizon_ms(name: str) -> int:
+        return start.horizon_of(survey.parents[name])
 
     def end_of_old(name: str) -> int:
-        return survey.reach[name].last if survey.dates.get(name, 0) > start.horizon_ms else MAX_I64
+        return survey.reach[name].last if survey.dates.get(name, 0) > horizon_ms(name) else MAX_I64
 
     endless = (x for x, y in start.restarts.items() if y.upto == MAX_I64 and x in survey.reach)
     found = {x: Restart(start.lasts[x], end_of_old(x)) for x in endless if end_of_old(x) < MAX_I64}
-    for name, heads in fresh.items():
-        reach = survey.reach[name]
-        floors = (x.floor_seq for x in heads if 0 < x.floor_ms <= start.horizon_ms)
-        after = min(max(floors, default=0), reach.earliest - 1)
-        if survey.listed > 1:  # the others may still get what one relay has deleted
-            after = 0 if survey.down and options.heads == "contiguous" else min(after, reach.gone)
-        if after or name in old:
-            found[name] = Restart(after, end_of_old(name) if name in old else 0)
-    return found
+    fresh = {name: horizon_ms(name) for name in survey.reach.keys() - start.lasts.keys()}
+    old = _with_old_messages(options, survey, fresh)
+    return found | {name: Restart(0, end_of_old(name)) for name in old}
 
 
 def _with_old_messages(
-    options: SourceOptions, survey: Survey, lanes: Mapping[str, Iterable[PeerHead]], time_ms: int
+    options: SourceOptions, survey: Survey, lanes: Mapping[str, int]
 ) -> set[str]:
-    """Return those of some lanes that may have a message dated up to a time."""
-    if options.deliver != "tasks" or not lanes:
+    """Return the lanes that may have a message dated up to the time that is given for each."""
+    if not lanes:
         return set()
     found: set[str] = set()
     firsts: dict[str, list[Slot]] = {}
+
+    def is_old(head: PeerHead, date_ms: int) -> bool:
+        return date_ms <= lanes[head.namespace_id.hex()]
+
     for relay, held in survey.heads.items():
         stored = [x for x in held if x.earliest_seq and x.namespace_id.hex() in lanes]
-        found |= {x.namespace_id.hex() for x in stored if x.latest_timestamp <= time_ms}
+        found |= {x.namespace_id.hex() for x in stored if is_old(x, x.latest_timestamp)}
         firsts[relay] = [(x, x.earliest_seq) for x in stored if x.earliest_seq < x.latest_seq]
 
     def ask(relay: str, client: RelaySyncClient) -> set[str]:
         return {
             head.namespace_id.hex()
             for (head, _), page in headers_at(client, firsts[relay])
-            if min(map(timestamp_of, page.messages), default=0) > time_ms
+            if not is_old(head, min(map(timestamp_of, page.messages), default=0))
         }
 
     newer, _ = ask_each(options, firsts, ask, len(lanes))  # a task may still reach one that fails

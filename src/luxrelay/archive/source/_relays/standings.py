@@ -7,9 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._relays.asking import ask_each
 from luxrelay.archive.source._relays.signed_again import signed_again
-from luxrelay.archive.source._relays.survey import Surveyor
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
     RelayStanding,
     head_seq,
@@ -24,10 +26,25 @@ from luxrelay.errors import (
     SyncUnreachableError,
 )
 from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 UNLISTED_MAX: Final = 20
 """Namespaces of a checkpoint that a relay is asked for by name because its list lacks them."""
+
+
+def expected(
+    options: SourceOptions, position: Position, survey: Survey, horizon: HorizonFields | None
+) -> dict[str, int]:
+    """Return the entries of the lanes that the relays should still know."""
+    lasts = {name: last for name, last in position.lasts.items() if name not in position.left}
+    if horizon is None or not survey.tell_horizons:
+        return lasts
+    given = {} if isinstance(options.starting, str) else options.starting
+    dates = dict.fromkeys(given, MAX_I64) | dict(position.dates)
+    # A lane's topic is not saved, so it may be the one with the shortest retention.
+    oldest_ms = max([horizon.horizon_ms, *position.horizons.values()])
+    return {name: last for name, last in lasts.items() if dates.get(name, 0) > oldest_ms}
 
 
 def relay_standings(

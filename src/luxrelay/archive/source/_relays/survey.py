@@ -14,16 +14,14 @@ from luxrelay._model.tokens import has_lapsed
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._client import is_busy, last_fault
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._outage import FINAL_REFUSAL
 from luxrelay.archive.source._relays.agreement import (
-    SKEW_MS,
-    Disputes,
     agreed_horizon,
     agreed_now_ms,
     believed,
     disputes,
     erased_by_all,
-    erased_by_any,
 )
 from luxrelay.archive.source._relays.asking import Faults, is_refusal, no_relay_answers
 from luxrelay.archive.source._relays.listing import Listing
@@ -112,11 +110,6 @@ class Survey(NamedTuple):
             y for x in spans for y in erased_by_all(x, heads.get(x.namespace.hex(), ()), listed)
         ]
 
-    def called_erased(self, spans: Sequence[Span]) -> list[Span]:
-        """Return what of some spans any relay has erased."""
-        heads = self.by_lane({span.namespace.hex() for span in spans})
-        return [y for x in spans for y in erased_by_any(x, heads.get(x.namespace.hex(), ()))]
-
     @property
     def listed(self) -> int:
         """How many relays the options list."""
@@ -154,7 +147,6 @@ class Surveyor:
         self.faults: Faults = {}
         """The error of each relay that failed in the last survey."""
         self.verifier, self._prover = Verifier(options), Prover(options)
-        self._disputed: Disputes = {}
         self._stated: dict[str, list[PeerHead]] = {}  # also of relays that failed to back them
         self.horizons: dict[str, HorizonFields] = {}
         """What each relay has reported in the last survey."""
@@ -280,7 +272,7 @@ class Surveyor:
             whole = survey.heads.keys() == answering.keys()
             self._last = state if whole else None, survey._replace(tell_horizons=all_report)
         self.now_ms = agreed_now_ms(reported, len(self.options.relays), own_ms)
-        self.horizon = agreed_horizon(horizons, self._disputed, self.now_ms)
+        self.horizon = agreed_horizon(horizons, self.now_ms)
         self.horizons = {relay: each for relay, each in horizons.items() if each}
         return self._last[1]
 
@@ -335,7 +327,7 @@ class Surveyor:
             }
         listed = len(self.options.relays)
         self._stated |= heads
-        self._disputed = disputed = disputes(heads, listed)
+        disputed = disputes(heads, listed)
         stored = {
             relay: [x for x in held if x.earliest_seq and x.namespace_id in disputed]
             for relay, held in heads.items()

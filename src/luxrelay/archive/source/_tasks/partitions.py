@@ -1,11 +1,10 @@
-"""The partitions of a read: how a plan is divided among tasks, and the rows that each yields."""
+"""The partitions of a read, and the rows that each yields."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -15,19 +14,14 @@ from pyspark.sql.datasource import (
 
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_TIMESTAMP_MS
-from luxrelay.archive.source._checkpoint.position import Content, Newness, Position
+from luxrelay.archive.source._checkpoint.position import Content, Position
 from luxrelay.archive.source._clock import Clock
-from luxrelay.archive.source._planning.batch_size import average_bytes
-from luxrelay.archive.source._planning.period import within
-from luxrelay.archive.source._planning.ranges import readable
 from luxrelay.archive.source._relays.contests import Offer, fetched
 from luxrelay.archive.source._relays.owners import (
-    OwnerPolicies,
     Policies,
     RowScreen,
     await_policies,
 )
-from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.late_contents import (
     NewContests,
     without,
@@ -36,18 +30,15 @@ from luxrelay.archive.source._tasks.messages import SEQUENCES_AT_ONCE, messages
 from luxrelay.archive.source._tasks.raw_rows import raw_rows
 from luxrelay.archive.source._tasks.reading import Window, read_spans
 from luxrelay.archive.source._tasks.records import records
+from luxrelay.archive.source._tasks.shortfall import Holders
 from luxrelay.archive.source.offsets import (
     Span,
-    joined,
     split,
 )
-from luxrelay.archive.source.options import PARTITIONS_MAX, SourceOptions
+from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import Copies
 from luxrelay.archive.source.task_source import Planned, deliver, read_ahead
-from luxrelay.bus.seq_ranges import inside
-
-_SIGNATURE_BYTES: Final = 4_096
-"""Reading and writing this many bytes costs a task about as much as checking one signature."""
+from luxrelay.bus import constants as c
 
 
 @dataclass
@@ -61,7 +52,7 @@ class RelayPartition(InputPartition):
     parents: tuple[tuple[bytes, bytes], ...] = ()
     """The task's lanes, each with its parent namespace."""
     lenient: frozenset[bytes] = frozenset()
-    """Lanes whose expired messages fail no read."""
+    """Lanes that the read begins here, and whose first messages may still expire."""
     exact: bool = False
     """The planner has seen each message."""
     late: bool = False
@@ -84,66 +75,14 @@ class RelayPartition(InputPartition):
     """The relays that have not answered for those policies."""
     awaited_ms: int = 0
     """Until when a refusal waits for the absent relays."""
+    holders: Mapping[bytes, Holders] | None = None
+    """The relays at which the planner saw each lane; None if any relay may have any."""
 
     @property
     def names(self) -> dict[bytes, str]:
         """The known names of its topics, by lane."""
         lanes = {lane: self.topics[x] for lane, x in self.parents if x in self.topics}
         return {**self.topics, **lanes}
-
-
-def partitions_of(
-    options: SourceOptions,
-    survey: Survey,
-    spans: list[Span],
-    newness: Mapping[str, Newness] | None,
-    *,
-    exact: bool = False,
-    windows: Mapping[bytes, Window] | None = None,
-    copies: Copies | None = None,
-) -> list[RelayPartition]:
-    """Return the tasks of some spans, which are late ones without ``newness``."""
-    kept = joined(Span(name, seq, seq) for name, seq in copies or ())
-    ranges = readable(options, survey, spans, newness, exact=exact, kept=kept)
-    parts = _split_by_bytes(options, survey, ranges.spans)
-    planned = ranges.planned if options.deliver == "tasks" else Planned()
-    if planned.spans and not parts:
-        parts = [()]  # a loss is recorded by a task as well
-    return [
-        RelayPartition(
-            part,
-            survey.down,
-            survey.lanes(part),
-            ranges.lenient.intersection(span.namespace for span in part),
-            exact,
-            newness is None,
-            Planned() if number else planned,
-            topics=survey.topics_of(x.namespace for x in part),
-            windows=windows_within(windows or {}, part),
-            copies=_copies_within(copies or {}, part),
-        )
-        for number, part in enumerate(parts)
-    ]
-
-
-def _copies_within(copies: Copies, spans: Iterable[Span]) -> Copies:
-    lanes: dict[bytes, list[tuple[int, int]]] = {}
-    for name, first, last in spans if copies else ():
-        lanes.setdefault(name, []).append((first, last))
-    return {(x, seq): copy for (x, seq), copy in copies.items() if inside(lanes.get(x, ()), seq)}
-
-
-def _split_by_bytes(
-    options: SourceOptions, survey: Survey, spans: Sequence[Span]
-) -> list[tuple[Span, ...]]:
-    """Return the ranges of each task, by the average size of a message in each lane."""
-    sizes = {}
-    for name, heads in survey.by_lane({span.namespace.hex() for span in spans}).items():
-        sizes[bytes.fromhex(name)] = average_bytes(heads)
-    total = sum(span.size * sizes.get(span.namespace, 0) for span in spans)
-    count = -(-total // options.task_bytes) if options.task_bytes else 0
-    weights = {name: 1 + size // _SIGNATURE_BYTES for name, size in sizes.items()}
-    return split(spans, min(max(options.partitions, count), PARTITIONS_MAX), weights=weights)
 
 
 def windows_of(position: Position) -> dict[bytes, Window]:
@@ -155,27 +94,6 @@ def windows_of(position: Position) -> dict[bytes, Window]:
 def windows_within(windows: Mapping[bytes, Window], spans: Iterable[Span]) -> dict[bytes, Window]:
     """Return the windows of the lanes of some spans."""
     return {x.namespace: windows[x.namespace] for x in spans if x.namespace in windows}
-
-
-def with_offers(
-    tasks: list[RelayPartition], survey: Survey, offers: list[Offer], contested: list[Content]
-) -> list[InputPartition]:
-    """Return the tasks without the contested messages, and one more for those that are offered."""
-    for task in tasks if contested else ():
-        names = {span.namespace for span in task.spans}
-        task.contested = frozenset(each for each in contested if each.namespace in names)
-    topics = survey.topics_of(offer.content.namespace for offer in offers)
-    offering = RelayPartition((), late=True, offers=tuple(offers), topics=topics)
-    return [*tasks, offering] if offers else [*tasks]
-
-
-def with_policies(tasks: list[InputPartition], owners: OwnerPolicies) -> list[InputPartition]:
-    """Return the tasks, which now apply the owners' policies."""
-    for task in tasks:
-        assert isinstance(task, RelayPartition)
-        task.policies, task.absent = dict(owners.policies), owners.absent
-        task.awaited_ms = owners.awaited_ms
-    return tasks
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +130,7 @@ class RelayTask:
                 topics=part.names,
                 copies=part.copies,
                 distrusted=self.distrusted,
+                holders=part.holders,
             ):
                 rows = without(read, part.contested)
                 # `ingest` merges by content, and asks for what it lacks after the batch.
@@ -231,7 +150,7 @@ def read_partition(
         return deliver(task)
     found = _messages_of(task) if options.rows != "raw" else task.rows()
     if options.ending_ms is not None:
-        found = (within(rows, options.starting_ms or 0, options.ending_ms) for rows in found)
+        found = (_within(rows, options.starting_ms or 0, options.ending_ms) for rows in found)
     if options.rows == "records":
         found = (each for rows in found for each in records(rows))
     return (_shaped(rows, columns, partition) for rows in found)
@@ -250,10 +169,24 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
         confirm = partial(await_policies, options, policies, absent, until_ms, Clock())
         topics = options.parents or task.partition.topics
         screen = RowScreen(policies, topics, confirm, marks=options.include_refused)
+    lenient = task.partition.lenient
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
-        raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
+        raw = RelayTask(task.options, replace(task.partition, spans=part, lenient=lenient)).rows()
+        lenient = lenient.difference(span.namespace for span in part)
         with carried():
             yield from messages(options, read_ahead(raw), reread, screen)
+
+
+def _within(rows: pa.RecordBatch, since_ms: int, until_ms: int) -> pa.RecordBatch:
+    """Return the raw rows or messages that were signed in a period, and the rows of faults."""
+    bounds: list[int] | list[bytes] = [since_ms, until_ms]
+    if "timestamp" in rows.schema.names:
+        times = rows["timestamp"]
+    else:  # big-endian numbers compare as their bytes do
+        times = pc.binary_slice(rows["header"], c.OFFSET_TIMESTAMP, c.OFFSET_TIMESTAMP + 8)
+        bounds = [since_ms.to_bytes(8), until_ms.to_bytes(8)]
+    inside = pc.and_(pc.greater_equal(times, bounds[0]), pc.less(times, bounds[1]))
+    return rows.filter(pc.fill_null(inside, fill_value=True))
 
 
 def _shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition) -> pa.RecordBatch:

@@ -1,14 +1,14 @@
 """A task's read of its ranges from the relays.
 
 A relay that fails is left alone for the rest of the task, which goes on with the others; it appears
-as an unread row when the option ``faultRows`` asks for it. When the others leave a hole, the task
-decides as a new plan without that relay would: a hole that was waited for is passed. For anything
-else the absent relays are asked again, once or for ``outageTimeoutMs``, and then the task fails:
-the batch's end is in the checkpoint already, so going on would skip the message.
+as an unread row when the option ``faultRows`` asks for it. After each group of ranges, the task
+compares what it has with its plan, and `shortfall` says whether it may go on. If a relay is needed,
+the absent ones are asked again, once or for ``outageTimeoutMs``, and then the task fails: the
+batch's end is in the checkpoint already, so going on would skip the message.
 
 With several relays, a message that the plan has seen is given up at once only if all of them report
-it as deleted (`agreement`). Otherwise the task takes the planner's copy, or asks again for
-``holePatienceMs``: the relay that has shown it may lie, and the others may be about to get it.
+it as deleted. Otherwise the task takes the planner's copy, or asks again for ``holePatienceMs``:
+the relay that has shown it may lie, and the others may be about to get it.
 
 Short ranges of many namespaces are asked for together, in one call (`groups`). What is
 past its time at a relay and waits for the archive is asked for as well.
@@ -34,15 +34,14 @@ from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._client import warn_of_fault
 from luxrelay.archive.source._ledger.losses import data_loss, held_back
 from luxrelay.archive.source._outage import Outage
-from luxrelay.archive.source._relays.agreement import erased_by_any, gone_upto
 from luxrelay.archive.source._relays.verifier import is_of_lane, warn_of_bad_copy
 from luxrelay.archive.source._tasks.groups import groups, whole_groups
 from luxrelay.archive.source._tasks.large_payloads import LargePayloads
 from luxrelay.archive.source._tasks.other_copies import Ranges, lanes_of, list_headers
 from luxrelay.archive.source._tasks.raw_rows import BATCH_BYTES, RawRows
+from luxrelay.archive.source._tasks.shortfall import Holders, Shortfall
 from luxrelay.archive.source.offsets import (
     Span,
-    beside,
     described,
     joined,
 )
@@ -55,12 +54,12 @@ from luxrelay.archive.source.relays import (
     Copies,
     Served,
     connect,
-    due_ms,
     is_whole,
     sidecar_of,
     timestamp_of,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus.seq_ranges import minus, of_seqs
 from luxrelay.errors import (
     LuxRelayError,
     SyncRemoteError,
@@ -85,8 +84,11 @@ class Window(NamedTuple):
 
     def admits(self, message: WireMessage, seq: int) -> bool:
         """Return whether a message is wanted."""
-        timestamp = timestamp_of(message)
-        return timestamp <= self.until_ms and (seq > self.upto or timestamp > self.since_ms)
+        return timestamp_of(message) <= self.until_ms and not self.precedes(message, seq)
+
+    def precedes(self, message: WireMessage, seq: int) -> bool:
+        """Return whether a message is from before the restart, and so was read earlier."""
+        return seq <= self.upto and timestamp_of(message) <= self.since_ms
 
 
 class _Lanes(NamedTuple):
@@ -97,6 +99,7 @@ class _Lanes(NamedTuple):
     windows: Mapping[bytes, Window]
     topics: Mapping[bytes, str]
     copies: Copies
+    holders: Mapping[bytes, Holders] | None
 
 
 def read_spans(
@@ -111,6 +114,7 @@ def read_spans(
     topics: Mapping[bytes, str] | None = None,
     copies: Copies | None = None,
     distrusted: Collection[str] = (),
+    holders: Mapping[bytes, Holders] | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Yield what the relays serve of ``spans`` as raw batches, and warn of what they do not.
 
@@ -119,19 +123,20 @@ def read_spans(
         spans: Ranges of sequences.
         down: Relays that are asked only for what no other serves.
         parents: The parent of each namespace that is a lane.
-        lenient: Namespaces whose expired messages fail no read.
+        lenient: Lanes whose first messages may have expired.
         exact: The plan has seen each message at some relay, and with ``rows=messages`` its payload.
         windows: By lane; another message counts as not served.
         topics: Names by lane, for warnings and errors.
         copies: Those of the planner, for what no relay serves now.
         distrusted: Relays that have served invalid copies of these spans, and are not asked.
+        holders: The relays at which the plan saw each lane.
 
     Raises:
-        SyncUnreachableError: no relay served a range, and a relay failed meanwhile.
-        ArchiveError: ``archive.data_loss``: every relay has forgotten a range meanwhile.
+        SyncUnreachableError: a planned message is missing, and not deleted.
+        ArchiveError: ``archive.data_loss``: its relays have deleted it meanwhile.
     """
     rows = RawRows(parents or {})
-    lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {})
+    lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {}, holders)
     with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
         has_copies = len(options.relays) > 1 and options.rows == "raw"
         if has_copies and options.deliver == "tasks":  # `ingest` joins them within an Arrow batch
@@ -168,8 +173,10 @@ class _ChunkResult:
     earliest: int = MAX_I64
     """Lowest sequence that any answering relay holds."""
     answered: bool = False
-    passed: bool = False
-    """Whether a plan made with the relays that answer would read past the holes."""
+    had: set[int] = field(default_factory=set)
+    """Sequences that an earlier attempt has yielded whole."""
+    earlier: set[int] = field(default_factory=set)
+    """Sequences that were served only with a message from before the lane's restart."""
 
     def note(self, relay: str, page: SyncPage, parts: Sequence[SeqRange]) -> Served:
         """Record a page, and return its messages within the requested ranges."""
@@ -182,6 +189,7 @@ class _ChunkResult:
             wanted = [any(part.first <= seq <= part.last for part in parts) for seq in seqs]
             messages, seqs = list(compress(messages, wanted)), list(compress(seqs, wanted))
         if self.window is not None:
+            self.earlier.update(compress(seqs, map(self.window.precedes, messages, seqs)))
             messages, seqs = _only((messages, seqs), [*map(self.window.admits, messages, seqs)])
         if self.bare or not all(map(is_whole, messages)):
             for message, seq in zip(messages, seqs, strict=True):
@@ -204,14 +212,6 @@ class _ChunkResult:
         if len(self.seen) == self.chunk.size:  # nothing else is ever noted
             return []
         return holes_between(self.chunk.first, self.chunk.last, self.seen)
-
-    def forgotten(self) -> list[Span]:
-        """Return the holes that lie below what the answering relays hold."""
-        return [
-            Span(self.chunk.namespace, hole.first, min(hole.last, self.earliest - 1))
-            for hole in self.holes()
-            if hole.first < self.earliest
-        ]
 
 
 def _endless(relay: str, namespace: bytes) -> SyncRemoteError:
@@ -244,6 +244,7 @@ class _Readers:
         self.missed = dict.fromkeys(down)
         """Relays that were left out of any part of the task."""
         self._unplanned = frozenset(down)
+        self._begun: set[bytes] = set()  # the lanes of which the task has had a message
         # The relays that are skipped now, and why; None for one that has not been asked.
         self._down: dict[str, LuxRelayError | None] = dict.fromkeys(down)
         self._recalled, self._asked_at = False, 0.0
@@ -273,9 +274,12 @@ class _Readers:
         outage, each_relay = Outage(self._options.outage_ms), self._options.read_mode == "all"
         windows = self._lanes.windows
         given: dict[str, list[bytes]] = {}  # headers, by relay where copies count
+        had: dict[bytes, set[int]] = {}  # what an attempt has yielded may expire before the next
         while True:
             before = {source: set(headers) for source, headers in given.items()}
             answers = {x.namespace: _ChunkResult(x, windows.get(x.namespace)) for x in group}
+            for name, seqs in had.items():
+                answers[name].had = seqs
             self._asked_at = time.monotonic()
             try:
                 for relay, namespace, served in self.gather(answers):
@@ -283,15 +287,20 @@ class _Readers:
                     for part in self.with_sidecars(relay, _without(served, before.get(source))):
                         given.setdefault(source, []).extend(each.header for each in part[0])
                         yield relay, namespace, part
-                for answer in answers.values():
-                    self.judge(answer)
+                shortfalls = [*filter(None, map(self._shortfall, answers.values()))]
+                for each in shortfalls:
+                    self._require_relays(each)
             except SyncUnreachableError as error:
                 outage.pause(error)
                 self._reconnect()
             else:
-                if not (self._patience_s > 0 and any(map(self._may_come, answers.values()))):
+                if not (self._patience_s > 0 and any(x.may_come for x in shortfalls)):
                     break
                 self._pause()
+            had = {name: x.had | (x.seen - x.bare.keys()) for name, x in answers.items()}
+        for each in shortfalls:
+            self._refuse(each)
+        self._begun.update(name for name, x in answers.items() if x.seen or x.had)
         yield from self._rest(answers)
 
     def _rest(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
@@ -309,13 +318,10 @@ class _Readers:
         yield from self._fetch(answers)
         yield from self._planned_copies(answers) if self._lanes.copies else ()
         holed = {name: answer for name, answer in answers.items() if answer.holes()}
-        if not holed or not self._down:
-            return
-        for name, answer in holed.items():
-            answer.passed = self._passes(name, answer.holes()[-1].last)
-        if any(not answer.passed or answer.forgotten() for answer in holed.values()):
-            self._recall()
-        yield from self._fetch(holed)  # also what has reached the others meanwhile
+        if holed and self._down:
+            if any(x and x.is_serious for x in map(self._shortfall, holed.values())):
+                self._recall()
+            yield from self._fetch(holed)  # also what has reached the others meanwhile
 
     def _planned_copies(
         self, answers: Mapping[bytes, _ChunkResult]
@@ -327,53 +333,20 @@ class _Readers:
                         page = SyncPage(messages=[copy[1]], status=SyncStatus())
                         yield copy[0], name, answer.note(copy[0], page, [part])
 
-    def _may_come(self, answer: _ChunkResult) -> bool:
-        """Return whether a message that the plan has seen is missing, and not yet a loss."""
-        name = answer.chunk.namespace
-        if not (self._exact and self._several) or name in self._lanes.lenient:
-            return False
-        if answer.bare and self._options.rows != "raw":
-            return True
-        holes = answer.holes()
-        return bool(holes) and holes[-1].last > self._gone(self._heads(name))
-
     def _pause(self) -> None:
         """Wait before a group is asked for again; all groups of a task share one patience."""
         time.sleep(min(_PAUSE_S, self._patience_s))
         self._patience_s -= max(_PAUSE_S, time.monotonic() - self._asked_at)
         self._reconnect()
 
-    def _heads(self, namespace: bytes) -> list[PeerHead]:
-        heads = []
+    def _heads(self, namespace: bytes) -> dict[str, PeerHead]:
+        heads = {}
         for relay, client in list(self._clients.items()):
             try:
-                heads.append(client.get_head(namespace))
+                heads[relay] = client.get_head(namespace)
             except (SyncUnreachableError, SyncRemoteError) as error:
                 self._lose(relay, error)
         return heads
-
-    def _gone(self, heads: Sequence[PeerHead]) -> int:
-        return gone_upto([head.contiguous_seq for head in heads], len(self._trusted))
-
-    def _passes(self, namespace: bytes, seq: int) -> bool:
-        """Return whether a relay that answers lets a read go past a hole that ends at ``seq``."""
-        now_ms = time.time_ns() // 1_000_000
-        for relay, client in list(self._clients.items()):
-            try:
-                if client.get_head(namespace).contiguous_seq >= seq:
-                    return True
-                if self._exact:
-                    continue
-                behind = client.sync_page(namespace, seq, MAX_I64, 1, held=True).messages
-            except (SyncUnreachableError, SyncRemoteError) as error:
-                self._lose(relay, error)
-                continue
-            if behind and (
-                self._options.heads == "latest"
-                or due_ms(behind[0], self._options.hole_patience_ms) <= now_ms
-            ):
-                return True
-        return False
 
     def _recall(self) -> None:
         """Retry the relays that did not answer, once a task; not those that answered badly."""
@@ -530,43 +503,52 @@ class _Readers:
         ):
             raise error  # no relay is left for the rest: `read` waits
 
-    def judge(self, answer: _ChunkResult) -> None:
-        """Raise if a chunk is incomplete and the options do not allow that."""
-        name, holes = answer.chunk.namespace, answer.holes()
-        down, strict = list(self._down), self._options.fail_on_data_loss
-        fault = next((self._down[relay] for relay in down if relay not in self._unplanned), None)
-        if self._exact and self._options.rows != "raw" and answer.bare and down and strict:
-            raise fault or held_back([Span(name, seq, seq) for seq in sorted(answer.bare)], down)
-        if not holes:
-            return
-        if not answer.answered:
-            raise fault or SyncUnreachableError("no relay is left to try", where=", ".join(down))
-        # The plan has seen these messages, so one relay's word does not turn them into a hole.
-        is_owed = self._exact and strict and name not in self._lanes.lenient
-        if down and is_owed and (unseen := self._not_erased([Span(name, *x) for x in holes])):
-            raise fault or held_back(unseen, down)
-        if down and not answer.passed and (fault or strict):
-            raise fault or held_back([Span(name, *hole) for hole in holes], down)
-        if strict and name not in self._lanes.lenient and (lost := self._lost(answer.forgotten())):
-            if down and self._options.outage_ms:
-                raise fault or held_back(lost, down)
-            raise fault or data_loss(lost, down, self._lanes.topics)
+    def _shortfall(self, answer: _ChunkResult) -> Shortfall | None:
+        """Return what a chunk lacks of its plan, if anything."""
+        name, needs_payloads = answer.chunk.namespace, self._exact and self._options.rows != "raw"
+        missing = answer.lacking() if needs_payloads else answer.holes()
+        if not (missing and (lacking := minus(missing, of_seqs(answer.had)))):
+            return None
+        heads, holders = self._heads(name), self._lanes.holders
+        if holders is None:  # a relay that has failed since the plan may have had anything
+            failed = self._down.keys() - (self._unplanned if answer.answered else ())
+            planned: Holders = dict.fromkeys(failed, (1, 0, answer.chunk.last))
+        else:
+            planned = {x: y for x, y in holders.get(name, {}).items() if x in self._trusted}
+        is_start = name in self._lanes.lenient and name not in self._begun
+        whole = answer.had | (answer.seen - answer.bare.keys())
+        return Shortfall(
+            self._options,
+            name,
+            lacking,
+            planned,
+            heads,
+            is_exact=self._exact,
+            asked=len(self._trusted),
+            earliest=answer.earliest,
+            lenient_upto=min(whole, default=MAX_I64) - 1 if is_start else 0,
+            earlier=of_seqs(answer.earlier),
+        )
 
-    def _lost(self, unheld: list[Span]) -> list[Span]:
-        """Return what all relays that answer have deleted, apart from erasures that may pass."""
-        if unheld and self._several:
-            name = unheld[0].namespace
-            heads = self._heads(name)
-            gone = gone_upto([head.contiguous_seq for head in heads], len(heads))
-            unheld = beside(unheld, [Span(name, gone + 1, MAX_I64)])
-        return self._not_erased(unheld)
+    def _require_relays(self, shortfall: Shortfall) -> None:
+        """Raise `SyncUnreachableError` if a relay that is away may have what a chunk lacks."""
+        absent = shortfall.absent()
+        for relay in absent & self._clients.keys():
+            what = f"the relay no longer shows the lane {shortfall.lane.hex()}"
+            hint = "give the executors the driver's token; or the relay has lost its store"
+            self._lose(relay, SyncUnreachableError(what, where=relay, hint=hint))
+        if absent:
+            fault = next(filter(None, (self._down.get(relay) for relay in sorted(absent))), None)
+            raise fault or held_back(shortfall.spans, sorted(absent))
+        if self._down and self._options.outage_ms and (lost := shortfall.lost()):
+            raise held_back(lost, [*self._down])
 
-    def _not_erased(self, spans: list[Span]) -> list[Span]:
-        """Return some ranges of one lane without the erasures that may pass."""
-        if not (spans and self._options.pass_erasures):
-            return spans
-        heads = self._heads(spans[0].namespace)
-        return beside(spans, (part for span in spans for part in erased_by_any(span, heads)))
+    def _refuse(self, shortfall: Shortfall) -> None:
+        """Raise unless the options let the task go on without what a chunk lacks."""
+        if lost := shortfall.lost():
+            raise data_loss(lost, [*self._down], self._lanes.topics)
+        if withheld := shortfall.withheld():
+            raise held_back(withheld, [*shortfall.holders] or self._trusted)
 
 
 def _without(served: Served, headers: set[bytes] | None) -> Served:

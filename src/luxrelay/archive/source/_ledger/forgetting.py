@@ -1,0 +1,193 @@
+"""When a position drops a lane, and what it says of lanes that it has never seen. Pure.
+
+A lane is dropped when every relay answers, none has a message of it, nothing is owed, and its date
+is at or before the horizon of its topic. The position keeps that horizon in its place. Should the
+lane come back, its messages up to the horizon are settled.
+
+Relays stop listing such lanes too. They name them on request, as far back as they can. Beyond
+that, a relay only says when the last message of any such lane had arrived, and a position that was
+complete only before that time may have missed messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import replace
+from heapq import nsmallest
+from typing import Final
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import ALL, Position
+from luxrelay.archive.source._ledger.facts import Facts, Reader
+from luxrelay.archive.source._ledger.rules import Entry, Verdict
+from luxrelay.archive.source._ledger.steps import Step
+from luxrelay.archive.source.offsets import NAMESPACES_MAX, end_offsets, spans_between
+
+_IDLE_SHARE: Final = 8
+IDLE_MIN_MS: Final = 2_000
+IDLE_MAX_MS: Final = 900_000
+"""An idle stream makes an empty batch after this share of the time back to the horizon, within
+these bounds. Spark saves an offset only with a batch, and a stale one would warn needlessly."""
+_KEPT_PERCENT: Final = 90
+"""A position that outgrows `NAMESPACES_MAX` is pruned to this percentage of it."""
+
+
+def complete_ms(position: Position, facts: Facts) -> int:
+    """Return up to when the position has seen every lane, and has read those that may go first."""
+    lasts = position.lasts
+    ahead = {name: x for name, x in facts.reach.items() if x.last > lasts.get(name, 0)}
+    behind = (name for name, last in end_offsets(ahead, lasts).items() if last > lasts.get(name, 0))
+    return min([facts.now_ms, *(facts.dates[x] - 1 for x in behind if x in facts.dates)])
+
+
+def is_stale(position: Position, now_ms: int, retention_ms: int) -> bool:
+    """Return whether an offset that is complete up to ``now_ms`` is worth an empty batch."""
+    idle_ms = retention_ms // _IDLE_SHARE
+    return now_ms - position.complete_ms >= min(max(idle_ms, IDLE_MIN_MS), IDLE_MAX_MS)
+
+
+def blind_relays(start: Position, known_ms: int, facts: Facts, *, holds: bool) -> dict[str, int]:
+    """Return the relays that may have lost lanes which a position has not seen, and until when.
+
+    Args:
+        start: A position that was saved, with its restarts.
+        known_ms: Up to when it is complete; 0 for a checkpoint of 0.2.0, which does not say.
+        facts: What the relays say.
+        holds: Relays keep what the reader has not confirmed.
+
+    """
+    times = {x: y.unread_ms if holds else y.forgotten_ms for x, y in facts.relays.items()}
+    if not known_ms and _is_recent(start, facts, max(times.values(), default=0)):
+        return {}
+    is_new = any(each.store_since_ms > known_ms > 0 for each in facts.relays.values())
+    # The archive notices a lost store by its own records.
+    if is_new and facts.reader is not Reader.ARCHIVE and not _has_old_messages(start, facts):
+        times = {x: max(times[x], y.store_since_ms) for x, y in facts.relays.items()}
+    return {
+        relay: min(time_ms, facts.now_ms)
+        for relay, time_ms in times.items()
+        if time_ms > facts.seen_ms[relay]
+    }
+
+
+def missed_until(
+    blind: Mapping[str, int], listed: Collection[str], servers: Mapping[str, Collection[str]]
+) -> int:
+    """Return until when all relays of some topic were blind; 0 if each has one that was not."""
+    groups = (x for x in (listed, *servers.values()) if x and blind.keys() >= {*x})
+    return max((min(blind[relay] for relay in group) for group in groups), default=0)
+
+
+def _has_old_messages(position: Position, facts: Facts) -> bool:
+    """Return whether the relays know a message that was read, as new stores do after a refill."""
+    return any(
+        0 < last <= reach.last and (reach.earliest <= last or reach.gone >= last)
+        for lane, last in position.lasts.items()
+        if (reach := facts.reach.get(lane)) and lane not in position.restarts
+    )
+
+
+def _is_recent(position: Position, facts: Facts, forgotten_ms: int) -> bool:
+    """Return whether a checkpoint that has no time is newer than all forgotten lanes.
+
+    Relays forget the oldest lanes first. So it is, if they still list the end of one that it read.
+    """
+    read = [(x, last) for x, last in position.lasts.items() if last]
+    for name, last in read:
+        if (reach := facts.reach.get(name)) is None:
+            continue
+        stored = reach.earliest <= last and facts.dates.get(name, 0) > forgotten_ms
+        if stored if reach.held else last == reach.last:
+            return True
+    return not read
+
+
+def with_lanes_dropped(start: Position, step: Step, facts: Facts, given: AbstractSet[str]) -> Step:
+    """Return a step whose end has the horizons in place of the lanes that are over.
+
+    Args:
+        start: Where the batch begins; a lane that it moves stays, for the batch's tasks.
+        step: The batch.
+        facts: What the relays say.
+        given: The lanes of ``startingOffsets``, which relays may not have yet.
+
+    """
+    end = _with_waiting_lanes(step.end, facts)
+    spent = {x for x, y in end.restarts.items() if _is_spent(start, x, y.upto, y.since_ms)}
+    end = replace(end, restarts={x: y for x, y in end.restarts.items() if x not in spent})
+    general_ms = facts.horizon_ms()
+    if not general_ms and len(end.lasts) <= NAMESPACES_MAX:
+        return step._replace(end=end)
+    idle, over = _idle(start, end, facts), set[str]()
+    if general_ms:
+        end, over = _with_horizons(end, facts, idle - (given - end.dates.keys()), general_ms)
+    if (count := len(end.lasts) - len(over)) > NAMESPACES_MAX:
+        surplus = count - NAMESPACES_MAX * _KEPT_PERCENT // 100
+        oldest = nsmallest(surplus, idle - over, key=lambda name: end.dates.get(name, 0))
+        newest_ms = max(facts.dates.values(), default=0)
+        horizon_ms = max([end.horizon_ms, *(end.dates.get(name, newest_ms) for name in oldest)])
+        end, over = replace(end, horizon_ms=horizon_ms), over.union(oldest)
+    lost = spans_between(end.lasts, {lane: end.gone[lane] for lane in over & end.gone.keys()})
+    claims = [
+        each for each in step.claims if each.span.namespace.hex() not in over or not each.case
+    ]
+    claims += (Entry(span, Verdict.GIVEN_UP) for span in lost)
+    end = replace(end, lost=min(end.lost + sum(span.size for span in lost), MAX_I64))
+    return Step(end.without(over) if over else end, step.entries, claims)
+
+
+def _with_waiting_lanes(end: Position, facts: Facts) -> Position:
+    """Return a position with an entry for each lane that has unread messages.
+
+    The entry's date is the present horizon, so a later horizon does not settle those messages.
+    """
+    stored = (x for x, reach in facts.reach.items() if reach.held and x not in end.lasts)
+    waiting = dict.fromkeys(stored, 0)
+    undated = (x for x in (*waiting, *end.gone) if not (end.lasts.get(x) or x in end.dates))
+    dates = {lane: end.horizon_of(facts.topics.get(lane, lane)) for lane in undated}
+    dates = {lane: date_ms for lane, date_ms in dates.items() if date_ms}
+    return replace(end, lasts={**end.lasts, **waiting}, dates={**end.dates, **dates})
+
+
+def _with_horizons(
+    end: Position, facts: Facts, idle: AbstractSet[str], general_ms: int
+) -> tuple[Position, set[str]]:
+    """Return a position with later horizons, and the idle lanes that those cover."""
+    # No listing shows whether relays have a lane that the options leave out.
+    dates = {**dict.fromkeys(end.left, facts.now_ms), **end.dates}
+    over, horizon_ms, horizons = set[str](), max(end.horizon_ms, general_ms), dict(end.horizons)
+    by_topic: dict[str, int] = {}
+    for lane in idle:
+        date_ms = max(dates.get(lane, 0), end.passed.get(lane, 0))
+        if end.lasts[lane] and lane not in dates:  # of an earlier release
+            horizon_ms = max(horizon_ms, facts.now_ms)
+        elif date_ms > general_ms:
+            if (topic := facts.topics.get(lane)) is None:
+                continue
+            if topic not in by_topic:
+                by_topic[topic] = facts.horizon_ms(lane, of_carriers=True)
+            if date_ms > by_topic[topic]:
+                continue
+            horizons[topic] = max(horizons.get(topic, 0), by_topic[topic])
+        over.add(lane)
+    all_ms = horizons[ALL] = max(horizons.get(ALL, 0), general_ms)
+    horizons = {x: y for x, y in horizons.items() if y > all_ms or x == ALL}
+    since = {x: y for x, y in end.since.items() if y > general_ms}
+    return replace(end, dates=dates, horizon_ms=horizon_ms, horizons=horizons, since=since), over
+
+
+def _is_spent(start: Position, name: str, upto: int, since_ms: int) -> bool:
+    """Return whether a restart of an earlier batch decides nothing any more."""
+    if name not in start.restarts or start.restarts[name][1:] != (upto, since_ms):
+        return False
+    return since_ms <= start.horizon_ms if since_ms else start.lasts[name] >= upto
+
+
+def _idle(start: Position, end: Position, facts: Facts) -> set[str]:
+    """Return the lanes that the batch does not move, and of which nothing is stored or owed."""
+    busy = {span.namespace.hex() for span in (*start.owed, *end.owed)}
+    busy.update(content.namespace.hex() for content in (*end.late, *end.read))
+    busy.update(name for name, x in end.restarts.items() if start.restarts.get(name) != x)
+    busy.update(x for x, y in facts.reach.items() if y.held or y.last > start.lasts.get(x, 0))
+    return {x for x, last in start.lasts.items() if end.lasts.get(x) == last and x not in busy}

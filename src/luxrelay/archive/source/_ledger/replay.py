@@ -1,0 +1,75 @@
+"""Accounts for planned messages that are gone when their micro-batch runs, or runs again. Pure.
+
+The batch's end is in the checkpoint by then and cannot change. So the next batch records them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._ledger.facts import Facts
+from luxrelay.archive.source._ledger.rules import EXPECTED, Verdict
+from luxrelay.archive.source._ledger.steps import Step, with_missed
+from luxrelay.archive.source.offsets import Span, beside, deleted_upto, joined, lost_spans, overlap
+
+
+def corrected(start: Position, end: Position, again: Step) -> Position:
+    """Return the saved end of a batch as it should have been, given the step of its repetition."""
+    has_counted = end.lost > start.lost  # then what relays have deleted is probably that loss
+    kept = [
+        x for x in again.entries if x.is_kept and x.case and not (has_counted and x.case.deleted)
+    ]
+    # A range that was excused or counted stays so only if no plain owed range lies below it.
+    plain = {span.namespace for span in beside(end.owed, end.accounted())}
+    accounted = [
+        x.span for x in kept if x.verdict not in EXPECTED and x.span.namespace not in plain
+    ]
+    began = {span.namespace.hex(): span.last for span in joined([*end.accounted(), *accounted])}
+    right = replace(
+        end,
+        owed=tuple(
+            joined([*end.owed, *accounted, *(x.span for x in kept if x.verdict in EXPECTED)])
+        ),
+        unconfirmed=tuple(
+            joined([*end.unconfirmed, *(x.span for x in kept if x.verdict is Verdict.OPEN)])
+        ),
+        began=began,
+        lost=max(end.lost, again.end.lost),
+    )
+    return (
+        with_missed(right, *again.end.missed)
+        if again.end.missed != start.missed and again.end.missed
+        else right
+    )
+
+
+def stored_count(start: Position, end: Position, facts: Facts) -> int:
+    """Return how many of the sequences between two positions the relays have."""
+    spans = end.new_since(start)
+    return sum(span.size for span in beside(spans, lost_spans(spans, facts.reach)))
+
+
+def with_lost_start(end: Position, count: int, awaited: Sequence[Span]) -> Position:
+    """Return the end of a repeated first batch, of whose start ``count`` messages are gone.
+
+    Spark does not save where a first batch begins, so only its size shows that. If a relay is
+    away, all below the new start is ``awaited`` instead.
+    """
+    if not awaited:
+        return replace(end, lost=end.lost + count)
+    return replace(end, owed=tuple(joined([*end.owed, *awaited])))
+
+
+def deleted_since(read: Sequence[Span], facts: Facts) -> list[Span]:
+    """Return what of the last batch's ranges the relays have deleted since its planning.
+
+    With ``failOnDataLoss=false`` a task goes on without such messages, and cannot say that it has.
+    """
+    heads = [head for span in read for head in facts.heads.get(span.namespace.hex(), {}).values()]
+    erased = (Span(x.namespace_id, *y) for x in heads for y in x.erased if not facts.pass_erasures)
+    gone = lost_spans(read, facts.reach)
+    if facts.silent:  # a task fails if it needs a relay that is away
+        gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
+    return joined([*gone, *overlap(read, erased)])

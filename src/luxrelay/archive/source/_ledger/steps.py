@@ -1,0 +1,298 @@
+"""`Ledger`: turns a planner's proposal into the next position, with an entry for each range. Pure.
+
+Theory of operation
+-------------------
+*Decides* nothing by itself: `rules` judges each range that is not read, and this module builds the
+position from those entries. No other code makes a position pass a sequence or count a loss.
+A planner first asks which ranges need no waiting (`Ledger.skips`). It then proposes how far each
+lane goes, and says what pages have shown (`Ledger.settle`). `balance` checks the result.
+*Does not know* limits, Spark, clocks.
+*Bounds*: ``OWED_MAX`` owed ranges for each lane; the oldest beyond that are given up.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import groupby
+from typing import NamedTuple
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import OWED_MAX, Position, Restart
+from luxrelay.archive.source._ledger.cases import Cases
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, Findings, Reader
+from luxrelay.archive.source._ledger.rules import COUNTED, EXPECTED, Entry, Verdict, judge
+from luxrelay.archive.source.offsets import (
+    Offsets,
+    Span,
+    beside,
+    deleted_upto,
+    head_seq,
+    joined,
+    lost_spans,
+    overlap,
+    spans_between,
+)
+
+_PAST: frozenset[Verdict] = frozenset({Verdict.SETTLED, Verdict.BEFORE_START})
+
+
+class Step(NamedTuple):
+    """The end of a batch, and how it differs from the start."""
+
+    end: Position
+    entries: Sequence[Entry] = ()
+    """One for each sequence that the batch passes, and each owed one that it has looked at."""
+    claims: Sequence[Entry] = ()
+    """Of what lies above the lanes' last sequences."""
+
+    def spans(self, *verdicts: Verdict) -> list[Span]:
+        """Return the ranges with these verdicts."""
+        return joined(x.span for x in (*self.entries, *self.claims) if x.verdict in verdicts)
+
+
+class Ledger:
+    """The ledger of one step.
+
+    Args:
+        saved: Where the step begins.
+        start: The same with the restarts that relays have shown since.
+        facts: What the relays say.
+        is_end_given: A checkpoint or an option has fixed the end, as for a repeated batch.
+
+    """
+
+    def __init__(
+        self, saved: Position, start: Position, facts: Facts, *, is_end_given: bool = False
+    ) -> None:
+        self._saved, self._facts, self._is_end_given = saved, facts, is_end_given
+        self.start = start if is_end_given else _with_deleted_restarts(start, facts)
+        """Where the lanes go on."""
+
+    def skips(self) -> Offsets:
+        """Return how far lanes go at once, past ranges that are lost or excused."""
+        facts, found = self._facts, Offsets()
+        cases = Cases(self.start, facts, Findings())
+        for span in self._unserved_starts():
+            lane = span.namespace.hex()
+            for case in cases.of(span):
+                if not self._may_skip(lane, judge(case)):
+                    break
+                found[lane] = case.span.last
+        return found
+
+    def _unserved_starts(self) -> Iterator[Span]:
+        """Yield what some relay has deleted, or an added lane lacks, right above a position."""
+        facts, lasts = self._facts, self.start.lasts
+        for lane, heads in facts.heads.items():
+            last, top = lasts.get(lane, 0), max(map(deleted_upto, heads.values()))
+            if lane in facts.added and lane in facts.reach:
+                top = max(top, facts.reach[lane].earliest - 1)
+            if top > last:
+                name, repeated = bytes.fromhex(lane), min(facts.repeats.get(lane, 0), top)
+                unheld = lost_spans([Span(name, last + 1, top)], facts.reach)
+                spans = joined([*unheld, Span(name, last + 1, repeated)])
+                yield from (span for span in spans if span.first == last + 1)
+
+    def _may_skip(self, lane: str, entry: Entry) -> bool:
+        assert entry.case is not None
+        facts, verdict = self._facts, entry.verdict
+        if entry.span.last <= self._proven(lane):
+            return verdict in {*_PAST, *COUNTED, Verdict.ERASED}
+        # No signed message follows, so the lane moves only if the range could not be judged later.
+        if entry.case.may_come:
+            return verdict is Verdict.LOST and facts.reader is Reader.BATCH
+        is_read = bool(self.start.lasts.get(lane))
+        return verdict in {*COUNTED, Verdict.ERASED} or (verdict in _PAST and is_read)
+
+    def _proven(self, lane: str) -> int:
+        return self._facts.reach[lane].last if lane in self._facts.reach else 0
+
+    def settle(self, lasts: Offsets, findings: Findings, examined: Sequence[Span] = ()) -> Step:
+        """Return the step to some last sequences.
+
+        Args:
+            lasts: The proposed end; no lane is below the start.
+            findings: What pages have shown of the passed and the examined ranges.
+            examined: The owed ranges that the planner has asked the relays for.
+
+        """
+        start, facts = self.start, self._facts
+        cases = Cases(start, facts, findings, is_end_given=self._is_end_given)
+        judged = joined([*spans_between(start.lasts, lasts), *examined])
+        read = overlap(findings.read, judged)
+        entries = [Entry(span, Verdict.READ) for span in read]
+        entries += [judge(case) for span in beside(judged, read) for case in cases.of(span)]
+        entries = _within_bounds(entries, beside(start.owed, judged), start)
+        end = _with_owed(replace(start, lasts=lasts), entries, judged, cases)
+        # A sender that has begun again will not send what its earlier sequence lacks.
+        void = beside(self._saved.owed, [*start.owed, *self._saved.accounted()])
+        void += spans_between(self._saved.lasts, _only_in(self._saved.gone, start.gone))
+        claims = [Entry(span, Verdict.GIVEN_UP) for span in void]
+        if not self._is_end_given:
+            claims += self._claims(lasts, cases) if facts.reader is not Reader.ARCHIVE else ()
+            end = self._with_claims(end, claims, cases)
+            end = self._with_dates(self._with_settled_starts(end, entries), entries)
+        count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
+        if any(each.verdict is Verdict.MISSED for each in entries):
+            end = with_missed(end, min([facts.now_ms, *facts.seen_ms.values()]), facts.now_ms)
+        disputed = self._disputed([*entries, *claims], is_whole=not beside(start.owed, judged))
+        status = replace(end.status, disputed=disputed)
+        return Step(
+            replace(end, lost=min(end.lost + count, MAX_I64), status=status), entries, claims
+        )
+
+    def _claims(self, lasts: Offsets, cases: Cases) -> Iterator[Entry]:
+        """Yield what relays call deleted above both a lane's position and its signed messages."""
+        facts, start = self._facts, self.start
+        tops = {x: max(map(deleted_upto, heads.values())) for x, heads in facts.heads.items()}
+        tops |= {x: y for x, y in start.gone.items() if y > tops.get(x, 0) and self._stands(x)}
+        for lane, top in tops.items():
+            if top > lasts.get(lane, 0) and top > (proven := self._proven(lane)):
+                for case in cases.of(
+                    Span(bytes.fromhex(lane), max(lasts.get(lane, 0), proven) + 1, top)
+                ):
+                    if judge(case).verdict not in _PAST:
+                        yield Entry(case.span, Verdict.CLAIMED, case=case)
+
+    def _stands(self, lane: str) -> bool:
+        """Return whether a claim that no relay repeats was forgotten, and not withdrawn."""
+        facts, date_ms = self._facts, self.start.passed.get(lane, 0)
+        others = (y for x, y in facts.relays.items() if x not in facts.heads.get(lane, ()))
+        return bool(facts.silent) or any(x.blind_ms > max(0, date_ms - SKEW_MS) for x in others)
+
+    def _with_claims(self, end: Position, claims: Iterable[Entry], cases: Cases) -> Position:
+        """Return a position that remembers the claims, since their relays may forget the lanes."""
+        gone = {x.span.namespace.hex(): x.span.last for x in claims if x.verdict is Verdict.CLAIMED}
+        if not (gone or end.gone):
+            return end
+        passed = {
+            x: max(self._stated_ms(x), end.passed.get(x, 0)) or cases.date_ms(x) for x in gone
+        }
+        withdrawn = end.gone.keys() - gone.keys()
+        owing = {span.namespace.hex() for span in end.owed}
+        passed = {x: y for x, y in end.passed.items() if x in owing} | passed
+        end = end.without({x for x in withdrawn if not (end.lasts[x] or self._proven(x))})
+        return replace(end, lasts={**dict.fromkeys(gone, 0), **end.lasts}, gone=gone, passed=passed)
+
+    def _stated_ms(self, lane: str) -> int:
+        """Return the newest date that a relay states for a lane, as far as it is possible."""
+        dates = (head.newest_ms for head in self._facts.heads.get(lane, {}).values())
+        return min(max(dates, default=0), self._facts.now_ms + SKEW_MS)
+
+    def _with_settled_starts(self, end: Position, entries: Iterable[Entry]) -> Position:
+        """Return a position that says where returning lanes begin, for a repeated batch."""
+        starts: Offsets = {}
+        for (name, first, last), verdict, *_ in sorted(entries, key=lambda each: each.span):
+            lane = name.hex()
+            is_new = not self._saved.lasts.get(lane) and lane not in self._facts.added
+            if verdict in _PAST and is_new and first == starts.get(lane, 0) + 1:
+                starts[lane] = last
+        restarts = {x: end.restarts.get(x, Restart(0))._replace(after=y) for x, y in starts.items()}
+        return replace(end, restarts={**end.restarts, **restarts})
+
+    def _with_dates(self, end: Position, entries: Iterable[Entry]) -> Position:
+        """Return a position with the dates of the heads that it has moved by or reached."""
+        start, facts, dates = self.start, self._facts, dict(end.dates)
+        for lane, reach in facts.reach.items():
+            last, date_ms = end.lasts.get(lane), dates.get(lane, 0)
+            has_moved = last != start.lasts.get(lane)
+            if not last:
+                continue
+            if lane not in facts.dates:
+                # LP-6421 does not require a date in a head. If the lane kept its earlier date, the
+                # messages of this batch would later pass for a restart, and be read again.
+                dates.pop(lane, None) if has_moved else None
+            elif last == reach.last or (last < reach.last and (has_moved or not date_ms)):
+                dates[lane] = max(date_ms, facts.dates[lane])
+        for entry in entries:
+            lane = entry.span.namespace.hex()
+            if entry.span.last == end.lasts[lane] > self._proven(lane) and self._stated_ms(lane):
+                dates[lane] = max(dates.get(lane, 0), self._stated_ms(lane))
+        return end if dates == end.dates else replace(end, dates=dates)
+
+    def _disputed(self, entries: Iterable[Entry], *, is_whole: bool) -> Mapping[str, int]:
+        """Return how many sequences each relay calls deleted against another relay's word."""
+        found, before = Counter[str](), self._saved.status.disputed
+        for span, verdict, _, case in entries:
+            if case and case.lacking and verdict in {*EXPECTED, Verdict.WAIVED}:
+                # Relays stop expecting a hole at different times, which is no dispute.
+                relays = case.deleted & before.keys() if case.was is Verdict.OWED else case.deleted
+                found.update(dict.fromkeys(relays, span.size))
+        counts = {relay: min(count, MAX_I64) for relay, count in found.items()}
+        return counts if is_whole and not self._facts.silent else {**counts, **before}
+
+
+def with_missed(position: Position, since_ms: int, until_ms: int) -> Position:
+    """Return a position with a further period in which messages may have been lost uncounted."""
+    first_ms, last_ms = position.missed or (since_ms, until_ms)
+    return replace(position, missed=(min(first_ms, since_ms), max(last_ms, until_ms)))
+
+
+def _with_deleted_restarts(start: Position, facts: Facts) -> Position:
+    """Return a start with the lanes that have begun again, and were deleted, unread.
+
+    No signed message can show such a restart. It counts if no other relay knows the lane.
+    """
+    found = {}
+    for lane, heads in facts.heads.items() if not facts.silent else ():
+        if lane in facts.reach or not (date_ms := start.dates.get(lane)):
+            continue
+        last, others = start.lasts[lane], facts.relays.keys() - heads.keys()
+        is_newer = all(date_ms < x.newest_ms <= facts.now_ms + SKEW_MS for x in heads.values())
+        if is_newer and all(deleted_upto(x) == head_seq(x) <= last for x in heads.values()):
+            knowing = (x for x in others if facts.relays[x].blind_ms <= facts.seen_ms.get(x, 0))
+            if not any(facts.relays[relay].carries(heads.values()) for relay in knowing):
+                found[lane] = Restart(0, last, date_ms)
+    return start.restarted(found)
+
+
+def _within_bounds(entries: list[Entry], unexamined: list[Span], start: Position) -> list[Entry]:
+    """Return entries that a position can keep; it gives up a lane's oldest ranges."""
+    if not any(each.is_kept for each in entries):
+        return entries
+    # One number says which owed ranges of a lane are accounted for, so they must be its lowest.
+    plain = [x.span for x in entries if x.is_kept and x.verdict in EXPECTED]
+    plain = joined([*plain, *beside(unexamined, start.accounted())])
+    lowest = {span.namespace: span.first for span in reversed(plain)}
+    entries = [
+        x._replace(is_kept=False)
+        if x.verdict not in EXPECTED and x.span.first > lowest.get(x.span.namespace, MAX_I64)
+        else x
+        for x in entries
+    ]
+    owed = joined([*unexamined, *(each.span for each in entries if each.is_kept)])
+    lanes = ((name, list(spans)) for name, spans in groupby(owed, lambda span: span.namespace))
+    limits = {name: spans[-OWED_MAX - 1].last for name, spans in lanes if len(spans) > OWED_MAX}
+    return [
+        x._replace(is_kept=False, verdict=Verdict.GIVEN_UP if x.verdict in EXPECTED else x.verdict)
+        if x.is_kept and x.span.last <= limits.get(x.span.namespace, 0)
+        else x
+        for x in entries
+    ]
+
+
+def _with_owed(
+    position: Position, entries: Sequence[Entry], judged: Sequence[Span], cases: Cases
+) -> Position:
+    """Return a position that owes the kept entries, in place of the ranges that were judged."""
+    kept = [each for each in entries if each.is_kept]
+    if not (kept or position.owed):
+        return position
+    accounted = [x.span for x in kept if x.verdict not in EXPECTED]
+    accounted = joined([*accounted, *beside(position.accounted(), judged)])
+    owed = joined([*beside(position.owed, judged), *(each.span for each in kept)])
+    unconfirmed = (each.span for each in kept if each.verdict is Verdict.OPEN)
+    dates = {span.namespace.hex(): cases.date_ms(span.namespace.hex()) for span in owed}
+    return replace(
+        position,
+        owed=tuple(owed),
+        unconfirmed=tuple(joined([*beside(position.unconfirmed, judged), *unconfirmed])),
+        began={span.namespace.hex(): span.last for span in accounted},
+        passed={x: y for x, y in position.passed.items() if x in position.gone} | dates,
+    )
+
+
+def _only_in(marks: Mapping[str, int], others: Mapping[str, int]) -> Offsets:
+    return {lane: last for lane, last in marks.items() if lane not in others}

@@ -1,0 +1,134 @@
+"""What has changed since a checkpoint: which topics and relays a query reads. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import replace
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import ALL, Position
+from luxrelay.archive.source._ledger.facts import Facts
+from luxrelay.archive.source._ledger.rules import Verdict
+from luxrelay.archive.source._ledger.steps import Step
+from luxrelay.archive.source.offsets import described
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus._patterns import TopicPattern
+
+
+def added_at_first(options: SourceOptions, start: Position, lanes: Iterable[str]) -> set[str]:
+    """Return the lanes that a first read takes as it finds them: all but those of a given start."""
+    is_period = options.starting_ms is not None and options.ending_ms is not None
+    is_given = options.starting != "earliest" or is_period
+    return {lane for lane in lanes if not (is_given and lane in start.lasts)}
+
+
+def of_added_topics(options: SourceOptions, start: Position, facts: Facts) -> set[str]:
+    """Return the lanes that the options select, and those of a checkpoint did not."""
+    if (start.scope, start.patterns) == (options.scope, options.pattern_texts):
+        return set()
+    read = {facts.topics[lane] for lane in (start.lasts.keys() & facts.topics.keys()) - start.left}
+    patterns = [*map(TopicPattern.parse, start.patterns)]
+
+    def was_selected(lane: str, topic: str) -> bool:
+        if start.scope:
+            return not start.scope.isdisjoint({lane, topic})
+        name = facts.names.get(bytes.fromhex(topic), "")
+        if patterns:
+            return topic in read or (bool(name) and any(each.matches(name) for each in patterns))
+        # The first release did not save its selection; without one, later releases read all topics.
+        return topic in read or start.complete_ms > 0
+
+    return {lane for lane, topic in facts.topics.items() if not was_selected(lane, topic)}
+
+
+def added_relays(options: SourceOptions, start: Position) -> set[str]:
+    """Return the listed relays that a checkpoint did not have; none if it does not say."""
+    return {*options.relays} - start.relays.keys() if start.relays else set()
+
+
+def of_added_relays(options: SourceOptions, start: Position, facts: Facts) -> set[str]:
+    """Return the new lanes that only added relays know."""
+    # If a relay has left the list too, a new address may be that relay's.
+    if not (added := added_relays(options, start)) or start.relays.keys() - {*options.relays}:
+        return set()
+    return {x for x, heads in facts.heads.items() if x not in start.lasts and heads.keys() <= added}
+
+
+def with_selection(
+    options: SourceOptions, start: Position, facts: Facts, *, is_first: bool
+) -> Position:
+    """Return a position with the present options, and with the date from which new ones count."""
+    # A message that is dated a little earlier may still be acknowledged.
+    since_ms = max(0, facts.now_ms - facts.grace_ms)
+    selected = start.selecting(options.scope, options.pattern_texts, facts.reach.keys())
+    if not (
+        any(x.horizon_ms for x in facts.relays.values()) or facts.heads.keys() - facts.reach.keys()
+    ):
+        return selected  # these relays forget no lane, and none claims what the others lack
+    if is_first:
+        return replace(selected, relays=dict.fromkeys(options.relays, since_ms))
+    removed = [date_ms for relay, date_ms in start.relays.items() if relay not in options.relays]
+    listed_ms = min(removed, default=since_ms if start.relays else 0)
+    selected = replace(selected, relays={x: start.relays.get(x, listed_ms) for x in options.relays})
+    before, now = (
+        _subjects(start.scope, start.patterns),
+        _subjects(selected.scope, selected.patterns),
+    )
+    if ALL in before or now <= before:
+        return selected
+    read = {topic for lane, topic in facts.topics.items() if lane not in facts.added}
+    since = {**start.since, **dict.fromkeys(now - before - read, since_ms)}
+    horizons = {topic: date_ms for topic, date_ms in start.horizons.items() if topic != ALL}
+    return replace(selected, since=since, horizons=horizons)
+
+
+def since_by_topic(position: Position, facts: Facts) -> Mapping[str, int]:
+    """Return the date before which each topic was not selected, where that is still known."""
+    if not position.since:
+        return {}
+    patterns = [*map(TopicPattern.parse, position.patterns)]
+
+    def since_ms(topic: str) -> int:
+        name = facts.names.get(bytes.fromhex(topic), "")
+        subjects = [x.text for x in patterns if name and x.matches(name)] or [topic]
+        return min(position.since.get(x, position.since.get(ALL, 0)) for x in subjects)
+
+    return {topic: since_ms(topic) for topic in {*facts.topics.values()}}
+
+
+def warning_of_changes(options: SourceOptions, start: Position, facts: Facts) -> str:
+    """Return the warning of a change since the checkpoint that may repeat or drop rows."""
+    lanes = (x for x in of_added_topics(options, start, facts) if x in facts.reach)
+    topics = {facts.topics[lane] for lane in lanes if facts.reach[lane].held}
+    swapped = (
+        "If the sources of a query have changed places, each has the offsets of another, and rows"
+        " come twice: restore their order, or use a new checkpoint"
+    )
+    if not topics:
+        is_other = start.relays and start.relays.keys().isdisjoint(options.relays)
+        return f"the checkpoint is of other relays. {swapped}" if is_other else ""
+    first = min(facts.names.get(bytes.fromhex(topic), topic) for topic in topics)
+    text = (
+        f"{first!r}{f' and {len(topics) - 1} more topics are' if len(topics) > 1 else ' is'} new to"
+        " this checkpoint, and read from the oldest stored message. Spark drops the rows that come"
+        " behind the watermark of a query"
+    )
+    has_dropped = start.scope - options.scope or start.patterns - options.pattern_texts
+    return f"{text}. {swapped}" if has_dropped else text
+
+
+def warning_of_repeats(start: Position, step: Step, facts: Facts) -> str:
+    """Return the warning of stored messages from before the horizon, which were probably read."""
+    new = facts.reach.keys() - start.lasts.keys()
+    old = {x for x in new if facts.dates.get(x, MAX_I64) <= start.horizon_of(facts.topics[x])}
+    if not old or not (spans := [x for x in step.spans(Verdict.READ) if x.namespace.hex() in old]):
+        return ""
+    return (
+        f"reading {described(spans, facts.names_of(spans))}, from before the checkpoint's horizon."
+        " If an earlier run has read these messages at another relay, their rows come twice"
+    )
+
+
+def _subjects(scope: AbstractSet[str], patterns: AbstractSet[str]) -> set[str]:
+    return {*scope, *patterns} or {ALL}
