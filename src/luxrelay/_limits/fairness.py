@@ -89,8 +89,8 @@ class FairnessConfig:
     peer_bytes_per_s: float = setting(
         1024.0 * 1024, key="sync.peer_bytes_per_s", unit="bytes/s", high=2**40
     )
-    """Maximum rate to or from one peer; 0 for no limit. The default spares known callers. See
-    exempt_loopback."""
+    """Maximum rate to or from one peer; 0 for no limit. The default spares known callers and
+    connected gossip peers. See exempt_loopback."""
     peer_requests_per_s: float = setting(
         20.0, key="sync.peer_requests_per_s", unit="calls/s", high=1_000_000
     )

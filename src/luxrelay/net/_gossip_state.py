@@ -53,6 +53,10 @@ class GossipState:
         """Return whether a peer says that it verifies KZG commitments."""
         return (hello := self.hello_of(peer)) is not None and hello.kzg
 
+    def serves(self, peer: PeerId, protocol: str) -> bool:
+        """Return whether a peer's hello names a protocol."""
+        return (hello := self.hello_of(peer)) is not None and protocol in hello.protocols
+
     def pulls(self) -> bool:
         """Return whether our own link is too slow for gossip (G41)."""
         return self.own_link.pulls

@@ -9,7 +9,8 @@ A peer that asked for a blob that we are fetching ourselves is notified when it 
 Limits: a response is no longer than the length requested. Serving is limited in concurrent streams,
 in total and per peer, and in requests and bytes per second per peer. A request above a limit gets
 BUSY, which costs one byte and no lookup. A request and its length are charged before the lookup;
-MISSING refunds the bytes but not the request. Our own concurrent requests are limited too.
+MISSING refunds the bytes but not the request. A batch (`_blob_batch.py`) is one request. A peer
+that has used up its CPU budget gets BUSY as well. Our own concurrent requests are limited too.
 
 A response may take as long as its link needs, but a peer that reads nothing for ``stall_s`` is
 reset. When all slots are in use, a new request evicts the slowest response older than ``grace_s``;
@@ -25,6 +26,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import accumulate
 from math import ceil
 from typing import Final
 
@@ -34,8 +36,10 @@ from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus.limits import LimitConfig, Rate, RateLimiter
 from luxrelay.errors import AddressError, FrameError, LuxRelayError, NetError
 from luxrelay.gossip import PeerId
+from luxrelay.net._blob_batch import BATCH_REQUEST_BYTES_MAX, decode_batch
 from luxrelay.net._blob_response import BlobAnswerStream, open_response
 from luxrelay.net._blob_wire import (
+    BLOB_BATCHES,
     BLOB_CUT_THROUGH,
     BLOB_RANGES,
     BLOBS,
@@ -150,7 +154,7 @@ class BlobExchange:
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests until cancelled; sending requests works without it."""
-        protocols = (BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH)
+        protocols = (BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH, BLOB_BATCHES)
         for protocol in protocols:
             self._host.handle(protocol, self._serve)
         try:
@@ -340,20 +344,26 @@ class BlobExchange:
         with trio.CancelScope() as scope, self._take_slot(stream.peer, scope) as place:
             try:
                 with trio.fail_after(self._config.request_timeout_s):
-                    request = BlobRequest.decode(await read_frame(stream, RANGE.size))
+                    requests = await _read_requests(stream)
             except (FrameError, trio.TooSlowError):
                 self.counters.malformed += 1
                 return
-            here = request.kind is CommitmentKind.HERE
-            size = 0 if here else request.asked
+            here = requests[0].kind is CommitmentKind.HERE
+            size = 0 if here else sum(each.asked for each in requests)
             full = place is None and not here  # a notification needs no slot
             if full or not self._within_rates(stream.peer, size):
-                self.counters.busy += 1
-                await self._send_status(stream, BlobStatus.BUSY)
+                await self._refuse(stream)
             elif place is None or here:
-                self._heard(stream.peer, request.commitment)
+                self._heard(stream.peer, requests[0].commitment)
             else:
-                await self._answer(stream, request, place)
+                address = self._host.remote_host(stream.peer)
+                try:
+                    if stream.protocol == BLOB_BATCHES:
+                        await self._answer_batch(stream, requests, place)
+                    else:
+                        await self._answer(stream, requests[0], place)
+                finally:
+                    self._host.charges.sent(stream.peer, address, place.sent)
         if scope.cancelled_caught:
             self.counters.unfinished += 1
             self.counters.crowded += 1
@@ -361,10 +371,11 @@ class BlobExchange:
 
     async def _read_stored(self, request: BlobRequest) -> bytes | None:
         """Return the requested blob from the local store, or None."""
+        return await trio.to_thread.run_sync(self._stored, request, limiter=self._lookups)
+
+    def _stored(self, request: BlobRequest) -> bytes | None:
         try:
-            blob = await trio.to_thread.run_sync(
-                self._held, request.commitment, request.length, limiter=self._lookups
-            )
+            blob = self._held(request.commitment, request.length)
         except LuxRelayError:  # our disk, not the peer's fault; others may hold it
             return None
         if blob and request.kind is not CommitmentKind.KZG and claims(request.commitment, blob):
@@ -402,7 +413,54 @@ class BlobExchange:
         self._limits.give_back_peer(stream.peer, request.asked - given.asked)
         await self._send_range(stream, given, place, head, partial(_slice, memoryview(blob)))
 
+    async def _answer_batch(
+        self, stream: RelayStream, requests: list[BlobRequest], place: _Served
+    ) -> None:
+        """Send those blobs that are stored, and that the uplink does not defer."""
+        peer, asker, counters = stream.peer, peer_text(stream.peer), self.counters
+        look_up = partial(self._stored_batch, requests)
+        address, asked = self._host.remote_host(peer), sum(each.length for each in requests)
+        found = await self._host.charges.look_up(peer, address, look_up, self._lookups)
+        if found is None:
+            self._limits.give_back_peer(peer, asked)
+            await self._refuse(stream)
+            return
+        given = {
+            row: blob
+            for row, blob in found.items()
+            if not self._uplink.begin(requests[row].commitment, asker, len(blob))
+        }
+        body = b"".join(given.values())
+        counters.unknown += len(requests) - len(found)
+        counters.later += len(found) - len(given)
+        self._limits.give_back_peer(peer, asked - len(body))
+        head = bytes([BlobStatus.FOUND, *(row in given for row in range(len(requests)))])
+        whole = BlobRequest(commitment=b"", length=len(body))
+        write = partial(self._write, stream, whole, place, partial(_slice, memoryview(body)))
+        try:
+            if await self._send(stream, head, write):
+                counters.served += len(given)
+                counters.served_bytes += len(body)
+        finally:
+            for (row, blob), end in zip(
+                given.items(), accumulate(map(len, given.values())), strict=True
+            ):
+                left = min(len(blob), max(0, end - place.sent))
+                self._uplink.ended(requests[row].commitment, left, most=True)
+            self._invite_deferred()
+
+    def _stored_batch(self, requests: list[BlobRequest]) -> dict[int, bytes]:
+        """Return the stored blobs by their position; blocks."""
+        found = ((row, self._stored(request)) for row, request in enumerate(requests))
+        return {row: blob for row, blob in found if blob is not None}
+
+    async def _refuse(self, stream: RelayStream) -> None:
+        self.counters.busy += 1
+        await self._send_status(stream, BlobStatus.BUSY)
+
     def _within_rates(self, peer: PeerId, size: int) -> bool:
+        if size and self._host.charges.is_in_debt(peer, self._host.remote_host(peer)):
+            return False
         return self._unmetered(peer) or self._limits.admit_peer(peer, size, self._clock())
 
     async def _send_range(
@@ -441,9 +499,12 @@ class BlobExchange:
                 counters.served_bytes += size
         finally:
             self._uplink.ended(commitment, size - place.sent, most=2 * size >= request.length)
-            for wanted, peer in self._uplink.next_askers():
-                with suppress(trio.WouldBlock, AddressError):
-                    self._news_in.send_nowait((wanted, peer_id_from_text(peer)))
+            self._invite_deferred()
+
+    def _invite_deferred(self) -> None:
+        for wanted, peer in self._uplink.next_askers():
+            with suppress(trio.WouldBlock, AddressError):
+                self._news_in.send_nowait((wanted, peer_id_from_text(peer)))
 
     def _must_yield(self, place: _Served, *, cut_through: bool) -> bool:
         """Whether a copy of our own blob must end early, because the uplink has proven narrow.
@@ -542,6 +603,13 @@ class BlobExchange:
         }
         if old:
             self._serving.pop(min(old, key=old.__getitem__)).scope.cancel()
+
+
+async def _read_requests(stream: RelayStream) -> list[BlobRequest]:
+    """Return the blobs that a stream asks for, at least one; raises `FrameError`."""
+    if stream.protocol == BLOB_BATCHES:
+        return decode_batch(await read_frame(stream, BATCH_REQUEST_BYTES_MAX))
+    return [BlobRequest.decode(await read_frame(stream, RANGE.size))]
 
 
 async def _slice(blob: memoryview, offset: int, size: int) -> memoryview:

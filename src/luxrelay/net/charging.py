@@ -9,6 +9,7 @@ socket is not read, so TCP slows the sender.
 
 *Payer*: the address until the handshake is done, then the peer's own share. Not charged are
 connections that we dialled, hosts that the operator has named, and what we write to a peer unasked.
+A peer's requests for blobs are charged whichever side has dialled (`look_up`, `sent`).
 
 *Bounds*: an address can overdraw by the cost of 64 KiB for each of its connections, and must repay
 that before more is read. Each connection may have `account.STEP_US` unsettled. Pauses are counted
@@ -25,11 +26,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import trio
 
-from luxrelay._limits.cost import Payer
+from luxrelay._limits.cost import Payer, Price, price_of_bytes
+from luxrelay._limits.peer_meter import peer_payer
 from luxrelay.net.account import Account
 
 _LOG: Final = logging.getLogger("luxrelay.net")
@@ -38,6 +40,7 @@ _POLL_MAX_S: Final = 0.25
 """The longest pause before a paused connection checks again; it may have earned a refund."""
 _POLL_MIN_S: Final = 0.05
 """The shortest such pause, in seconds."""
+_Result = TypeVar("_Result")
 _ACCOUNT: ContextVar[Account | None] = ContextVar("luxrelay_account", default=None)
 
 
@@ -148,6 +151,33 @@ class Charges(trio.abc.Instrument):
     def charge(self, peer: bytes) -> None:
         """Charge the running task to the peer's inbound connection from now on."""
         _ACCOUNT.set(self._of_peer.get(peer))
+
+    async def look_up(
+        self, peer: bytes, host: str, work: Callable[[], _Result], limiter: trio.CapacityLimiter
+    ) -> _Result | None:
+        """Run a peer's request in a worker thread at its cost; None if the peer is in debt."""
+        meter, payer = self.meter, peer_payer(peer, host)
+        if meter is not None and meter.take(payer, Price.REQUEST):
+            return None
+
+        def measured() -> _Result:
+            began = self._clock()
+            try:
+                return work()
+            finally:
+                if meter is not None:
+                    meter.settle(payer, (self._clock() - began) * 1e6 / meter.pace())
+
+        return await trio.to_thread.run_sync(measured, limiter=limiter)
+
+    def sent(self, peer: bytes, host: str, size: int) -> None:
+        """Charge a peer for the bytes of a response, unless the task's account has timed them."""
+        if self.meter is not None and account() is None:
+            self.meter.settle(peer_payer(peer, host), price_of_bytes(size))
+
+    def is_in_debt(self, peer: bytes, host: str) -> bool:
+        """Return whether a peer has used up its budget."""
+        return self.meter is not None and bool(self.meter.take(peer_payer(peer, host), 0.0))
 
     async def turn(self, opened: Account, closed: Callable[[], bool]) -> None:
         """Wait until the connection may be read again, or is closed."""

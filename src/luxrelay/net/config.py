@@ -44,7 +44,8 @@ class NetConfig:
     inline_blob_max: int = setting(
         48 * 1024, key="gossip.inline_blob_max", unit="bytes", high=60 * 1024
     )
-    """Largest blob that is sent inside its announcement; 0 disables inline blobs."""
+    """Largest blob that is sent inside its announcement; 0 disables inline blobs. Those of peers
+    are accepted up to this size or the default, whichever is larger."""
     verifies_kzg: bool = False
     """Whether the hello says that KZG commitments are accepted."""
     checks_blocks: bool = False
@@ -501,9 +502,10 @@ class BlobConfig:
     peer_requests_per_s: float = setting(
         20.0, key="gossip.blob_requests_per_s", unit="requests per second", low=1, high=100_000
     )
-    """Rate of blob requests accepted from one peer over libp2p streams."""
+    """Rate of blob requests accepted from one peer over libp2p streams. One request may name up to
+    128 small blobs."""
     peer_bytes_per_s: float = setting(
-        4.0 * 1024 * 1024,
+        32.0 * 1024 * 1024,
         key="gossip.blob_bytes_per_s",
         unit="bytes per second",
         low=1024 * 1024,

@@ -745,6 +745,7 @@ class GossipDriver:
                 link.hello,
                 batches=again is not None and again.batches,
                 kzg=again is not None and again.kzg,
+                protocols=() if again is None else again.protocols,
             )
 
     async def _pause(self, peer: PeerId, seconds: float) -> None:

@@ -20,7 +20,7 @@ from luxrelay._observers import Observers
 from luxrelay.conduct import Cause
 from luxrelay.errors import FrameError, HelloError, NetError
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_wire import BLOB_CUT_THROUGH, BLOB_RANGES
+from luxrelay.net._blob_wire import BLOB_BATCHES, BLOB_CUT_THROUGH, BLOB_RANGES
 from luxrelay.net.addresses import parse_peer_address, peer_text
 from luxrelay.net.config import NetConfig
 from luxrelay.net.hello import HELLO, HELLO_MAX, Hello
@@ -29,7 +29,7 @@ from luxrelay.net.peer_clocks import PeerClocks
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 _LOGGER: Final = logging.getLogger("luxrelay.net")
-NAMED_PROTOCOLS: Final = (BLOB_CUT_THROUGH, BLOB_RANGES)
+NAMED_PROTOCOLS: Final = (BLOB_CUT_THROUGH, BLOB_RANGES, BLOB_BATCHES)
 """The protocols that a hello lists; negotiating them would cost the first blob two round trips."""
 _RETRY_S: Final = 0.1
 """Seconds before the second attempt; doubled for each further one."""

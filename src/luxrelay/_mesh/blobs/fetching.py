@@ -1,7 +1,8 @@
 """Fetches the blobs that stored headers lack, in periodic rounds and on request.
 
 A round starts the fetches that are due and returns. Each fetch continues independently for as long
-as bytes arrive, and stores its blob when it is complete.
+as bytes arrive, and stores its blob when it is complete. A backlog of small blobs is fetched in
+batches (`batches.py`).
 
 A blob is checked against its header, then validated and stored by `Ingest.history`. Only blobs of
 stored headers are requested, so a client cannot make this node search for one that does not exist.
@@ -18,10 +19,11 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
+from luxrelay._mesh.blobs.batches import QUEUED_MAX, BatchFetcher, Fetched
+from luxrelay._mesh.blobs.peers import BlobPeers
 from luxrelay._relay.blobs.missing import PAUSE_MIN_MS, WantedBlob, WantedBlobs
 from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.log import field_log
@@ -29,17 +31,18 @@ from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus._kzg_blob import claims, has_proofs, proves, unverifiable, wire_len
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import KzgUnavailableError, LuxRelayError
+from luxrelay.gossip import PeerId
 from luxrelay.store import RelayStore
 from luxrelay.sync import RelaySyncClient, WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig, UnderWay, WantedRange
-from luxrelay.sync.rpc.blob_driver import BlobFetcher, FetchStats, OtherSources, sha3_matches
+from luxrelay.sync.rpc.blob_driver import BlobFetcher, FetchStats, sha3_matches
 
 log = field_log(logging.getLogger("luxrelay.node.blobs"))
 
 ROUND_MAX: Final = 256
-"""Missing blobs that one round asks for."""
+"""Missing blobs that one round asks for singly."""
 UNDER_WAY_MAX: Final = 256
-"""The most missing blobs that are being fetched or waiting for a link."""
+"""The most missing blobs that are being fetched singly, or waiting for a link."""
 FETCHING: Final = FetchConfig(absent_s=PAUSE_MIN_MS / 2000)
 """The node's fetch settings; `absent_s` is short because `WantedBlobs` has its own backoff."""
 CALLERS_MAX: Final = 4
@@ -54,6 +57,7 @@ class _Fetch:
     """A running fetch, which callers can wait for."""
 
     over: threading.Event = field(default_factory=threading.Event)
+    began: float = field(default_factory=time.monotonic)
     blob: bytes | None = None
     """The received blob, whether or not it was stored."""
 
@@ -86,7 +90,7 @@ class MissingBlobs:
         clock_ms: Callable[[], int],
         order: Callable[[Sequence[str]], Sequence[str]],
         blamed: Callable[[Blame], None],
-        others: OtherSources | None = None,
+        others: BlobPeers | None = None,
         kept: Callable[[bytes, int], None] = lambda commitment, length: None,  # noqa: ARG005
         latency: LatencyHistogram | None = None,
         config: FetchConfig = FETCHING,
@@ -112,6 +116,9 @@ class MissingBlobs:
             others=others,
             config=config,
         )
+        self._batches = others and BatchFetcher(
+            others, self._ended, order=order, blamed=blamed, has_relays=bool(clients)
+        )
         wanted.arrivals.subscribe(self._fetcher.have)
 
     def round(self, stopping: threading.Event) -> int:
@@ -127,8 +134,43 @@ class MissingBlobs:
             StoreError: the store cannot be read.
 
         """
-        left = min(ROUND_MAX, len(self._wanted), self._free_fetches())
-        for wanted in self._wanted.take(left, self._clock_ms()) if left > 0 else ():
+        batches: dict[PeerId, list[WantedBlob]] = {}
+        try:
+            self._start(self._take_due(), batches, stopping)
+        finally:
+            for peer, blobs in batches.items():
+                assert self._batches is not None
+                self._batches.add(peer, blobs)
+        with self._changed:
+            came, self._came = self._came, 0
+        return came
+
+    def _take_due(self) -> list[tuple[WantedBlob, PeerId | None]]:
+        """Return the blobs to ask for now, each with its batch's peer or None."""
+        now_ms, left = self._clock_ms(), min(ROUND_MAX, self._free_fetches())
+        if self._batches is None:
+            return [(each, None) for each in self._wanted.take(left, now_ms)]
+        route, peers = self._batches.router(), dict[bytes, PeerId | None]()
+
+        def is_batched(wanted: WantedBlob) -> bool:
+            if wanted.commitment not in peers:
+                peers[wanted.commitment] = route(wanted)
+            return peers[wanted.commitment] is not None
+
+        due = self._wanted.take(QUEUED_MAX - self._batches.queued, now_ms, is_batched)
+        rest = self._wanted.take(left, now_ms, lambda each: not is_batched(each))
+        if left > len(rest):
+            peers |= dict.fromkeys(each.commitment for each in self._batches.singles(due))
+        return [(each, peers[each.commitment]) for each in (*due, *rest)]
+
+    def _start(
+        self,
+        due: Sequence[tuple[WantedBlob, PeerId | None]],
+        batches: dict[PeerId, list[WantedBlob]],
+        stopping: threading.Event,
+    ) -> None:
+        """Begin the single fetches, and add the other blobs to the batches of their peers."""
+        for wanted, peer in due:
             if stopping.is_set():
                 break
             if self._store.is_erased(wanted.header, wanted.parent):
@@ -139,11 +181,10 @@ class MissingBlobs:
                 continue
             if self._wanted.coming(wanted.commitment):
                 self._fetcher.heard(wanted.commitment)
-            else:
+            elif peer is None:
                 self._begin(wanted)
-        with self._changed:
-            came, self._came = self._came, 0
-        return came
+            elif self._register(wanted)[1]:
+                batches.setdefault(peer, []).append(wanted)
 
     def settle(self, stopping: threading.Event) -> int:
         """Start the fetches that are due, and wait until all running ones have ended.
@@ -206,37 +247,47 @@ class MissingBlobs:
 
     def stats(self) -> FetchStats:
         """Return the fetch counters."""
-        return self._fetcher.stats()
+        stats = self._fetcher.stats()
+        more = {} if self._batches is None else asdict(self._batches.totals)
+        return replace(stats, **{name: getattr(stats, name) + more[name] for name in more})
 
     def close(self) -> None:
         """Stop fetching; waiting callers get None."""
         self._wanted.arrivals.unsubscribe(self._fetcher.have)
         self._fetcher.close()
+        if self._batches is not None:
+            self._batches.close()
 
     def _free_fetches(self) -> int:
-        """Return how many more may be fetched at once."""
+        """Return how many more may be fetched singly at once."""
+        batched = 0 if self._batches is None else self._batches.queued
         with self._changed:
-            return UNDER_WAY_MAX - len(self._ends)
+            return UNDER_WAY_MAX - max(0, len(self._ends) - batched)
+
+    def _register(self, wanted: WantedBlob) -> tuple[_Fetch, bool]:
+        """Return a blob's running fetch, and whether the caller has to begin it."""
+        with self._changed:
+            if (known := self._ends.get(wanted.commitment)) is not None:
+                return known, False
+            fetch = self._ends[wanted.commitment] = _Fetch()
+            self._wanted.begun(wanted.commitment)
+        return fetch, True
 
     def _begin(self, wanted: WantedBlob) -> _Fetch | None:
         """Start or join a blob's fetch and return it; None if it cannot be started."""
         if unverifiable(wanted.header) and not wanted.sidecar:
             return None  # we could not tell whether it is the right one
         commitment, length = wanted.commitment, wire_len(wanted.header)
-        with self._changed:
-            known = self._ends.get(commitment)
-            if known is None:
-                fetch = self._ends[commitment] = _Fetch()
-                self._wanted.begun(commitment)
-        if known is not None:
+        fetch, is_new = self._register(wanted)
+        if not is_new:
             self._fetcher.joined()
-            return known
+            return fetch
         result = WantedRange.REFUSED
         try:
             result = self._fetcher.begin(
                 commitment,
                 self._wanted.largest if wanted.sidecar else length,
-                partial(self._ended, wanted, fetch, time.monotonic()),
+                lambda blob: self._ended([(wanted, blob)]),
                 exact=not wanted.sidecar,
             )
         finally:
@@ -244,26 +295,31 @@ class MissingBlobs:
                 self._over(commitment)
         return fetch if result is WantedRange.ASKED else None
 
-    def _ended(self, wanted: WantedBlob, fetch: _Fetch, began: float, blob: bytes | None) -> None:
-        """Store the fetched blob, and wake its waiting callers."""
+    def _ended(self, fetched: Fetched) -> None:
+        """Store the fetched blobs, and wake their waiting callers."""
         try:
-            kzg = has_proofs(wanted.header) and not wanted.sidecar
-            if blob is not None and kzg != claims(wanted.commitment, blob):
-                # The header names a commitment of the other kind, so no blob fits it.
-                content = wanted.header.content_id
-                self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
-            elif blob is not None:
-                fetch.blob = blob
+            found = [(x, blob) for x, blob in fetched if blob is not None and self._fits(x, blob)]
+            for wanted, blob in found:
+                (fetch := self._ends[wanted.commitment]).blob = blob
                 if self._latency is not None:
-                    self._latency.observe(round(1000 * (time.monotonic() - began)))
-                self._keep([(wanted, blob)])
+                    self._latency.observe(round(1000 * (time.monotonic() - fetch.began)))
+            self._keep(found)
+            for wanted, blob in found:
                 if wanted.requested and not self._settled(wanted):
                     self._hold(wanted, blob)
         except LuxRelayError as error:  # for example a full disk; it is fetched again
             log(logging.ERROR, "cannot keep a fetched blob", error=str(error))
         finally:
-            self._over(wanted.commitment)
-            self._wanted.tell()  # the next round starts another fetch and counts this one
+            for wanted, _ in fetched:
+                self._over(wanted.commitment)
+            self._wanted.tell()  # the next round starts other fetches and counts these
+
+    def _fits(self, wanted: WantedBlob, blob: bytes) -> bool:
+        """Stop wanting a blob whose header names a commitment of the other kind: none fits it."""
+        if (has_proofs(wanted.header) and not wanted.sidecar) == claims(wanted.commitment, blob):
+            return True
+        self._wanted.arrived(wanted.commitment, wanted.header.content_id, sidecar=wanted.sidecar)
+        return False
 
     def _hold(self, wanted: WantedBlob, blob: bytes) -> None:
         """Keep a blob in memory: one from a dialled provider comes after its reader has left."""

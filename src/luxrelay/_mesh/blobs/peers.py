@@ -16,13 +16,15 @@ from typing import Any, Final, TypeVar
 import trio
 
 from luxrelay._mesh.blobs.hints import HintCache
-from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.blobs.missing import WantedBlob, WantedBlobs
 from luxrelay.bus import constants as c
 from luxrelay.errors import FrameError, NetError, SyncProtocolError, SyncUnreachableError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
+from luxrelay.net._blob_batch import BatchAnswer, ask_batch
 from luxrelay.net._blob_response import BlobAnswerStream
-from luxrelay.net._blob_wire import BlobRequest, BlobStatus, CommitmentKind
+from luxrelay.net._blob_wire import BLOB_BATCHES, BlobRequest, BlobStatus, CommitmentKind
+from luxrelay.net._gossip_state import GossipState
 from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.net.blobs import BlobExchange
 from luxrelay.sync.fetch import AskBlob
@@ -50,7 +52,7 @@ class BlobPeers:
         exchange: Sends the requests.
         wanted: Knows the peers that announced or sent a header.
         hints: Knows the peers that hinted at a blob.
-        takes_kzg: Whether a peer's hello says that it verifies KZG commitments.
+        gossip: Knows what each peer's hello says.
         clock_ms: Unix milliseconds.
         rng: Chooses the other peers.
 
@@ -63,7 +65,7 @@ class BlobPeers:
         *,
         wanted: WantedBlobs,
         hints: HintCache,
-        takes_kzg: Callable[[PeerId], bool],
+        gossip: GossipState,
         clock_ms: Callable[[], int],
         rng: random.Random,
     ) -> None:
@@ -73,7 +75,7 @@ class BlobPeers:
         self._hints = hints
         self._clock_ms = clock_ms
         self._rng = rng
-        self._takes_kzg = takes_kzg
+        self._gossip = gossip
         self._token = trio.lowlevel.current_trio_token()
 
     def peers(self, commitment: bytes) -> tuple[Sequence[str], Sequence[str]]:
@@ -90,13 +92,29 @@ class BlobPeers:
         named = [PeerId(each) for each in dict.fromkeys(said) if each in connected][:NAMED_MAX]
         left = [each for each in connected if each not in named]
         others = self._rng.sample(left, min(OTHERS_MAX, len(left)))
-        return [_name(each) for each in named], [_name(each) for each in others]
+        return [source_name(each) for each in named], [source_name(each) for each in others]
+
+    def holders(self, wanted: WantedBlob) -> list[PeerId]:
+        """Return the peers that should have a blob, connected or not, the likeliest first."""
+        hinted = self._hints.providers(wanted.commitment, self._clock_ms())
+        return [*map(PeerId, wanted.holders), *hinted]
+
+    def batch_support(self) -> dict[PeerId, bool]:
+        """Return the connected peers, each with whether it serves batches."""
+        return {peer: self._gossip.serves(peer, BLOB_BATCHES) for peer in self._gossip.links.copy()}
+
+    def ask_batch(
+        self, peer: PeerId, requests: Sequence[BlobRequest], timeout_s: float
+    ) -> BatchAnswer:
+        """Request some blobs from a peer; raises `NetError` if the node is stopping."""
+        ask = partial(ask_batch, timeout_s=timeout_s, counters=self._exchange.counters)
+        return self._on_loop(partial(ask, self._host, peer, requests))
 
     def new_holders(self, commitment: bytes) -> Sequence[str]:
         """Return the peers that just announced a blob; after a hint, all that should have it."""
         wanted = self._wanted.find(commitment)
         if wanted is not None and wanted.said and all(wanted.said):
-            return [_name(PeerId(each)) for each in wanted.said]
+            return [source_name(PeerId(each)) for each in wanted.said]
         return self.peers(commitment)[0]
 
     def hosts(self) -> dict[str, str]:
@@ -124,7 +142,7 @@ class BlobPeers:
             count=ask.count,
         )
         peer = peer_id_from_text(ask.peer.removeprefix(PREFIX))
-        if ask.length > c.MAX_BLOB_BYTES and not self._takes_kzg(peer):
+        if ask.length > c.MAX_BLOB_BYTES and not self._gossip.takes_kzg(peer):
             return None  # to earlier releases such a request is malformed
         dropped = _Dropped(self._token)
         scope.enter(dropped.drop)
@@ -160,7 +178,7 @@ class BlobPeers:
         return self._host.connected()
 
     async def _remote_hosts(self) -> dict[str, str]:
-        return {self._host.remote_host(each): _name(each) for each in self._host.connected()}
+        return {self._host.remote_host(each): source_name(each) for each in self._host.connected()}
 
     def _on_loop(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         try:
@@ -169,7 +187,8 @@ class BlobPeers:
             raise NetError("the node is stopping", where="blob stream") from error
 
 
-def _name(peer: PeerId) -> str:
+def source_name(peer: PeerId) -> str:
+    """Return the name under which the fetchers know a gossip peer."""
     return PREFIX + peer_text(peer)
 
 

@@ -4,24 +4,31 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final
 
 from luxrelay._mesh.blobs.fetching import MissingBlobs
+from luxrelay._mesh.blobs.peers import BlobPeers
 from luxrelay._mesh.catch_up.context import CatchUpContext
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.log import field_log
 from luxrelay.errors import LuxRelayError
 from luxrelay.sync.fetch import FetchConfig
-from luxrelay.sync.rpc.blob_driver import FetchStats, OtherSources
+from luxrelay.sync.rpc.blob_driver import FetchStats
 
 log = field_log(logging.getLogger("luxrelay.node.catch_up"))
 
 _ROWS_READ: Final = 1_000
 LOOK_BACK_MAX: Final = 1_000_000
 """Newest messages looked at after a start for blobs they lack, and the rest of their slice."""
+_RELIST_FEW: Final = 512
+_RELIST_S: Final = 30.0
+"""Blobs that did not fit the list are looked for when it has so few entries, or after this time."""
+_RELIST_RESTS: Final = 10
+"""The pause after that search, as a multiple of its CPU time; any sender can cause a search."""
 
 
 class BlobCatchUp:
@@ -41,7 +48,7 @@ class BlobCatchUp:
         context: CatchUpContext,
         ingest: Ingest,
         *,
-        others: OtherSources | None,
+        others: BlobPeers | None,
         config: FetchConfig,
         kept: Callable[[bytes, int], None],
     ) -> None:
@@ -56,6 +63,7 @@ class BlobCatchUp:
         self._lock = threading.Lock()
         self._missing: MissingBlobs | None = None
         self._looked_back = False
+        self._relist_at = 0.0
 
     def _open(self) -> MissingBlobs:
         with self._lock:
@@ -89,6 +97,7 @@ class BlobCatchUp:
         missing = self._open()
         self._look_back()
         try:
+            self._relist()
             arrived = missing.round(self._stopping)
         except LuxRelayError as error:
             log(logging.ERROR, "cannot look for blobs", error=str(error))
@@ -136,6 +145,22 @@ class BlobCatchUp:
                 self._wanted.add(header, parent, sidecar=sidecar)
             if not cursor:
                 return
+
+    def _relist(self) -> None:
+        """List the payloads for which a burst has left no room; skipped as `_look_back` is."""
+        due_at = self._relist_at + (_RELIST_S if len(self._wanted) > _RELIST_FEW else 0)
+        if time.monotonic() < due_at or self._store.config.blob_bound() is not None:
+            return
+        if (from_ms := self._wanted.take_overflow()) is None:
+            return
+        began_s, now_ms = time.thread_time(), self._clock_ms()
+        for header, topic, source in self._store._deliveries.lacking(from_ms):  # noqa: SLF001
+            for sidecar in [False] * bool(header.blob_len) + [True] * bool(header.tfhe_sidecar):
+                if self._wanted.would_fetch(
+                    header, topic, now_ms, sidecar=sidecar
+                ) and not self._store.has_payload(header.content_id, sidecar=sidecar):
+                    self._wanted.offer(header, topic, source, sidecar=sidecar)
+        self._relist_at = time.monotonic() + _RELIST_RESTS * (time.thread_time() - began_s)
 
     def stats(self) -> dict[str, int]:
         """Return what fetching counts, by name; zeros before the first round."""

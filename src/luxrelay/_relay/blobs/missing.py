@@ -8,7 +8,8 @@ The code that stores a blob calls `arrived`, and an expired entry is dropped whe
 the list is never compared with the store. A TFHE sidecar counts as a second blob of its header.
 Headers and keys are cheap to make, so each sender has a share of the list. When the list is full,
 an entry is evicted from the peer that brought the most, and there from the sender with the most:
-the one requested most often in vain, then the oldest.
+the one requested most often in vain, then the oldest. The store still has its header, so it is
+listed again when there is room (`take_overflow`, `offer`).
 
 Source: LP-6421 §2.2; decisions J7, P28.
 """
@@ -115,6 +116,9 @@ class WantedBlobs:
         self._brought: dict[bytes, _Shares] = {}
         self.forgotten = 0
         """Blobs that are no longer asked for because the list, or a sender's share, was full."""
+        self._overflow_ms: int | None = None
+        self.expired = 0
+        """Blobs that were fetched unasked, and had not come when their messages expired."""
         self.sidecars = 0
         """How many of those that are wanted are sidecars."""
         self.unfetched: frozenset[ContentId] = frozenset()
@@ -186,6 +190,32 @@ class WantedBlobs:
             self.named.setdefault(commitment, {})[lack] = None
         if not requested_ms and self._unasked(parent):
             self._news()
+
+    def take_overflow(self) -> int | None:
+        """Return the oldest timestamp of the headers that have found no room since last time."""
+        with self._lock:
+            from_ms, self._overflow_ms = self._overflow_ms, None
+        return from_ms
+
+    def offer(
+        self, header: MsgHeader, parent: NamespaceId, source: bytes, *, sidecar: bool
+    ) -> None:
+        """Do as `add` does for a payload that is not listed, but only if nothing is evicted."""
+        with self._lock:
+            if (header.content_id, sidecar) in self._wanted:
+                return
+            if self._shares.full(header.sender_pub_key) or len(self._wanted) >= self._max:
+                self._note_overflow(header)
+                return
+        self.add(header, parent, filter(None, [source]), source=source, sidecar=sidecar)
+
+    def _note_overflow(self, header: MsgHeader) -> None:
+        self._overflow_ms = min(self._overflow_ms or header.timestamp, header.timestamp)
+
+    def overdue(self, asked_min: int) -> int:
+        """Return how many payloads were asked for so often without a reader's request."""
+        with self._lock:
+            return sum(x.asked >= asked_min and not x.requested for x in self._wanted.values())
 
     def _is_prefetched(self, wanted: WantedBlob) -> bool:
         return not wanted.requested and self._unasked(wanted.parent)
@@ -304,7 +334,9 @@ class WantedBlobs:
         with self._lock:
             return commitment in self._coming
 
-    def take(self, limit: int, now_ms: int) -> list[WantedBlob]:
+    def take(
+        self, limit: int, now_ms: int, among: Callable[[WantedBlob], bool] = lambda _: True
+    ) -> list[WantedBlob]:
         """Return the first entries that are due, and move them to the end of the list.
 
         Expired entries are dropped. One that is being fetched is returned only if a peer has
@@ -318,9 +350,10 @@ class WantedBlobs:
                     break
                 if each.until_ms <= now_ms:
                     late.append(content)
-                elif self._is_prefetched(each) and self._due(each, now_ms):
+                elif self._is_prefetched(each) and self._due(each, now_ms) and among(each):
                     due.append(content)
             for content in late:
+                self.expired += self._is_prefetched(self._wanted[content])
                 self._drop(content)
             return [self._put_off(content, now_ms) for content in due]
 
@@ -357,6 +390,8 @@ class WantedBlobs:
         # The first of equals: the one that came first.
         vain = max(entries, key=lambda content: self._wanted[content].asked, default=None)
         if vain is not None:
+            if self._is_prefetched(self._wanted[vain]):
+                self._note_overflow(self._wanted[vain].header)
             self._drop(vain)
             self.forgotten += 1
 

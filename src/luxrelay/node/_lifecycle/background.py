@@ -39,8 +39,8 @@ _FAULT_PAUSE_S: Final = 60.0
 """Seconds between two lines about a broken token file."""
 _BLOBS_PAUSE_S: Final = 0.05
 """Seconds in which headers without blob are gathered before peers are asked."""
-_BLOBS_FEW: Final = 64
-"""Missing blobs up to which they are looked at that often; ten times less often beyond."""
+_BLOBS_FEW: Final = 256
+"""For each so many missing blobs, that pause is longer by as much again."""
 _HELD_PAUSE_S: Final = 0.0001
 """Pause for each message that still waits for the provider, since a release looks at them all."""
 _FOLLOWED_S: Final = 1.0
@@ -214,9 +214,7 @@ class Background:
             await self._parts.blobs.news.wait(min(max(pause_s, _BLOBS_PAUSE_S), idle_s))
             idle_s = _BLOBS_IDLE_S
             # What comes together is asked for together; a long list is not walked all the time.
-            await trio.sleep(
-                _BLOBS_PAUSE_S * (1 if len(self._parts.blobs.wanted) < _BLOBS_FEW else 10)
-            )
+            await trio.sleep(_BLOBS_PAUSE_S * (1 + len(self._parts.blobs.wanted) // _BLOBS_FEW))
             await self._rounds.run(
                 "blobs",
                 self._catch_up.blobs.fetch_due,

@@ -8,8 +8,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -20,6 +21,7 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay._settings.field import arguments_for, values_in
+from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.gossip import NodeRole
 from luxrelay.net.addresses import peer_id_from_text
 from luxrelay.net.blobs import BlobExchange
@@ -30,6 +32,10 @@ from luxrelay.node._parts.subscription_config import announced_topics_of, header
 from luxrelay.node.config import NodeConfig
 from luxrelay.sync.fetch import FetchConfig
 from luxrelay.sync.rpc.uplink import BlobUplink
+
+_HINTS_PER_S: Final = 50
+_HINTS_BURST: Final = 1_000
+"""Hints for fetched blobs. Every relay verifies each, and counts it against its sender's rate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +60,9 @@ class BlobSide:
     """Whether a fetched blob is hinted at: the part of a DA operator."""
     clock_ms: Callable[[], int]
     """Unix milliseconds."""
+    _hints: TokenBucket = field(
+        default_factory=lambda: TokenBucket.full(_HINTS_PER_S, _HINTS_BURST)
+    )
 
     def hint_at(
         self,
@@ -62,7 +71,8 @@ class BlobSide:
         spread: Callable[[Sequence[tuple[str, bytes]]], object],
     ) -> None:
         """Say to others, as a DA operator, that we have a blob that was fetched."""
-        if self.hints_at_fetched:
+        if self.hints_at_fetched and self._hints.refill(now := time.monotonic()) >= 1:
+            self._hints.take(1, now)
             spread(self.topics.own_hint(commitment, length, self.clock_ms()))
 
 
@@ -102,7 +112,7 @@ def blob_side_of(base: BaseParts) -> BlobSide:
             exchange,
             wanted=wanted,
             hints=topics.hints,
-            takes_kzg=base.gossip.takes_kzg,
+            gossip=base.gossip,
             clock_ms=clock_ms,
             rng=base.rng,
         )

@@ -26,7 +26,7 @@ def gossip_ingest_of(base: BaseParts, ingest: Ingest, globals_: GlobalTopics) ->
         ingest,
         globals_,
         base.identity,
-        inline_blob_max=base.config.inline_blob_max,
+        inline_blob_max=base.host.config.inline_blob_max,
         peers_max=2 * base.config.connections_max,  # those that left lately are still of interest
         clock_ms=base.clock.now_ms,
         announced=lambda peer, stamp_ms: base.peer_clocks.announced(peer, stamp_ms, steady_ms()),

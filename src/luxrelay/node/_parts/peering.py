@@ -6,7 +6,7 @@ from luxrelay import __version__
 from luxrelay._cluster.consortium.roster import ADDRESSES_MAX
 from luxrelay._settings.field import arguments_for, values_in
 from luxrelay.bus import kzg_available
-from luxrelay.gossip import DiversityParams, GossipParams, NodeRole, ScoreParams
+from luxrelay.gossip import INLINE_BLOB_MAX, DiversityParams, GossipParams, NodeRole, ScoreParams
 from luxrelay.net import NetConfig
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._parts.tuning import tuned_mesh, tuned_scores
@@ -35,6 +35,10 @@ def net_config_of(config: NodeConfig) -> NetConfig:
     outbound, peering = outbound_max(config), config.peering
     # The roster changes while the relay runs, and nobody else can take these slots.
     partners = ADDRESSES_MAX if config.consortium.roster else 0
+    arguments = arguments_for(NetConfig, values_in(config, peering)) | dict(peering.bounds)
+    # Peers forward signed envelopes as they are. A node that refused what others send by default
+    # would penalise them all.
+    arguments["inline_blob_max"] = max(config.inline_blob_max, INLINE_BLOB_MAX)
     return NetConfig(
         listen=config.gossip_listen,
         peers=config.gossip_peers,
@@ -49,7 +53,7 @@ def net_config_of(config: NodeConfig) -> NetConfig:
         agent=f"luxrelay/{__version__}",
         announce=peering.announce,
         bootstrap=peering.bootstrap,
-        **arguments_for(NetConfig, values_in(config, peering)) | dict(peering.bounds),
+        **arguments,
     )
 
 

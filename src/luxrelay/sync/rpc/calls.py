@@ -484,6 +484,10 @@ class CallTracker:
         exempt = self._local_exempt if caller.local else frozenset()
         meter = self._peers if caller.payer.share else self._meter
         is_known = caller.payer.known or (meter is not None and meter.knows(caller.payer))
+        if caller.payer.share:
+            # A gossip peer repairs at the rate at which gossip sends. The total rate and its CPU
+            # budget still bound it.
+            exempt |= self._known_exempt & {"peer_bytes_per_s"}
         return exempt | self._known_exempt if is_known else exempt
 
 
