@@ -130,6 +130,8 @@ export class LaneWriter {
   #recordBytes = 0;
   /** Whether the last request was refused for the caller's budget. */
   #overBudget = false;
+  /** What the relay has said with the last accepted messages. */
+  #warning = "";
   /** The relay that has been too busy for this lane since its last outcome, and since when. */
   #overloaded: [Gateway, number] | undefined;
 
@@ -442,6 +444,10 @@ export class LaneWriter {
       this.#window = batch.length >> 1;
       return 0;
     }
+    // The relay warns, for example that no peer has the messages. Report when that begins.
+    const warning = verdicts.find((verdict) => verdict.accepted && verdict.reason)?.reason ?? "";
+    if (warning && !this.#warning) this.#options.warn(new Error(`${relay}: ${warning}`));
+    this.#warning = warning;
     const refusals = verdicts.filter((verdict) => !verdict.stored);
     // A refused message costs the relay its checks, so send no more than it has just taken.
     const window = refusals.length ? batch.length - refusals.length : 2 * this.#window;

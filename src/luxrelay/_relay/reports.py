@@ -102,6 +102,7 @@ def peer_rows(net: NetStats, explain: Explain) -> list[dict[str, Any]]:
         row: dict[str, Any] = {"peerId": peer_text(PeerId(peer))}
         row |= {_camel(name): value for name, value in counters.items()}
         row |= {_camel(name): value for name, value in asdict(link).items()}
+        row["role"] = net.roles.get(peer, "")
         row["clockOffsetMs"] = net.clock_offsets.get(peer)
         row["score"] = explain(peer)
         rows.append(row)

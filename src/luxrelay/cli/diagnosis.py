@@ -9,6 +9,7 @@ Source: decisions G36, G37.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -22,6 +23,7 @@ from luxrelay.bus.policy import default_policy
 
 JsonObject = Mapping[str, Any]
 """An answer of the node."""
+_ROLES: Final = ("relay", "validator", "da-operator", "light")
 _SET_CLOCK: Final = "set the machine's clock and keep it synchronised with NTP"
 _REMEDIES: Final = {
     "invalid_namespace": "list the topic as a [[namespace]], or `luxrelay namespace follow` it",
@@ -95,6 +97,8 @@ def of_status(
         yield _clock(health)
         yield _own_clock(status["time_ms"], asked_ms, answered_ms)
         yield from _refusals(health["reasons"])
+    if "role" in status:
+        yield _role(status)
     yield from _peers(status)
     for each in status.get("problems", ()):
         state = "fail" if each["failing"] else "note"
@@ -151,6 +155,28 @@ def _refusals(reasons: Sequence[JsonObject]) -> Iterator[Finding]:
         yield Finding("refusals", "note", found, _REMEDIES.get(each["code"], ""))
 
 
+def _relaying_peers(status: JsonObject) -> int:
+    """Return how many peers forward messages; a light node does not, and is in no mesh."""
+    return sum(each.get("role") != "light" for each in status["peers"].values())
+
+
+def _role(status: JsonObject) -> Finding:
+    """Return the node's role, and what it lacks to fulfil it."""
+    role, roles = status["role"], Counter(x.get("role") for x in status["peers"].values())
+    others = ", ".join(f"{roles[each]} {each}" for each in _ROLES if roles[each])
+    found = role + f"; peers: {others}" * bool(others)
+    if role == "light" and not _relaying_peers(status):
+        found += "; no peer forwards or keeps its messages"
+        return Finding("role", "fail", found, "give it a running relay in gossip.bootstrap")
+    if role == "da-operator" and status["carry"] != "open":
+        found += "; it keeps the payloads of its listed topics only"
+        return Finding("role", "note", found, 'set gossip.carry = "open" to keep all')
+    if role == "validator" and status["carry"] != "open":
+        found += "; it keeps the headers of its listed topics only"
+        return Finding("role", "note", found, 'set gossip.carry = "open" to keep all')
+    return Finding("role", "ok", found)
+
+
 def _peers(status: JsonObject) -> Iterator[Finding]:
     count, named = len(status["peers"]), status.get("configured_peers")
     found = f"{count} connected" + ("" if named is None else f", {named} configured")
@@ -161,6 +187,8 @@ def _peers(status: JsonObject) -> Iterator[Finding]:
         )
     elif not status.get("consortium"):
         remedy = "messages stay on this relay; add other relays to gossip.peers"
+        if status.get("role", "relay") != "relay":
+            remedy = "name a relay of the network in gossip.bootstrap"
         yield _unless("peers", found, remedy, wrong=not count, state="note")
     if status.get("consortium"):
         yield _partners(status["consortium"]["relays"])
@@ -214,10 +242,9 @@ def of_topic(
     """Yield whether node and peers carry a topic, and whether its policy hash is ``expected``."""
     entry = next((each for each in policies if each["namespaceId"][2:] == namespace.hex()), None)
     if entry is not None:
-        hashes, peers = [each[2:] for each in entry["policyHashes"]], len(status["peers"])
-        mesh = next(
-            (n for topic, n in status["mesh"].items() if topic.endswith(namespace.hex())), None
-        )
+        hashes, peers = [each[2:] for each in entry["policyHashes"]], _relaying_peers(status)
+        meshes = {} if status.get("role") == "light" else status["mesh"]
+        mesh = next((n for topic, n in meshes.items() if topic.endswith(namespace.hex())), None)
         found = f"{name} is carried" + (
             "" if mesh is None else f"; {mesh} of {peers} peers in its mesh"
         )

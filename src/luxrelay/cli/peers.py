@@ -26,7 +26,7 @@ def register(commands: SubParsers) -> None:
     peers = add_command(
         commands,
         "peers",
-        "list a relay's peers with their gossip scores, term by term",
+        "list a relay's peers with their roles and their gossip scores, term by term",
         "luxrelay peers --gateway 127.0.0.1:9643",
         _peers,
     )
@@ -61,6 +61,7 @@ def _peers(arguments: argparse.Namespace) -> int:
     shown = [
         (
             _text(row["peerId"]),
+            _text(row.get("role", "")),
             _clock(row),
             *_terms(row),
             *(row.get(n, 0) for n in _COUNTED),
@@ -68,7 +69,7 @@ def _peers(arguments: argparse.Namespace) -> int:
         )
         for row in rows
     ]
-    names = ("peer", "clock s", *(name.replace("_", " ") for name in _TERMS))
+    names = ("peer", "role", "clock s", *(name.replace("_", " ") for name in _TERMS))
     counted = ("accepted", "rejected", "malformed", "promises broken", "given up", "link")
     print(table((*names, *counted), shown))
     if arguments.peer is not None:

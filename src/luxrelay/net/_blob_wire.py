@@ -30,6 +30,8 @@ BLOB_CUT_THROUGH: Final = "/lux/relay/blob/1.2.0"
 """The same, and the answer may be of a blob that is still arriving at the answerer."""
 BLOB_BATCHES: Final = "/lux/relay/blobs/1.0.0"
 """The protocol of a stream with one question for many blobs (`_blob_batch.py`)."""
+CONFIRMATIONS: Final = "/lux/relay/stored/1.0.0"
+"""The protocol of a stream that asks which messages are stored with their blobs."""
 VERSION: Final = 1
 """Version of the question for a whole blob."""
 VERSION_RANGES: Final = 2

@@ -213,3 +213,5 @@ class NetStats:
     """The driver's counters."""
     peers: dict[PeerId, LinkCounters]
     """Gossip traffic by peer."""
+    roles: dict[PeerId, str] = field(default_factory=dict)
+    """The role that each peer's hello claims; a peer without a hello has none."""

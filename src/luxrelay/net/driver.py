@@ -183,7 +183,9 @@ class GossipDriver:
             self.clocks,
             lazy_push=router.takes_lazy_push,
             batches=router.takes_batches,
+            dialable=lambda peer: self._links[peer].dialable if peer in self._links else None,
         )
+        self._greeter.dial_reports.subscribe(self._note_dial_report)
         self._exchange = PeerExchange(host, config, rng)
         self._connector = Connector(
             host,
@@ -279,6 +281,10 @@ class GossipDriver:
             self._nursery = None
             for link in self._links.values():
                 link.close()
+
+    def _note_dial_report(self, peer: PeerId, reached: bool) -> None:
+        if peer in self._links:
+            self._links[peer].reached_us = reached
 
     def _greeted(self) -> list[PeerId]:
         return list(self._hellos())
@@ -414,6 +420,7 @@ class GossipDriver:
             bans=self._host.banned(),
             faults=self._host.faults.counts(),
             peers={peer: link.snapshot() for peer, link in self._links.items()},
+            roles={peer: str(hello.role or "") for peer, hello in self._hellos().items()},
         )
 
     def quiet_s(self) -> float | None:
@@ -803,6 +810,7 @@ class GossipDriver:
         self._router.peer_takes_batches(peer, takes=link.hello.batches)
         if link.hello.role is not None:
             self._router.peer_role(peer, link.hello.role, now, proof=link.hello.proof)
+        link.dialable = link.dialable if link.hello.record else False
         share = self._config.exchange or self._config.dht
         if share and link.hello.record and self._nursery is not None:
             self._host.faults.start(self._nursery, "vouch", self._vouch, link, link.hello.record)
@@ -826,6 +834,12 @@ class GossipDriver:
     async def _vouch(self, link: GossipLink, record: bytes) -> None:
         """Remember and suggest a peer, if it answers at the address in its record."""
         checked = await self._exchange.vouch(link.peer, record)
+        # An operator may announce another IP address than the one that the relay dials from.
+        announces = link.hello is not None and link.hello.announces
+        if checked is not None or not (
+            announces and self._exchange.is_elsewhere(link.peer, record)
+        ):
+            link.dialable = checked is not None
         if checked is not None and not link.closed:
             self._news.take(checked, record, Source.HELLO, by=link.peer)
             self._connector.met(link.peer)

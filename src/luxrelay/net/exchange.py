@@ -82,6 +82,14 @@ class PeerExchange:
                 return checked
         return None
 
+    def is_elsewhere(self, peer: PeerId, record: bytes) -> bool:
+        """Return whether `vouch` tries none of a valid record's addresses."""
+        try:
+            addresses = check(record, peer).addresses
+        except RecordError:
+            return False
+        return all(each.host != self._host.remote_host(peer) for each in addresses)
+
     async def _answers(self, host: str, port: int) -> bool:
         with trio.move_on_after(self._config.handshake_timeout_s):
             try:

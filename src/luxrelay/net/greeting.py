@@ -6,7 +6,7 @@ Source: decisions G32, G36; requirements 20-03, 20-55.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -20,7 +20,7 @@ from luxrelay._observers import Observers
 from luxrelay.conduct import Cause
 from luxrelay.errors import FrameError, HelloError, NetError
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_wire import BLOB_BATCHES, BLOB_CUT_THROUGH, BLOB_RANGES
+from luxrelay.net._blob_wire import BLOB_BATCHES, BLOB_CUT_THROUGH, BLOB_RANGES, CONFIRMATIONS
 from luxrelay.net.addresses import parse_peer_address, peer_text
 from luxrelay.net.config import NetConfig
 from luxrelay.net.hello import HELLO, HELLO_MAX, Hello
@@ -29,7 +29,7 @@ from luxrelay.net.peer_clocks import PeerClocks
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 _LOGGER: Final = logging.getLogger("luxrelay.net")
-NAMED_PROTOCOLS: Final = (BLOB_CUT_THROUGH, BLOB_RANGES, BLOB_BATCHES)
+NAMED_PROTOCOLS: Final = (BLOB_CUT_THROUGH, BLOB_RANGES, BLOB_BATCHES, CONFIRMATIONS)
 """The protocols that a hello lists; negotiating them would cost the first blob two round trips."""
 _RETRY_S: Final = 0.1
 """Seconds before the second attempt; doubled for each further one."""
@@ -76,6 +76,7 @@ class Greeter:
         clocks: Collects the times that peers report.
         lazy_push: Whether we accept ids in place of large messages.
         batches: Whether we accept many headers in one envelope.
+        dialable: Returns whether a peer's address has taken our connection; None if untried.
 
     """
 
@@ -87,7 +88,11 @@ class Greeter:
         *,
         lazy_push: bool,
         batches: bool = False,
+        dialable: Callable[[PeerId], bool | None] = lambda _: None,
     ) -> None:
+        self._dialable = dialable
+        self.dial_reports: Observers[PeerId, bool] = Observers()
+        """Notified when a peer says whether our address has taken its connection."""
         self._lazy_push = lazy_push
         self._batches = batches
         self._host = host
@@ -211,6 +216,8 @@ class Greeter:
                 theirs = Hello.decode(await read_frame(stream, HELLO_MAX))
                 if theirs.time_ms:
                     self._clocks.hello(peer, theirs.time_ms, asked_ms, self._host.steady_ms())
+                if theirs.reached_you is not None:
+                    self.dial_reports.notify(peer, theirs.reached_you)
                 return theirs
         finally:
             await stream.reset()
@@ -224,7 +231,11 @@ class Greeter:
                 self.objection = own.objection(theirs) or self.objection
                 if clash := theirs.clash:
                     self.clash_reports.notify(stream.peer, clash)
-                own = replace(own, names_you=stream.peer in self._named)
+                own = replace(
+                    own,
+                    names_you=stream.peer in self._named,
+                    reached_you=self._dialable(stream.peer),
+                )
                 await stream.send_all(encode_frame(own.encode()))
                 await stream.send_eof()
                 while await stream.receive_some(HELLO_MAX):

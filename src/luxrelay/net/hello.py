@@ -75,6 +75,8 @@ class Hello:
     """Whether its configuration names the receiver as a peer; earlier versions omit it."""
     clash: tuple[str, ...] = ()
     """Up to 8 multiaddresses of other nodes that have the receiver's identity."""
+    reached_you: bool | None = None
+    """Whether the receiver's address has taken its connection; None if it has not tried."""
 
     def encode(self) -> bytes:
         """The message without its length."""
@@ -96,6 +98,7 @@ class Hello:
                 "record": base64.b64encode(self.record).decode(),
                 "announces": self.announces,
                 "names_you": self.names_you,
+                "reached_you": self.reached_you,
                 "clash": [text for text in self.clash if len(text) <= _TEXT_MAX][:_TEXTS_MAX],
             }
         )
@@ -139,6 +142,7 @@ class Hello:
             announces=document.get("announces") is True,
             names_you=document.get("names_you") is True,
             clash=_texts(document, "clash"),
+            reached_you=said if isinstance(said := document.get("reached_you"), bool) else None,
         )
 
     @property

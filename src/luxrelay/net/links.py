@@ -43,6 +43,10 @@ class GossipLink:
     """It fetches messages by catch-up, so its queue was trimmed."""
     told_of: int = 0
     """The node's count of accepted messages when the peer was last told that it has missed some."""
+    dialable: bool | None = None
+    """Whether the address in its record has taken our connection; None if that was not tried."""
+    reached_us: bool | None = None
+    """The same of our address, as it says."""
     closed: bool = False
     """The peer is gone or speaks no gossip; all waits return."""
     met_at: float | None = None

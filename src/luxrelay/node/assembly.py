@@ -35,6 +35,7 @@ from luxrelay._mesh.catch_up.side import CatchUpSide
 from luxrelay._mesh.catch_up.state import CatchUpState
 from luxrelay._mesh.gossip.announce import LoopSpread, Spread
 from luxrelay._mesh.gossip.envelopes import GossipIngest
+from luxrelay._mesh.only_copies.keeper import OnlyCopyKeeper
 from luxrelay._mesh.repair.driver import Repairer
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.clock import RelayClock, wall_ms
@@ -55,6 +56,7 @@ from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.bus import SigningKey
+from luxrelay.gossip import NodeRole
 from luxrelay.net import GossipDriver, RelayHost
 from luxrelay.net.bans import steady_ms
 from luxrelay.net.reconcile import ReconcileStreams
@@ -72,6 +74,7 @@ from luxrelay.node._health.lanes import lane_problems
 from luxrelay.node._health.network import NetworkHealth
 from luxrelay.node._health.problems import Health
 from luxrelay.node._health.provider import provider_problems
+from luxrelay.node._health.roles import MissingPayloads, dialling_problems
 from luxrelay.node._health.throttling import Throttling
 from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp, startup_barrier_of
 from luxrelay.node._parts.blobs import BlobSide, blob_side_of
@@ -95,6 +98,7 @@ from luxrelay.node._parts.ingest import (
 )
 from luxrelay.node._parts.link import links_of
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
+from luxrelay.node._parts.only_copies import confirming_of, only_copies_of
 from luxrelay.node._parts.refill import refill_of
 from luxrelay.node._parts.repair import repair_notices_of, repairer_of
 from luxrelay.node._parts.replicas import replicas_of
@@ -121,6 +125,8 @@ class Parts:
     driver: GossipDriver
     spread: Spread
     announce_backlog: Callable[[], Awaitable[None]]
+    only_copies: OnlyCopyKeeper | None
+    confirm_copies: Callable[[], Awaitable[None]]
     server: RelaySyncServer
     streams: ReconcileStreams
     catch_up: CatchUpSide
@@ -231,6 +237,7 @@ def assemble(
     )
 
     # Clients, and the sync port.
+    only_copies = only_copies_of(base, ingest, driver)
     client_ingest = client_ingest_of(
         base,
         ingest,
@@ -238,6 +245,7 @@ def assemble(
         rules=admission_rules_of(base, ingest.validator, first, links),
         receipts=receipts,
         announcer=announcer,
+        only_copies=only_copies,
     )
     revocations = Revocations(config.data_dir, has_peers=bool(config.gossip_peers))
     revocations.check()
@@ -287,6 +295,8 @@ def assemble(
         driver=driver,
         spread=spread,
         announce_backlog=partial(backlog.keep, announcer.sign_delayed, driver.publish),
+        only_copies=only_copies,
+        confirm_copies=confirming_of(base, only_copies, streams, blobs),
         blame=blame,
         replicas=replicas,
         policy_streams=policy_streams,
@@ -374,4 +384,8 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         parts.refill.warnings,
         base.repair.problems,
         partial(start_problems, parts.barrier, parts.refill),
+        lambda: parts.only_copies.problems() if parts.only_copies else (),
+        partial(dialling_problems, base.config, base.gossip),
     )
+    if base.config.peering.role == NodeRole.DA_OPERATOR:
+        parts.health.add(MissingPayloads(parts.blobs.wanted).problems)

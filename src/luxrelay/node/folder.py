@@ -16,6 +16,7 @@ from typing import Final
 
 from luxrelay._cluster.consortium.files import SAVED_FILES
 from luxrelay._cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
+from luxrelay._mesh.only_copies.saved import ONLY_COPIES_FILE
 from luxrelay._os.files import make_folder, make_private, read_bounded, write_whole
 from luxrelay._parsing.text import parse_json
 from luxrelay._relay.access.lane_file import LANES_FILE
@@ -246,7 +247,7 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 def _is_saved_state(folder: Path) -> bool:
     """Return whether a running relay has written a folder again after its data was deleted."""
     files = {LANES_FILE, REVOKED_FILE, REVOKED_LOCK, ORDERS_FILE, ORDERS_LOCK, *SAVED_FILES}
-    if folder.name in files:
+    if folder.name in {*files, ONLY_COPIES_FILE}:
         return True
     suffixes = {GROUPS_FOLDER: (SUFFIX, DELETED_FILE), CHAINS_FOLDER: tuple(SUFFIXES)}
     if folder.name not in suffixes or not folder.is_dir():

@@ -128,6 +128,7 @@ def views_of(
             "version": __version__,
             "network": config.network,
             "time_ms": parts.clock_ms(),
+            "role": config.peering.role,
             "carry": config.following.carry,
             "patterns": config.patterns,
             "topic_streams": parts.links.view(),
@@ -223,6 +224,7 @@ def _net_view(net: NetStats, refused: PeerVerdicts) -> dict[str, Any]:
     def seen(peers: Mapping[PeerId, PeerStats]) -> dict[str, Any]:
         return {
             peer_text(PeerId(peer)): _peer_view(stats, refused.of(peer))
+            | ({"role": net.roles[peer]} if peer in net.roles else {})
             for peer, stats in peers.items()
         }
 

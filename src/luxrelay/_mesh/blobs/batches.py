@@ -58,12 +58,13 @@ _TOPICS_MAX: Final = 1_024
 
 Fetched = Sequence[tuple[WantedBlob, bytes | None]]
 """Blobs whose attempt has ended, each with its verified bytes or None."""
+_Queued = tuple[WantedBlob, float]
+"""A blob, and the time at which it was queued."""
 
 
 @dataclass(slots=True)
 class _PeerQueue:
-    waiting: deque[tuple[WantedBlob, float]] = field(default_factory=deque)
-    """With the time at which each was queued."""
+    waiting: deque[_Queued] = field(default_factory=deque)
     request_bytes: int = _FIRST_BYTES
     running: bool = False
     asked_at: float = float("-inf")
@@ -142,6 +143,7 @@ class BatchFetcher:
                 return None
             said = (*self._peers.holders(wanted), suppliers.get(wanted.parent))
             holders = [each for each in dict.fromkeys(said) if each in connected]
+            peer: PeerId | None
             if holders and (asked < _HOLDERS_FIRST or asked % 2):
                 peer = holders[(asked if asked < _HOLDERS_FIRST else asked // 2) % len(holders)]
             else:
@@ -196,11 +198,10 @@ class BatchFetcher:
             else:
                 self._end([each for each, _ in batch], blobs)
 
-    def _take(
-        self, queue: _PeerQueue, now: float
-    ) -> tuple[list[tuple[WantedBlob, float]], list[tuple[WantedBlob, float]]]:
+    def _take(self, queue: _PeerQueue, now: float) -> tuple[list[_Queued], list[_Queued]]:
         """Return the blobs that are given up at this peer, and the next batch."""
-        waiting, late, batch, size = queue.waiting, [], [], 0
+        waiting, size = queue.waiting, 0
+        late, batch = list[_Queued](), list[_Queued]()
         over = self._closed.is_set() or queue.rests_until > now
         while waiting and (over or now - waiting[0][1] > QUEUED_S):
             late.append(waiting.popleft())

@@ -116,9 +116,11 @@ class MissingBlobs:
             others=others,
             config=config,
         )
-        self._batches = others and BatchFetcher(
-            others, self._ended, order=order, blamed=blamed, has_relays=bool(clients)
-        )
+        self._batches: BatchFetcher | None = None
+        if others is not None:
+            self._batches = BatchFetcher(
+                others, self._ended, order=order, blamed=blamed, has_relays=bool(clients)
+            )
         wanted.arrivals.subscribe(self._fetcher.have)
 
     def round(self, stopping: threading.Event) -> int:

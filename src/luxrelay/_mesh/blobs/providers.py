@@ -1,9 +1,13 @@
 """Fetches from hinted providers the blobs that no connected peer has.
 
+The providers of a blob are those of its hints, and the relay that has announced its header.
 A hint holds peer ids and no addresses, and anybody can sign one. So it only chooses among the peers
 that discovery could dial anyway (`luxrelay.net._temporary`), and only for a blob that a stored
 header lacks. A provider that delivers nothing costs one of `CONNECTIONS_MAX` slots for a few
 seconds, and is not tried again for `RETRY_S`.
+
+A provider that has delivered is asked for all overdue blobs, not only for those that named it:
+hints are few, and a node that has one message of a burst has the others too.
 
 Source: LP-6420 §3.2; decisions G10, P28.
 """
@@ -49,6 +53,7 @@ class ProviderFetcher:
         connect: Connects to a peer for the duration of a block; yields whether it could.
         fetch: Fetches a missing blob from the connected peers; blocks.
         rng: Chooses the provider.
+        anybody: Returns peers to try while no provider can be dialled.
 
     """
 
@@ -61,7 +66,9 @@ class ProviderFetcher:
         connect: Callable[[PeerId], AbstractAsyncContextManager[bool]],
         fetch: Callable[[bytes], object],
         rng: random.Random,
+        anybody: Callable[[], Sequence[PeerId]] = tuple,
     ) -> None:
+        self._anybody = anybody
         self._wanted = wanted
         self._providers = providers
         self._may_connect = may_connect
@@ -69,6 +76,7 @@ class ProviderFetcher:
         self._fetch = fetch
         self._rng = rng
         self._missing_since: dict[bytes, float] = {}
+        self._guess_at = 0.0
         self._retry_at: dict[PeerId, float] = {}
         """Bounded by time: a tick adds one entry at most."""
 
@@ -89,21 +97,46 @@ class ProviderFetcher:
         self._retry_at = {peer: at for peer, at in self._retry_at.items() if at > now}
         since = {each: self._missing_since.get(each, now) for each in self._wanted.sought()}
         self._missing_since = since
-        late = [x for x, at in since.items() if now - at >= GRACE_S and not self._wanted.coming(x)]
+        late = self._overdue(now)
         offers: dict[PeerId, list[bytes]] = {}
-        for commitment in self._rng.sample(late, min(len(late), _SAMPLE)):
+        for commitment in (sample := self._rng.sample(late, min(len(late), _SAMPLE))):
             for peer in self._providers(commitment):
                 if peer not in self._retry_at:
                     offers.setdefault(peer, []).append(commitment)
-        return {peer: blobs for peer, blobs in offers.items() if self._may_connect(peer)}
+        offers = {peer: blobs for peer, blobs in offers.items() if self._may_connect(peer)}
+        if offers or not sample or now < self._guess_at:
+            return offers
+        self._guess_at = now + GRACE_S
+        guesses = (each for each in self._anybody() if each not in self._retry_at)
+        return dict.fromkeys(filter(self._may_connect, guesses), sample)
+
+    def _overdue(self, now: float) -> list[bytes]:
+        since = self._missing_since.items()
+        return [x for x, at in since if now - at >= GRACE_S and not self._wanted.coming(x)]
 
     async def _fetch_from(self, peer: PeerId, commitments: list[bytes]) -> None:
-        misses = 0
+        misses, has_delivered = 0, False
         with trio.move_on_after(CONNECTION_S):
             async with self._connect(peer) as connected:
                 while connected and commitments and misses < _MISSES_MAX:
-                    misses += not await self._fetch_one(peer, commitments.pop())
+                    if not await self._fetch_one(peer, commitments.pop()):
+                        misses += 1
+                    elif not has_delivered:
+                        has_delivered = True
+                        await self._fetch_overdue(peer)
         self._retry_at[peer] = trio.current_time() + RETRY_S
+
+    async def _fetch_overdue(self, peer: PeerId) -> None:
+        """Have the rounds ask a provider for the other blobs, for as long as some arrive."""
+        asked = set[bytes]()
+        while True:
+            for commitment in set(self._overdue(trio.current_time())) - asked:
+                if self._wanted.hear(commitment, peer):
+                    asked.add(commitment)
+            left = sum(self._wanted.find(each) is not None for each in asked)
+            await trio.sleep(GRACE_S * bool(left))
+            if left == sum(self._wanted.find(each) is not None for each in asked):
+                return
 
     async def _fetch_one(self, peer: PeerId, commitment: bytes) -> bool:
         # Twice, since the first call returns at once if a round is just starting the same fetch.

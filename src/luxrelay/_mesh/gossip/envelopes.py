@@ -69,6 +69,7 @@ class GossipIngest:
         announced: Callable[[bytes, int], None],
     ) -> None:
         self._validator, self._counts = ingest.validator, ingest.counts
+        self._wanted = ingest.wanted
         self._copies = SecondCopies(
             lambda batch: ingest.ingest(batch, Origin.GOSSIP).verdicts,
             self._validator.check_envelope,
@@ -102,6 +103,7 @@ class GossipIngest:
         admitted = {item.peer for item in items} if again else self._admitted(items)
         batch, topics = Batch(proofs_checked=again), list[str]()
         stamps: list[tuple[bytes, int]] = []
+        signers: list[tuple[range, bytes]] = []
         for item in items:
             if item.batch is None:
                 self._read_single(item, batch, charged=item.peer in admitted)
@@ -109,8 +111,11 @@ class GossipIngest:
                 self._read_batch(item, item.batch, batch, charged=item.peer in admitted)
                 if item.batch.source == item.peer:
                     stamps.append((item.peer, item.batch.timestamp_ms))
+                else:
+                    signers.append((range(len(topics), len(batch)), item.batch.source))
             topics += [item.topic] * (len(batch) - len(topics))
         by_row = self._copies.ingest(batch, topics)
+        self._note_holders(batch, by_row, signers)
         if not again:  # the wait would look like an error of the peer's clock
             self._observe(batch, by_row, stamps)
         verdicts = batch.in_input_order(by_row)
@@ -118,6 +123,15 @@ class GossipIngest:
         if AwaitingProvider in map(type, by_row):
             self.held.add(items, verdicts)
         return verdicts
+
+    def _note_holders(
+        self, batch: Batch, verdicts: Sequence[Verdict], signers: Sequence[tuple[range, bytes]]
+    ) -> None:
+        """Name the signers of forwarded batches as holders of the payloads that they leave out."""
+        for rows, signer in signers:
+            for row in rows:
+                if batch.blobs[row] is None and verdicts[row].code is Code.OK:
+                    self._wanted.hear(batch.headers[row].blob_commitment, signer)
 
     def _admitted(self, items: Sequence[Validate]) -> set[bytes]:
         """Charge each peer once for all that it sent; return those whose rate allowed that."""

@@ -212,10 +212,10 @@ class WantedBlobs:
     def _note_overflow(self, header: MsgHeader) -> None:
         self._overflow_ms = min(self._overflow_ms or header.timestamp, header.timestamp)
 
-    def overdue(self, asked_min: int) -> int:
-        """Return how many payloads were asked for so often without a reader's request."""
+    def prefetched(self) -> list[Lack]:
+        """Return the payloads that are fetched although no reader asks for them."""
         with self._lock:
-            return sum(x.asked >= asked_min and not x.requested for x in self._wanted.values())
+            return [lack for lack, each in self._wanted.items() if self._is_prefetched(each)]
 
     def _is_prefetched(self, wanted: WantedBlob) -> bool:
         return not wanted.requested and self._unasked(wanted.parent)

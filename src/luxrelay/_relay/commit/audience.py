@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -44,3 +44,16 @@ class Announcer(Protocol):
 
     def send(self, envelopes: Envelopes) -> dict[int, int]:
         """Return, by row, the number of peers that it went to, if any."""
+
+
+class OnlyCopyGuard(Protocol):
+    """Knows which of the clients' messages no peer has yet."""
+
+    def warning(self, topic: NamespaceId) -> str:
+        """Return what a publisher is told with a receipt, if anything; any thread."""
+
+    def delay_s(self, topics: Collection[NamespaceId], size_bytes: int) -> float:
+        """Return for how long at most the answer to a request waits for peers."""
+
+    async def drained(self, topics: Collection[NamespaceId]) -> None:
+        """Wait until peers have caught up with some topics."""

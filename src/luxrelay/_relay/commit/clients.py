@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from luxrelay._model.fitness import Service
 from luxrelay._model.publishing import PublishItem
 from luxrelay._relay.access.budgets import UserBudgets
-from luxrelay._relay.commit.audience import Announcer, Envelopes
+from luxrelay._relay.commit.audience import Announcer, Envelopes, OnlyCopyGuard
 from luxrelay._relay.commit.batch import Batch, Checked, Commit, Origin
 from luxrelay._relay.commit.payload_limit import PayloadLimit
 from luxrelay._relay.commit.pipeline import Ingest
@@ -70,6 +70,7 @@ class ClientIngest:
         names: Takes the names of topics that come with messages.
         hosted: If it is open to all namespaces, it starts to follow those that clients publish to.
         clock_ms: The wall clock, Unix milliseconds.
+        only_copies: Warns and slows publishers whose messages no peer gets; None in a cluster.
 
     """
 
@@ -86,7 +87,9 @@ class ClientIngest:
         names: TopicDirectory,
         hosted: HostedNamespaces,
         clock_ms: Callable[[], int],
+        only_copies: OnlyCopyGuard | None = None,
     ) -> None:
+        self.only_copies = only_copies
         self._ingest = ingest
         self.barrier, self.under_way = barrier, ingest.under_way
         self._rules = rules
@@ -161,6 +164,8 @@ class ClientIngest:
         audience = self._announcer.audience
         # The receipts are cached from here on: a peer may echo a message before `announce` returns.
         receipts = self._receipts.issue(commit, audience.linked)
+        if self.only_copies is not None:
+            _add_warnings(self.only_copies, commit, receipts)
         if not audience.is_there():
             return Publication(receipts)
         positions = [position for position, verdict in enumerate(verdicts) if verdict.accepted]
@@ -203,6 +208,16 @@ class ClientIngest:
                 self._hosted.demanded(parent, trusted=parent in trusted)
             except GatewayError as error:  # what is stored is announced anyway
                 log(logging.WARNING, "a namespace is not followed", error=str(error))
+
+
+def _add_warnings(guard: OnlyCopyGuard, commit: Commit, receipts: list[Receipt]) -> None:
+    """Give accepted receipts a reason, which the Python clients of earlier releases log too."""
+    warnings = {topic: guard.warning(topic) for topic in set(commit.stored.parents)}
+    if any(warnings.values()):
+        for at, row in enumerate(commit.batch.inputs()):
+            if isinstance(row, int) and commit.verdicts[row].accepted:
+                reason = receipts[at].reason or warnings[commit.batch.parents[row]]
+                receipts[at] = replace(receipts[at], reason=reason)
 
 
 def _drains(batch: Batch, fitness: Fitness) -> bool:

@@ -21,6 +21,7 @@ import trio
 
 from luxrelay._limits.metering import PAYER
 from luxrelay._model.fitness import Service
+from luxrelay._relay.commit.audience import OnlyCopyGuard
 from luxrelay._relay.commit.batch import Batch, Checked
 from luxrelay._relay.commit.clients import ClientIngest, Publication
 from luxrelay._relay.commit.request import CommitOutcome, PublishRequest, RequestState
@@ -258,11 +259,33 @@ class CommitQueue:
         group.ended()
         for request, error in group.failed.items():
             self._finish(request, error)
-        first = 0
+        first, guard = 0, self._ingest.only_copies
         for request in group.checked:
-            self._finish(request, outcome[first : (first := first + request.inputs)])
+            receipts = outcome[first : (first := first + request.inputs)]
+            if guard is not None and (
+                delay_s := guard.delay_s(set(request.topics), request.size_bytes)
+            ):
+                trio.lowlevel.spawn_system_task(
+                    self._finish_late, guard, request, receipts, delay_s
+                )
+            else:
+                self._finish(request, receipts)
         for request in group.slow:
             self._queue_alone(request)
+
+    async def _finish_late(
+        self,
+        guard: OnlyCopyGuard,
+        request: PublishRequest,
+        receipts: Sequence[Receipt],
+        delay_s: float,
+    ) -> None:
+        """Delay an answer while no peer gets the messages: a lane sends its next batch after it."""
+        try:
+            with trio.move_on_after(delay_s):
+                await guard.drained(set(request.topics))
+        finally:
+            self._finish(request, receipts)
 
     def _queue_alone(self, request: PublishRequest) -> None:
         small = request.kind is RequestKind.SMALL

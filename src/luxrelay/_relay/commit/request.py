@@ -19,6 +19,7 @@ import trio
 from luxrelay._limits.cost import Payer
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.scheduler import RequestKind
+from luxrelay.bus import NamespaceId
 from luxrelay.bus._storage_receipt import ReplicatedAnswer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError
@@ -80,6 +81,8 @@ class PublishRequest:
     """The connections of one caller take turns."""
     inputs: int = 0
     """Its messages, malformed ones included."""
+    topics: Collection[NamespaceId] = ()
+    """Of each of its messages, once they are read."""
     cpu_s: float = 0.0
     """Its part of the time that a shared worker thread has spent."""
     leave_backlog: Callable[[bool], None] | None = None
@@ -94,7 +97,7 @@ class PublishRequest:
         self.authorize(batch)
         if self.replicas is not None:
             self.replicas.claim_for(batch)
-        self.inputs = batch.input_count
+        self.inputs, self.topics = batch.input_count, batch.parents[:]
         return batch
 
     def committed(self, outcome: CommitOutcome) -> None:

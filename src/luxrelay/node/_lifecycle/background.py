@@ -41,6 +41,8 @@ _BLOBS_PAUSE_S: Final = 0.05
 """Seconds in which headers without blob are gathered before peers are asked."""
 _BLOBS_FEW: Final = 256
 """For each so many missing blobs, that pause is longer by as much again."""
+_GUESSES_MAX: Final = 64
+"""Known peers among which a DA operator picks one to dial for payloads without a provider."""
 _HELD_PAUSE_S: Final = 0.0001
 """Pause for each message that still waits for the provider, since a release looks at them all."""
 _FOLLOWED_S: Final = 1.0
@@ -102,6 +104,7 @@ class Background:
                     ("loss notices", parts.losses.keep),
                     ("onward gossip", parts.onward.keep),
                     ("announcements", parts.announce_backlog),
+                    ("only copies", parts.confirm_copies),
                     ("finality loop", self._keep_finality),
                     ("provider loop", self._keep_releasing),
                     ("followed loop", self._keep_saving_followed),
@@ -230,7 +233,19 @@ class Background:
         def providers(commitment: bytes) -> list[PeerId]:
             # A listed operator needs no hint: it announces only its newest blobs.
             hinted = parts.blobs.topics.hints.providers(commitment, parts.clock_ms())
-            return list(dict.fromkeys([*hinted, *operators]))
+            # An inline payload has no hint, but the relay that announced its header has it.
+            wanted = parts.blobs.wanted.find(commitment)
+            announcers = map(PeerId, () if wanted is None else wanted.holders)
+            return list(dict.fromkeys([*hinted, *operators, *announcers]))
+
+        def anybody() -> list[PeerId]:
+            # Catch-up names no announcer, and a DA operator is to have every payload.
+            is_operator = parts.blobs.hints_at_fetched
+            return (
+                parts.driver.book.candidates(_GUESSES_MAX, (), trio.current_time())
+                if is_operator
+                else []
+            )
 
         if following.blob_streams:
             await ProviderFetcher(
@@ -240,6 +255,7 @@ class Background:
                 connect=parts.driver.temporary.connect,
                 fetch=self._catch_up.blobs.get,
                 rng=self._rng,
+                anybody=anybody,
             ).run()
 
     async def _keep_hinting(self) -> None:

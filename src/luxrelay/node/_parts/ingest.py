@@ -15,7 +15,7 @@ from luxrelay._mesh.repair.notices import RepairNotices
 from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
 from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.commit.audience import Audience
+from luxrelay._relay.commit.audience import Audience, OnlyCopyGuard
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.clients import AdmissionRule, ClientIngest
 from luxrelay._relay.commit.delay_limit import within_half_the_ttl
@@ -164,6 +164,7 @@ def client_ingest_of(
     rules: Sequence[AdmissionRule],
     receipts: ReceiptIssuer,
     announcer: MeshAnnouncer,
+    only_copies: OnlyCopyGuard | None,
 ) -> ClientIngest:
     """Return the way of what clients publish."""
     limits = base.config.store_limits
@@ -184,6 +185,7 @@ def client_ingest_of(
         names=base.names,
         hosted=base.hosted,
         clock_ms=base.clock.now_ms,
+        only_copies=only_copies,
     )
 
 

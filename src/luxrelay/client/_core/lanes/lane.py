@@ -108,7 +108,8 @@ class PublishLane(Activity):
         self.last_error: Callable[[], PublishError | None] = lambda: None
         """A weak reference: the error's traceback would keep a client that the caller dropped."""
         self._numbered = 0
-        self._closing = self._warned_of_clock = False
+        self._closing = False
+        self._warning = ""
         self.gave_up = False
         """A caller's wait has run out since the last outcome, so closing does not wait again."""
         self._working = self._drafting = self._watching = False
@@ -594,11 +595,11 @@ class PublishLane(Activity):
             receipt = message.receipt
             assert receipt is not None
             if receipt.stored:
-                if receipt.reason and not receipt.code and not self._warned_of_clock:
-                    self._warned_of_clock = (
-                        True  # others will refuse it: the relay's clock is wrong
-                    )
-                    LOG.warning("%s", receipt.reason)
+                # The relay warns, for example that no peer has the message. Log when that begins.
+                if not receipt.code:
+                    if receipt.reason and not self._warning:
+                        LOG.warning("%s", receipt.reason)
+                    self._warning = receipt.reason
             elif not message.number:
                 words = "a recorded message is not stored (%s): flush() or close() returns it"
                 LOG.warning(words, receipt.reason)

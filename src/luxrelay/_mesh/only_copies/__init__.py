@@ -1,0 +1,1 @@
+"""Messages that clients have published here, until a peer confirms that it has them too."""

@@ -1,0 +1,63 @@
+"""The health checks of what a node's role in an open network requires of it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from luxrelay._mesh.only_copies.table import SHOWN_MS
+from luxrelay._relay.blobs.missing import Lack, WantedBlobs
+from luxrelay._relay.fitness.assessment import Problem
+from luxrelay.gossip import NodeRole
+from luxrelay.net._gossip_state import GossipState
+from luxrelay.node.config import NodeConfig
+
+OVERDUE_S: Final = 30.0
+"""Enough to ask the peers for a payload, and to dial some providers."""
+
+
+def dialling_problems(config: NodeConfig, gossip: GossipState) -> Iterator[Problem]:
+    """Warn if peers say that they cannot dial this node, and none says that it can.
+
+    A light node needs no address: its peers fetch over the connections that it opens.
+    """
+    if not config.peering.bootstrap or config.peering.role == NodeRole.LIGHT:
+        return
+    reports = [each.reached_us for each in gossip.links.copy().values()]
+    if False in reports and True not in reports:
+        text = (
+            f"no peer can dial this node ({reports.count(False):,} have tried), so only those "
+            "that it dials itself get its messages and payloads"
+        )
+        remedy = (
+            "open the port of gossip.listen; behind a NAT, forward it and give the public address "
+            "in gossip.announce; then restart"
+        )
+        yield Problem("undialable", text, remedy, failing=False)
+
+
+class MissingPayloads:
+    """Warns a DA operator of the payloads that it lacks. Anybody can publish a header alone."""
+
+    def __init__(self, wanted: WantedBlobs, clock: Callable[[], float] = time.monotonic) -> None:
+        self._wanted, self._clock = wanted, clock
+        self._before = self._seen = 0
+        self._seen_at = 0.0
+        self._since: dict[Lack, float] = {}
+
+    def problems(self) -> Iterator[Problem]:
+        """Report the payloads that are overdue, and those that have lately expired unfetched."""
+        total, now = self._wanted.expired, self._clock()
+        if total > self._seen:
+            self._seen, self._seen_at = total, now
+        elif 1000 * (now - self._seen_at) > SHOWN_MS:
+            self._before = total
+        self._since = {each: self._since.get(each, now) for each in self._wanted.prefetched()}
+        overdue = sum(now - since >= OVERDUE_S for since in self._since.values())
+        expired = total - self._before
+        if overdue or expired:
+            text = f"no peer has supplied the payloads of {overdue:,} stored headers"
+            text += f", and {expired:,} more have expired without theirs" * bool(expired)
+            remedy = "their publishers' nodes must be dialable, or have a peer that keeps payloads"
+            yield Problem("missing-payloads", text, remedy, failing=False)

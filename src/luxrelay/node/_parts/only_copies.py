@@ -1,0 +1,81 @@
+"""Builds what follows the messages that only this node has, on an open network."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from luxrelay._mesh.catch_up.listed_peers import listed_peers
+from luxrelay._mesh.only_copies.confirmations import Confirmations, DerivedConfirmations
+from luxrelay._mesh.only_copies.keeper import NodeStanding, OnlyCopyKeeper
+from luxrelay._mesh.only_copies.peers import Confirmers
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay.bus import NamespaceId
+from luxrelay.gossip import NodeRole, PeerId, topic_for_namespace
+from luxrelay.net import GossipDriver
+from luxrelay.net._blob_wire import CONFIRMATIONS
+from luxrelay.net.reconcile import ReconcileStreams
+from luxrelay.node._health.network import ALONE_S
+from luxrelay.node._parts.blobs import BlobSide
+from luxrelay.node._parts.foundation import BaseParts
+
+
+def only_copies_of(base: BaseParts, ingest: Ingest, driver: GossipDriver) -> OnlyCopyKeeper | None:
+    """Return the keeper; None in a cluster or a consortium, and for a relay that is to run alone.
+
+    Those have replicas and their own health checks. A light node is never a member of a cluster.
+    """
+    config, host, gossip = base.config, base.host, base.gossip
+    is_light, silence_max_s = config.peering.role == NodeRole.LIGHT, host.config.silence_max_s
+    lists_peers = bool(config.gossip_peers or config.sync_peers)
+    if config.consortium.roster or not silence_max_s or (lists_peers and not is_light):
+        return None
+    names_peers, listed = lists_peers or bool(config.peering.bootstrap), listed_peers(config)
+
+    def silent_s() -> float:
+        return (host.steady_ms() - host.heard_ms) / 1000
+
+    def subscribers(topic: NamespaceId) -> list[PeerId]:
+        return base.router._subscribers(topic_for_namespace(config.network, topic))  # noqa: SLF001
+
+    standing = NodeStanding(
+        # The first relay of a network names nobody; it knows of the network by its former peers.
+        is_open=lambda: names_peers or (bool(driver.book.remembered) and silent_s() < ALONE_S),
+        is_cut_off=lambda: not gossip.links or silent_s() > silence_max_s,
+        is_light=is_light,
+        confirms=partial(gossip.serves, protocol=CONFIRMATIONS),
+    )
+    confirmers = Confirmers(
+        gossip, subscribers, lambda x: x in listed or driver.book.was_dialled(x)
+    )
+    keeper = OnlyCopyKeeper(
+        base.store,
+        base.hosted,
+        standing,
+        confirmers,
+        folder=config.data_dir,
+        clock_ms=base.clock.now_ms,
+        rng=base.rng,
+    )
+    gossip.met.subscribe(lambda _peer, _dialled: confirmers.met())
+    ingest.commits.subscribe(keeper.committed)
+    return keeper
+
+
+def confirming_of(
+    base: BaseParts, keeper: OnlyCopyKeeper | None, streams: ReconcileStreams, blobs: BlobSide
+) -> Callable[[], Awaitable[None]]:
+    """Return the keeper's background task. Every relay answers its peers' questions from now on."""
+    direct = Confirmations(base.host, lambda each: base.store.is_whole(each, base.clock.now_ms()))
+    if keeper is None:
+        return trio.sleep_forever
+    derived = DerivedConfirmations(
+        streams,
+        blobs.exchange,
+        was_fetched=blobs.uplink.was_given,
+        inline_blob_max=base.config.inline_blob_max,
+        rng=base.rng,
+    )
+    return partial(keeper.keep, direct, derived)
