@@ -265,6 +265,11 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-5 'ARGS=--workloads mesh'",
         "SEEDS=1",
     ),
+    "history-node-types": Part(
+        "all four node types deliver each acknowledged message, or report its loss",
+        "history SEEDS=1-3 'ARGS=--workloads node_types'",
+        "SEEDS=1",
+    ),
     "history-consortium": Part(
         "honest firms agree and keep their private topics, beside a member that lies",
         "history SEEDS=1-3 'ARGS=--workloads consortium'",

@@ -6,6 +6,7 @@ from pathlib import Path
 from random import Random
 
 from luxrelay import Client
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import PublishError
 
 from .common import SETTINGS, asked_to_stop, described, relays, tell
@@ -22,8 +23,11 @@ def main():
         while not asked_to_stop():
             sizes = rng.choices(list(weights), list(weights.values()))
             if bursts := burst.exists():
-                sizes = [20] * SETTINGS["burst"]
+                sizes = SETTINGS.get("burst_sizes") or [20] * SETTINGS["burst"]
             payloads = [f"{name}.{next(numbers)} ".encode() + rng.randbytes(x) for x in sizes]
+            payloads = [
+                x[: size and MAX_BLOB_BYTES] for x, size in zip(payloads, sizes, strict=True)
+            ]
             tell("sending")
             try:
                 for payload in payloads:

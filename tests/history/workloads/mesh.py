@@ -101,13 +101,13 @@ class Mesh(Workload):
     def _cut_without_bootstrap(self) -> None:
         self._kill(0, lambda: self._cut(self._some(1)))
 
-    def _cut(self, sites: Sequence[int]) -> None:
+    def _cut(self, sites: Sequence[int], seconds: float = AWAY_S) -> None:
         links, relay = self.run.cluster.links_between(sites), self.relays[sites[0]]
         with self.run.outage(self._at(*sites)):
             self.run.note("cut", sites=[site + 1 for site in sites])
             for link in links:
                 link.cut(silently=False)
-            time.sleep(AWAY_S)
+            time.sleep(seconds)
             for link in links:
                 link.heal()
             self.run.note("heal")
