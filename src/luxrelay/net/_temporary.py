@@ -27,6 +27,7 @@ from luxrelay.net.host import RelayHost
 
 ASKED_MAX: Final = 4
 """Connected peers that are asked for their records in one lookup."""
+KNOWN_MAX: Final = 64
 LOOKUP_PAUSE_S: Final = 5.0
 """Seconds that a failed lookup keeps its caller waiting, since invented peer ids cost nothing."""
 
@@ -72,6 +73,12 @@ class TemporaryConnections:
         return not (
             peer == host.peer_id or host.is_connected(peer) or self._connector.manages(peer)
         )
+
+    async def known_peers(self) -> list[PeerId]:
+        """Return some peers with an address, after asking a connected peer for its records."""
+        if self._host.config.exchange and (others := self._greeted()):
+            await self._connector.ask(self._rng.choice(others))
+        return self._connector.book.candidates(KNOWN_MAX, (), trio.current_time())
 
     @asynccontextmanager
     async def connect(self, peer: PeerId) -> AsyncIterator[bool]:

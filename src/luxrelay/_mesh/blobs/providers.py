@@ -15,7 +15,7 @@ Source: LP-6420 §3.2; decisions G10, P28.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Final
@@ -66,7 +66,7 @@ class ProviderFetcher:
         connect: Callable[[PeerId], AbstractAsyncContextManager[bool]],
         fetch: Callable[[bytes], object],
         rng: random.Random,
-        anybody: Callable[[], Sequence[PeerId]] = tuple,
+        anybody: Callable[[], Awaitable[Sequence[PeerId]]] | None = None,
     ) -> None:
         self._anybody = anybody
         self._wanted = wanted
@@ -86,7 +86,8 @@ class ProviderFetcher:
             while True:
                 await trio.sleep(TICK_S)
                 now = trio.current_time()
-                if len(nursery.child_tasks) < CONNECTIONS_MAX and (offers := self._offers(now)):
+                has_room = len(nursery.child_tasks) < CONNECTIONS_MAX
+                if has_room and (offers := self._offers(now) or await self._guesses(now)):
                     # At random: a preference for the newest or the most hints would favour a liar.
                     peer = self._rng.choice(list(offers))
                     self._retry_at[peer] = now + CONNECTION_S + RETRY_S
@@ -99,16 +100,20 @@ class ProviderFetcher:
         self._missing_since = since
         late = self._overdue(now)
         offers: dict[PeerId, list[bytes]] = {}
-        for commitment in (sample := self._rng.sample(late, min(len(late), _SAMPLE))):
+        for commitment in self._rng.sample(late, min(len(late), _SAMPLE)):
             for peer in self._providers(commitment):
                 if peer not in self._retry_at:
                     offers.setdefault(peer, []).append(commitment)
-        offers = {peer: blobs for peer, blobs in offers.items() if self._may_connect(peer)}
-        if offers or not sample or now < self._guess_at:
-            return offers
+        return {peer: blobs for peer, blobs in offers.items() if self._may_connect(peer)}
+
+    async def _guesses(self, now: float) -> dict[PeerId, list[bytes]]:
+        """Return some overdue blobs for each known peer that may be dialled now."""
+        if self._anybody is None or now < self._guess_at or not (late := self._overdue(now)):
+            return {}
         self._guess_at = now + GRACE_S
-        guesses = (each for each in self._anybody() if each not in self._retry_at)
-        return dict.fromkeys(filter(self._may_connect, guesses), sample)
+        peers = [each for each in await self._anybody() if each not in self._retry_at]
+        sample = self._rng.sample(late, min(len(late), _MISSES_MAX))
+        return dict.fromkeys(filter(self._may_connect, peers), sample)
 
     def _overdue(self, now: float) -> list[bytes]:
         since = self._missing_since.items()

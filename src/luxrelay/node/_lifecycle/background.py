@@ -41,8 +41,6 @@ _BLOBS_PAUSE_S: Final = 0.05
 """Seconds in which headers without blob are gathered before peers are asked."""
 _BLOBS_FEW: Final = 256
 """For each so many missing blobs, that pause is longer by as much again."""
-_GUESSES_MAX: Final = 64
-"""Known peers among which a DA operator picks one to dial for payloads without a provider."""
 _HELD_PAUSE_S: Final = 0.0001
 """Pause for each message that still waits for the provider, since a release looks at them all."""
 _FOLLOWED_S: Final = 1.0
@@ -238,15 +236,8 @@ class Background:
             announcers = map(PeerId, () if wanted is None else wanted.holders)
             return list(dict.fromkeys([*hinted, *operators, *announcers]))
 
-        def anybody() -> list[PeerId]:
-            # Catch-up names no announcer, and a DA operator is to have every payload.
-            is_operator = parts.blobs.hints_at_fetched
-            return (
-                parts.driver.book.candidates(_GUESSES_MAX, (), trio.current_time())
-                if is_operator
-                else []
-            )
-
+        # Catch-up names no announcer, and a DA operator is to have every payload.
+        anybody = parts.driver.temporary.known_peers if parts.blobs.hints_at_fetched else None
         if following.blob_streams:
             await ProviderFetcher(
                 parts.blobs.wanted,
