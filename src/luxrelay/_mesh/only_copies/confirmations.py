@@ -42,7 +42,7 @@ _PROBES_MAX: Final = 8
 """Payloads that one round asks an older relay for; it answers 20 requests a second."""
 
 
-class Confirmations:
+class PeerConfirmations:
     """Both sides of the protocol; on the loop.
 
     Args:

@@ -28,7 +28,11 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from luxrelay._mesh.only_copies import saved
-from luxrelay._mesh.only_copies.confirmations import IDS_MAX, Confirmations, DerivedConfirmations
+from luxrelay._mesh.only_copies.confirmations import (
+    IDS_MAX,
+    DerivedConfirmations,
+    PeerConfirmations,
+)
 from luxrelay._mesh.only_copies.peers import HURRIED_S, Confirmers
 from luxrelay._mesh.only_copies.table import SETTLE_MS, OnlyCopies, OnlyCopy, Presence
 from luxrelay._relay.commit.batch import Commit, Origin
@@ -75,7 +79,7 @@ class NodeStanding:
     is_cut_off: Callable[[], bool]
     is_light: bool
     confirms: Callable[[PeerId], bool]
-    """Whether a peer has the protocol of `Confirmations`."""
+    """Whether a peer has the protocol of `PeerConfirmations`."""
 
 
 class OnlyCopyKeeper:
@@ -210,7 +214,7 @@ class OnlyCopyKeeper:
 
     # Background work.
 
-    async def keep(self, direct: Confirmations, derived: DerivedConfirmations) -> None:
+    async def keep(self, direct: PeerConfirmations, derived: DerivedConfirmations) -> None:
         """Ask peers, follow the store, and save the state, until cancelled."""
         await trio.to_thread.run_sync(self._recover)
         reviewed_at = -math.inf
@@ -255,7 +259,7 @@ class OnlyCopyKeeper:
 
     async def _ask(
         self,
-        direct: Confirmations,
+        direct: PeerConfirmations,
         derived: DerivedConfirmations,
         peer: PeerId,
         topics: Mapping[NamespaceId, Sequence[OnlyCopy]],

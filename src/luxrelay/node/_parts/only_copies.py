@@ -8,7 +8,7 @@ from functools import partial
 import trio
 
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._mesh.only_copies.confirmations import Confirmations, DerivedConfirmations
+from luxrelay._mesh.only_copies.confirmations import DerivedConfirmations, PeerConfirmations
 from luxrelay._mesh.only_copies.keeper import NodeStanding, OnlyCopyKeeper
 from luxrelay._mesh.only_copies.peers import Confirmers
 from luxrelay._relay.commit.pipeline import Ingest
@@ -68,7 +68,9 @@ def confirming_of(
     base: BaseParts, keeper: OnlyCopyKeeper | None, streams: ReconcileStreams, blobs: BlobSide
 ) -> Callable[[], Awaitable[None]]:
     """Return the keeper's background task. Every relay answers its peers' questions from now on."""
-    direct = Confirmations(base.host, lambda each: base.store.is_whole(each, base.clock.now_ms()))
+    direct = PeerConfirmations(
+        base.host, lambda each: base.store.is_whole(each, base.clock.now_ms())
+    )
     if keeper is None:
         return trio.sleep_forever
     derived = DerivedConfirmations(
