@@ -19,7 +19,13 @@ def main():
     parser.add_argument("--seeds", type=seeds, default="0-99", help="such as 0-99 or 7,12")
     parser.add_argument("--story", action="store_true", help="print what happens in each")
     parser.add_argument("--verbose", action="store_true", help="with offsets and warnings")
+    parser.add_argument("--without", metavar="RULE", help="take a rule out of the source's ledger")
+    parser.add_argument("--first", action="store_true", help="end at the first failure")
     given = parser.parse_args()
+    if given.without:
+        from luxrelay.archive.source._ledger.rules import RULES
+
+        del RULES[given.without]
     failed, seen = [], Counter()
     for seed in given.seeds:
         outcome = run(seed, verbose=given.verbose)
@@ -29,6 +35,8 @@ def main():
             print(outcome)
         elif outcome.violation:
             print(f"seed {seed}: {outcome.violation}"[:240], flush=True)
+        if failed and given.first:
+            break
     if failed and not (given.story or given.verbose):
         print("The shortest of them:", min(failed, key=lambda each: len(each.story)), sep="\n")
     rules = Counter(outcome.violation.rule for outcome in failed)

@@ -56,6 +56,7 @@ _TOGETHER = (
     "forgetting stops lag",
     "forgetting returns restarts",
     "lag late_payloads outages",
+    "batch_reads stops outages",
 )
 """Features that act on each other; each history has one of these groups."""
 _BATCHES_MAX = 120
@@ -670,8 +671,23 @@ class History:
 
     def batch_read(self):
         job = replace(self.job, starts_latest=False, starting_ms=0, starting_seqs={})
-        self.tell(f"a batch read of {job.selection[1]} at {[*job.relays]}")
-        selected = [message for message in self.law.records if message.topic in job.topics]
+        lanes = [lane for lane in self.lanes if lane.topic in job.topics]
+        if lanes and self.rng.random() < 0.5:
+            lane = self.rng.choice(lanes)
+            job = replace(job, starting_seqs={lane: self.rng.randrange(lane.last_seq)})
+        if self.rng.random() < 0.5:
+            self.fault()
+        start = f", after {job.starting_seqs}" * bool(job.starting_seqs)
+        how = "strict" if job.strict else "lax"
+        self.tell(f"a {how} batch read of {job.selection[1]} at {[*job.relays]}{start}")
+        selected = [
+            message
+            for lane in lanes
+            for message in lane.messages
+            if message.header.seq > job.starting_seqs.get(lane, 0)
+        ]
+        asked = [message for message in selected if message.lane in job.starting_seqs]
+        deleted = [message for message in asked if self.law.is_deleted_by_all(message, job)]
         before = {message: {*self.law.holders(message, job)} for message in selected}
         self._note_faults()
         narrow_only = not any(x.fault or x.narrowed for x in job.relays)
@@ -685,11 +701,15 @@ class History:
         except Exception as error:  # noqa: BLE001  the law judges it
             self.tell(f"it fails: {self._shown(error)}")
             self.law.check_error(error)
+            if self.law.is_uncontradicted(error, job):
+                return
             is_gone = any(y and not self.law.holders(x, job) for x, y in before.items())
-            if not (self.law.was_impaired or is_gone or self.world.last_event_ms):
+            is_gone |= any(not before[message] for message in asked)
+            is_loss = error.code == "archive.data_loss"
+            if not (job.strict and is_gone) and (is_loss or not self.law.was_impaired):
                 raise Violation("needless failure", "a batch read fails without a cause") from None
             return
         stored = [x for x, y in before.items() if y.intersection(self.law.holders(x, job))]
         # With a fault at its planning, a batch read only warns.
         is_exact = narrow_only and (job.strict or not self.law.was_impaired)
-        self.law.check_batch_read(rows, stored if is_exact else [])
+        self.law.check_batch_read(rows, stored * is_exact + deleted * job.strict)

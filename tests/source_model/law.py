@@ -24,7 +24,6 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from luxrelay.bus import topic_namespace
 from luxrelay.errors import LuxRelayError
 
 from .world import START_MS, Violation, listed
@@ -56,6 +55,8 @@ class Record:
     """When it was first found unread, and at no listed honest relay."""
     cause: str = ""
     """Why that was so, for the story."""
+    is_contradicted: bool = False
+    """A listed relay that carries its topic never had it, or lacked it when it was `missing`."""
     accepted: bool = False
     """Since then the query has failed for a loss, or has run with failOnDataLoss=false."""
     disputed: bool = False
@@ -80,6 +81,8 @@ class Law:
         """A listed honest relay has had a fault during the current step."""
         self._was_wiped = self._is_in_batch = False
         self.old_checkpoint = ""
+        self._size = None
+        """A violation that waits until the end, so that it does not hide a worse one."""
         self.seen = Counter()
         """What has happened, so that a test can tell that the histories are not trivial."""
 
@@ -143,7 +146,12 @@ class Law:
         self.lost = status.lost
         if (missed := getattr(status, "missed", None)) and missed not in self._missed:
             self._missed.append(missed)
+        self.gone()
         disputed = set(getattr(status, "disputed_losses", ()))
+        for message, record in self.records.items():
+            if not record.delivered and (status.missing or record.gone_ms):
+                relays = (x for x in self.job.relays if x not in record.had)
+                record.is_contradicted |= any(relay.offers(message.topic) for relay in relays)
         for _, record in self.gone():
             record.accepted |= not (job.strict and self.job.strict)
             record.disputed |= any(relay.address in disputed for relay in record.had)
@@ -165,6 +173,8 @@ class Law:
             self.seen["failures for a loss"] += 1
             for record in gone:
                 record.accepted = True
+        elif self.job.strict and self.is_uncontradicted(error, self.job):
+            self.seen["failures by a liar"] += 1
         elif is_loss:
             raise Violation("needless failure", "it fails for a loss, and nothing is gone unread")
         elif not self.was_impaired:
@@ -217,6 +227,17 @@ class Law:
         had = self.records[message].had
         return [x for x in job.relays if x in had and x.offers(message.topic) and x.holds(message)]
 
+    def is_deleted_by_all(self, message, job):
+        """Return whether all relays that answer a job still list the lane, without the message."""
+        record, answering = self.records[message], [x for x in job.relays if not x.fault]
+        return bool(answering and not record.erased) and all(
+            relay in record.had
+            and not (relay.is_impaired or relay.store.has(message.content_id) or self._was_wiped)
+            and message.lane.id in relay.lanes_of(message.topic)
+            and len(message.lane.messages) == message.lane.last_seq
+            for relay in answering
+        )
+
     def gone(self):
         """Return the unread messages that a listed honest relay had, and that none has now."""
         found = []
@@ -233,12 +254,10 @@ class Law:
     def _cause(self, message):
         relays = [x for x in self.job.relays if x in self.records[message].had]
         age_ms, lane = self._world.now_ms - message.header.timestamp, message.lane.id
-        parent = topic_namespace(message.topic)
-        listing = (x.store.heads(parent, b"", 1_000)[0] for x in relays)
         causes = {
             "its relay was taken off the list": not relays,
             "erased": self.records[message].erased,
-            "lane forgotten": all(x.namespace_id != lane for heads in listing for x in heads),
+            "lane forgotten": not any(lane in x.lanes_of(message.topic) for x in relays),
             "expired and not yet deleted": age_ms > self._ttls_ms(message.topic)[0]
             and any(x.store.has(message.content_id) for x in relays),
             "payload deleted": any(x.store.has(message.content_id) for x in relays),
@@ -259,6 +278,15 @@ class Law:
         age_ms = self._world.now_ms - message.header.timestamp
         is_erased = self.records[message].erased and self.job.passes_erasures
         return is_erased and age_ms < self._ttls_ms(message.topic)[0]
+
+    @staticmethod
+    def is_uncontradicted(error, job):
+        """Return whether an error is about a topic of which only the liar lists anything."""
+        honest = [relay for relay in job.relays if not relay.setting.lying]
+        return len(honest) < len(job.relays) and any(
+            repr(topic) in str(error) and not any(relay.lanes_of(topic) for relay in honest)
+            for topic in job.topics
+        )
 
     def _looks_lost(self):
         """Return whether a header has gone before the query could see that it had no payload."""
@@ -300,7 +328,7 @@ class Law:
         if twice := [message for message, times in found.items() if times > 1]:
             raise Violation("repeat", f"a batch read has {listed(twice)} twice")
         if lacking := [message for message in stored if message not in found]:
-            raise Violation("short batch read", f"it lacks {listed(lacking)}, which are stored")
+            raise Violation("short batch read", f"it lacks {listed(lacking)}, and has not failed")
 
     @staticmethod
     def check_away(status, faults):
@@ -337,9 +365,9 @@ class Law:
             is_stored = any(relay.store.head(lane.id).messages for relay in self.job.relays)
             if not is_stored and age_ms > ttl_ms + min(ttl_ms // 2, _MARGIN_MAX_MS) + 2 * _SLACK_MS:
                 text = f"{lane} is {age_ms // 1000} s old, with a retention of {ttl_ms // 1000} s"
-                raise Violation("size", f"{text}, and still in the offset")
+                self._size = self._size or Violation("size", f"{text}, and still in the offset")
         if len(offset) > 16 + 8 * text.count("at:") + 5 * len(self._world.topics) + len(lanes):
-            raise Violation("size", f"the offset has {len(offset)} keys")
+            self._size = self._size or Violation("size", f"the offset has {len(offset)} keys")
 
     def check_end(self, status):
         """Check the account once all faults are over and everything has expired."""
@@ -361,6 +389,8 @@ class Law:
                 raise Violation("false alarm", f"a healthy history ends with {alarms}")
         if status.lag or status.away:
             raise Violation("false alarm", f"it ends with lag {status.lag}, away {status.away}")
+        if self._size:
+            raise self._size
 
     def _periods(self):
         return [tuple((x - START_MS) / 1000 for x in period) for period in self._missed]
@@ -380,7 +410,8 @@ class Law:
             )
             if not is_missed:
                 uncounted.append(message)
-            if not (record.accepted or self._has_liar() or (is_missed and self._has_older_part())):
+            may_be_quiet = record.is_contradicted or (is_missed and self._has_older_part())
+            if not (record.accepted or may_be_quiet):
                 quiet.append(message)
         if len(uncounted) > self.lost:
             shown = f"lost is {self.lost}, and missed {self._periods()}"

@@ -158,6 +158,11 @@ class Relay:
         content_id, now_ms = message.content_id, self.now_ms
         return self.store.is_whole(content_id, now_ms) or self.store.keeps_loser(content_id, now_ms)
 
+    def lanes_of(self, topic):
+        """Return the lanes of a topic that it lists to the job."""
+        heads, _ = self.store.heads(topic_namespace(topic), b"", 1_000)
+        return {head.namespace_id for head in heads if self.offers(topic)}
+
     def shows(self, message):
         """Return whether the job can see a message's header here."""
         found, _ = self.store.get_contents([message.content_id], self.now_ms)
