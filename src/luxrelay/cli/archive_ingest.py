@@ -226,7 +226,7 @@ def _ingest_with(
 ) -> int:
     from luxrelay.archive._service import IngestService, ServiceConfig  # noqa: PLC0415  with the extra only
     from luxrelay.archive.pipeline import _once  # noqa: PLC0415  as above
-    from luxrelay.archive.source._ledger.losses import missed_text  # noqa: PLC0415  as above
+    from luxrelay.archive.source._losses import missed_text  # noqa: PLC0415  as above
 
     progress, rules = ProgressDisplay(), rules_of(arguments)
     source, statements = _input_of(arguments, rules.network), statements_of(arguments)

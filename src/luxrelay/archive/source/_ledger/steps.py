@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import OWED_MAX, Position, Restart
@@ -35,7 +35,7 @@ from luxrelay.archive.source.offsets import (
     spans_between,
 )
 
-_PAST: frozenset[Verdict] = frozenset({Verdict.SETTLED, Verdict.BEFORE_START})
+_PAST: Final = frozenset({Verdict.SETTLED, Verdict.BEFORE_START})
 
 
 class Step(NamedTuple):
@@ -149,11 +149,9 @@ class Ledger:
         tops = {x: max(map(deleted_upto, heads.values())) for x, heads in facts.heads.items()}
         tops |= {x: y for x, y in start.gone.items() if y > tops.get(x, 0) and self._stands(x)}
         for lane, top in tops.items():
-            if top > lasts.get(lane, 0) and top > (proven := self._proven(lane)):
-                for case in cases.of(
-                    Span(bytes.fromhex(lane), max(lasts.get(lane, 0), proven) + 1, top)
-                ):
-                    if judge(case).verdict not in _PAST:
+            if top > (last := max(lasts.get(lane, 0), self._proven(lane))):
+                for case in cases.of(Span(bytes.fromhex(lane), last + 1, top)):
+                    if judge(case).verdict not in {*_PAST, Verdict.ERASED}:
                         yield Entry(case.span, Verdict.CLAIMED, case=case)
 
     def _stands(self, lane: str) -> bool:
@@ -203,7 +201,8 @@ class Ledger:
             if lane not in facts.dates:
                 # LP-6421 does not require a date in a head. If the lane kept its earlier date, the
                 # messages of this batch would later pass for a restart, and be read again.
-                dates.pop(lane, None) if has_moved else None
+                if has_moved:
+                    dates.pop(lane, None)
             elif last == reach.last or (last < reach.last and (has_moved or not date_ms)):
                 dates[lane] = max(date_ms, facts.dates[lane])
         for entry in entries:

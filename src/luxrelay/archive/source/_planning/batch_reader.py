@@ -22,9 +22,9 @@ from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._ledger.balance import check_balance
 from luxrelay.archive.source._ledger.facts import Reader
-from luxrelay.archive.source._ledger.losses import refuse_loss, warn_of
 from luxrelay.archive.source._ledger.rules import Verdict
 from luxrelay.archive.source._ledger.steps import Ledger, Step
+from luxrelay.archive.source._losses import refuse_loss, warn_of
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import last_offsets, require_known
 from luxrelay.archive.source._planning.division import (

@@ -23,7 +23,7 @@ _COVER_EVERY_MS: Final = 10_000
 
 
 class Reporter:
-    """Follows the plannings of one stream; pickles as its surveyor."""
+    """Follows the plannings of one stream."""
 
     def __init__(self, surveyor: Surveyor) -> None:
         self._surveyor = surveyor
@@ -35,9 +35,6 @@ class Reporter:
         self._denying: Mapping[str, str] = {}
         self._unserved: SyncUnreachableError | None = None
         self._reported_at: float | None = None
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._surveyor,)
 
     def unserved(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
         """Learn who serves which topic, and return the error for those that nobody does."""

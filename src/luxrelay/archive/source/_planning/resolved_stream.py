@@ -37,7 +37,7 @@ _LOG: Final = logging.getLogger("luxrelay.archive")
 
 
 class ResolvedBound:
-    """The resolved time of one stream; pickles as its options."""
+    """The resolved time of one stream."""
 
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
@@ -47,9 +47,6 @@ class ResolvedBound:
         self._losses: Sequence[PossibleLoss] = ()
         self.resolved_ms = 0
         """As of the last `limit`."""
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._options,)
 
     def is_due(self, now_ms: int) -> bool:
         """Return whether the time may have moved since the last `refresh`."""

@@ -25,10 +25,10 @@ from luxrelay.archive.source._ledger.forgetting import (
     missed_until,
     with_lanes_dropped,
 )
-from luxrelay.archive.source._ledger.losses import missed_text, refuse_loss, warn_of
 from luxrelay.archive.source._ledger.replay import deleted_since, stored_count
 from luxrelay.archive.source._ledger.rules import Verdict
 from luxrelay.archive.source._ledger.steps import Ledger, Step, with_missed
+from luxrelay.archive.source._losses import missed_text, refuse_loss, warn_of
 from luxrelay.archive.source._planning.batch_end import BatchEnd
 from luxrelay.archive.source._planning.bounds import require_known
 from luxrelay.archive.source._planning.evidence import facts_of, oldest_recalled_ms, without_hidden

@@ -19,7 +19,7 @@ from pyspark.sql.datasource import (
 from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._checkpoint.status import Status
-from luxrelay.archive.source._ledger.losses import held_back
+from luxrelay.archive.source._losses import held_back
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import LATEST
 from luxrelay.archive.source._planning.corrections import Corrections
@@ -78,6 +78,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._notices = 0  # the batches that only had a new status
         # An older Spark does not say when its first batch is the only one.
         self._may_be_only = not has_pyspark(READ_LIMITS)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._options, self._columns)  # a task needs nothing of the planning
 
     def initialOffset(self) -> dict[str, int]:  # noqa: N802  # PySpark's name
         """Return where the first run begins; Spark asks several times and keeps no answer.

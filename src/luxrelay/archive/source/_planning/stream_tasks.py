@@ -15,10 +15,10 @@ from pyspark.sql.datasource import InputPartition
 
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.facts import Facts, Reader
-from luxrelay.archive.source._ledger.losses import held_back, refuse_loss, warn_of
 from luxrelay.archive.source._ledger.replay import corrected, stored_count, with_lost_start
 from luxrelay.archive.source._ledger.rules import Verdict
 from luxrelay.archive.source._ledger.steps import Ledger, Step
+from luxrelay.archive.source._losses import held_back, refuse_loss, warn_of
 from luxrelay.archive.source._planning.division import (
     partitions_of,
     with_offers,

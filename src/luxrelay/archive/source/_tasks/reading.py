@@ -32,7 +32,7 @@ import pyarrow as pa
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._client import warn_of_fault
-from luxrelay.archive.source._ledger.losses import data_loss, held_back
+from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._relays.verifier import is_of_lane, warn_of_bad_copy
 from luxrelay.archive.source._tasks.groups import groups, whole_groups
