@@ -173,6 +173,7 @@ class StoredMessage(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     SIDECAR_LEN_FIELD_NUMBER: _builtins.int
+    BLOB_DELETED_FIELD_NUMBER: _builtins.int
     header: _builtins.bytes
     """LP-6411 bytes as they arrived"""
     blob_data: _builtins.bytes
@@ -189,6 +190,8 @@ class StoredMessage(_message.Message):
     """always empty: GetBlob gives it by the sidecar's commitment"""
     sidecar_len: _builtins.int
     """bytes of the TFHE sidecar that the relay holds, 0 = none"""
+    blob_deleted: _builtins.bool
+    """since 0.7.0, in SyncNamespace: the relay had the blob, and deleted it"""
     @_builtins.property
     def status(self) -> Global___SyncStatus:
         """last frame of SyncNamespace only; carries no message"""
@@ -210,10 +213,11 @@ class StoredMessage(_message.Message):
         status: Global___SyncStatus | None = ...,
         batch: _abc.Iterable[Global___StoredMessage] | None = ...,
         sidecar_len: _builtins.int = ...,
+        blob_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "blob_data", b"blob_data", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar", b"sidecar", "sidecar_len", b"sidecar_len", "source_peer", b"source_peer", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "blob_data", b"blob_data", "blob_deleted", b"blob_deleted", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar", b"sidecar", "sidecar_len", b"sidecar_len", "source_peer", b"source_peer", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -268,6 +272,7 @@ class MessageColumns(_message.Message):
     FINALITY_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     SIDECAR_LEN_FIELD_NUMBER: _builtins.int
+    BLOB_DELETED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """as in StoredMessage, and so are the others"""
@@ -284,6 +289,8 @@ class MessageColumns(_message.Message):
     def status(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
     def sidecar_len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def blob_deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
     def __init__(
         self,
         *,
@@ -294,10 +301,11 @@ class MessageColumns(_message.Message):
         finality: _abc.Iterable[_builtins.int] | None = ...,
         status: _abc.Iterable[_builtins.bytes] | None = ...,
         sidecar_len: _abc.Iterable[_builtins.int] | None = ...,
+        blob_deleted: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_data", b"blob_data", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar_len", b"sidecar_len", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_data", b"blob_data", "blob_deleted", b"blob_deleted", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar_len", b"sidecar_len", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -613,10 +621,15 @@ class ListChangedHeadsRequest(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     HORIZON_FIELD_NUMBER: _builtins.int
     WITHOUT_HEADS_FIELD_NUMBER: _builtins.int
+    SELECTED_FIELD_NUMBER: _builtins.int
     cursor: _builtins.bytes
     """next_cursor of the last answer; an unknown one lists everything"""
     without_heads: _builtins.bool
-    """the horizon alone"""
+    """the horizon alone; with selected: changes, but never a complete list"""
+    selected: _builtins.bool
+    """Since 0.7.0. Only the heads of the horizon's topics, and of topics whose names a pattern needs
+    and the relay lacks. A head is listed again when its lane has a new displaced message.
+    """
     @_builtins.property
     def horizon(self) -> Global___HorizonRequest:
         """if present, the last page has the horizon of these topics"""
@@ -627,10 +640,11 @@ class ListChangedHeadsRequest(_message.Message):
         cursor: _builtins.bytes = ...,
         horizon: Global___HorizonRequest | None = ...,
         without_heads: _builtins.bool = ...,
+        selected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["horizon", b"horizon"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "horizon", b"horizon", "without_heads", b"without_heads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "horizon", b"horizon", "selected", b"selected", "without_heads", b"without_heads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -644,6 +658,13 @@ class HorizonRequest(_message.Message):
 
     PARENT_IDS_FIELD_NUMBER: _builtins.int
     PATTERNS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_IDS_FIELD_NUMBER: _builtins.int
+    RECALL_SINCE_MS_FIELD_NUMBER: _builtins.int
+    RECALL_CURSOR_FIELD_NUMBER: _builtins.int
+    recall_since_ms: _builtins.int
+    """since 0.7.0: all forgotten lanes with a later arrival"""
+    recall_cursor: _builtins.bytes
+    """of the last answer, if recall_since_ms is not earlier than it was"""
     @_builtins.property
     def parent_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """256 at most"""
@@ -652,17 +673,26 @@ class HorizonRequest(_message.Message):
     def patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """16 at most"""
 
+    @_builtins.property
+    def namespace_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """since 0.7.0: only these heads and forgotten lanes; 256 at most"""
+
     def __init__(
         self,
         *,
         parent_ids: _abc.Iterable[_builtins.bytes] | None = ...,
         patterns: _abc.Iterable[_builtins.str] | None = ...,
+        namespace_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        recall_since_ms: _builtins.int | None = ...,
+        recall_cursor: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_recall_since_ms", b"_recall_since_ms", "recall_since_ms", b"recall_since_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["parent_ids", b"parent_ids", "patterns", b"patterns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_recall_since_ms", b"_recall_since_ms", "namespace_ids", b"namespace_ids", "parent_ids", b"parent_ids", "patterns", b"patterns", "recall_cursor", b"recall_cursor", "recall_since_ms", b"recall_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__recall_since_ms: _TypeAlias = _typing.Literal["recall_since_ms"]  # noqa: Y015
+    _WhichOneofArgType__recall_since_ms: _TypeAlias = _typing.Literal["_recall_since_ms", b"_recall_since_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__recall_since_ms) -> _WhichOneofReturnType__recall_since_ms | None: ...
 
 Global___HorizonRequest: _TypeAlias = HorizonRequest  # noqa: Y015
 
@@ -677,6 +707,10 @@ class Horizon(_message.Message):
     FORGOTTEN_MS_FIELD_NUMBER: _builtins.int
     UNREAD_MS_FIELD_NUMBER: _builtins.int
     LAST_FORGOTTEN_FIELD_NUMBER: _builtins.int
+    STORE_SINCE_MS_FIELD_NUMBER: _builtins.int
+    RECALL_CURSOR_FIELD_NUMBER: _builtins.int
+    RECALL_HAS_MORE_FIELD_NUMBER: _builtins.int
+    RECALL_RESTARTED_FIELD_NUMBER: _builtins.int
     now_ms: _builtins.int
     """what had arrived by then is in the heads of this and earlier pages"""
     horizon_ms: _builtins.int
@@ -685,10 +719,19 @@ class Horizon(_message.Message):
     """the latest arrival in a lane that is no longer listed"""
     unread_ms: _builtins.int
     """the same for an archive whose holds cover the topics"""
+    store_since_ms: _builtins.int
+    """since 0.7.0: the store's creation, repair or restore; 0 = not known"""
+    recall_cursor: _builtins.bytes
+    """opaque; at the end of the list it asks for later lanes"""
+    recall_has_more: _builtins.bool
+    recall_restarted: _builtins.bool
+    """a complete list begins, which replaces the lanes listed before"""
     @_builtins.property
     def last_forgotten(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForgottenLane]:
         """Since 0.4.0. For each of parent_ids, as far as the relay can tell: of the lanes that are no
         longer listed, the one with the latest arrival.
+        With recall_since_ms also a page of all of them, in the order in which they were forgotten. On
+        its last page, forgotten_ms and unread_ms cover only the lanes that no page has named.
         """
 
     def __init__(
@@ -699,10 +742,14 @@ class Horizon(_message.Message):
         forgotten_ms: _builtins.int = ...,
         unread_ms: _builtins.int = ...,
         last_forgotten: _abc.Iterable[Global___ForgottenLane] | None = ...,
+        store_since_ms: _builtins.int = ...,
+        recall_cursor: _builtins.bytes = ...,
+        recall_has_more: _builtins.bool = ...,
+        recall_restarted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten_ms", b"forgotten_ms", "horizon_ms", b"horizon_ms", "last_forgotten", b"last_forgotten", "now_ms", b"now_ms", "unread_ms", b"unread_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten_ms", b"forgotten_ms", "horizon_ms", b"horizon_ms", "last_forgotten", b"last_forgotten", "now_ms", b"now_ms", "recall_cursor", b"recall_cursor", "recall_has_more", b"recall_has_more", "recall_restarted", b"recall_restarted", "store_since_ms", b"store_since_ms", "unread_ms", b"unread_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -757,16 +804,24 @@ class ListChangedHeadsResponse(_message.Message):
     HAS_MORE_FIELD_NUMBER: _builtins.int
     RESTARTED_FIELD_NUMBER: _builtins.int
     HORIZON_FIELD_NUMBER: _builtins.int
+    SELECTED_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
     next_cursor: _builtins.bytes
     """opaque; at the end of the list it asks for later changes"""
     has_more: _builtins.bool
     restarted: _builtins.bool
     """a complete list begins, which replaces the heads listed before"""
+    selected: _builtins.bool
+    """as in the request; an older relay leaves this out"""
     @_builtins.property
     def heads(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceHeadResponse]: ...
     @_builtins.property
     def horizon(self) -> Global___Horizon:
         """absent at relays before 0.3.0"""
+
+    @_builtins.property
+    def unlisted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """with selected: namespaces that the relay has stopped listing"""
 
     def __init__(
         self,
@@ -776,10 +831,12 @@ class ListChangedHeadsResponse(_message.Message):
         has_more: _builtins.bool = ...,
         restarted: _builtins.bool = ...,
         horizon: Global___Horizon | None = ...,
+        selected: _builtins.bool = ...,
+        unlisted: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["horizon", b"horizon"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "heads", b"heads", "horizon", b"horizon", "next_cursor", b"next_cursor", "restarted", b"restarted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "heads", b"heads", "horizon", b"horizon", "next_cursor", b"next_cursor", "restarted", b"restarted", "selected", b"selected", "unlisted", b"unlisted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_right
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import count
 from operator import itemgetter
 from struct import Struct
@@ -40,7 +40,7 @@ def _parsed(cursor: bytes) -> tuple[int, int]:
 class HeadLog:
     """Thread-safe; it has at most twice as many entries as namespaces, and ``_SLACK`` more."""
 
-    __slots__ = ("_changes", "_count", "_id", "_last", "_lock")
+    __slots__ = ("_changes", "_count", "_id", "_last", "_lock", "unlisted")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -48,6 +48,8 @@ class HeadLog:
         self._count = 0
         self._changes: list[tuple[int, NamespaceId]] = []
         self._last: dict[NamespaceId, int] = {}
+        self.unlisted: dict[NamespaceId, NamespaceId] = {}
+        """The parents of the log's namespaces that are not listed, or once were not."""
 
     def note(self, names: Iterable[NamespaceId]) -> None:
         """Record changes that readers of the heads can already see."""
@@ -67,6 +69,7 @@ class HeadLog:
             if len(self._last) > 2 * len(kept) + _SLACK:
                 self._id = next(_IDS)
                 self._last = {name: at for name, at in self._last.items() if name in kept}
+                self.unlisted = {}
                 self._compact()
 
     def after(self, cursor: bytes, limit: int) -> Changed:
@@ -84,6 +87,29 @@ class HeadLog:
                     names.append(name)
             has_more = place < len(self._changes)
             return Changed(names, _CURSOR.pack(self._id, seen), has_more, restarted)
+
+    def selected_after(
+        self, cursor: bytes, limit: int, selects: Callable[[NamespaceId], bool]
+    ) -> Changed:
+        """Return what `after` does, of some namespaces; ``has_more`` says nothing of the others."""
+        names, restarted = list[NamespaceId](), False
+        while True:  # in pieces, so that the writer does not wait for `selects`
+            page = self.after(cursor, limit - len(names))
+            if page.restarted:
+                names, restarted = [], True
+            names += filter(selects, page.names)
+            cursor = page.cursor
+            if len(names) == limit or not page.has_more:
+                return Changed(names, cursor, len(names) == limit, restarted)
+
+    def end(self) -> bytes:
+        """Return the cursor after the last change."""
+        with self._lock:
+            return _CURSOR.pack(self._id, self._count)
+
+    def knows(self, cursor: bytes) -> bool:
+        """Return whether a cursor is one of this log."""
+        return _parsed(cursor)[0] == self._id
 
     def newest(self, cursor: bytes, limit: int) -> tuple[list[NamespaceId], bytes, bool]:
         """Return the namespaces of the last ``limit`` changes after a cursor, the newest first.

@@ -12,7 +12,8 @@ can cause a needless warning, and never hides one.
 
 So a mark proves no loss. The store therefore also records the lane that last raised a topic's mark
 (`ForgottenLane`), under ``marked/`` and the mark's key. A reader that has not read that lane has
-certainly lost messages.
+certainly lost messages. `ForgottenList` has all such lanes of the recent past, and the marks of a
+reader that has taken them from there need to cover only the others.
 
 A relay that was apart from a peer raises its marks to those of the lanes that the peer has deleted
 meanwhile. It has never listed these lanes, so it can name no gap of them either.
@@ -26,7 +27,8 @@ All this outlasts a restart, under ``absence/``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from hashlib import sha3_256
 from itertools import accumulate
 from struct import Struct
@@ -34,6 +36,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
+from luxrelay.store._forgotten_list import ForgottenLane, ForgottenList
 from luxrelay.store.config import HOUR_MS, RelayStoreConfig
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database, RowBatch
@@ -52,21 +55,12 @@ _UNREAD: Final = b"unread"
 """The key of the mark of the lanes that went before their archive had read them."""
 _LANES_MAX: Final = 8192
 """Deleted lanes that are named to a peer, besides the latest of each topic."""
+_NAMES_CACHED: Final = 1_024
 _HEARD: Final = b"heard/"
 _RETURNED: Final = b"returned"
 _SHARED_BYTES: Final = 2
 """Topics whose ids have this many leading bytes in common share a mark."""
 _LANE: Final = Struct(">20s20sQQQ")
-
-
-class ForgottenLane(NamedTuple):
-    """A lane that is no longer listed; the fields are in the order of its row."""
-
-    parent_id: bytes
-    namespace_id: bytes
-    last_seq: int
-    newest_timestamp: int
-    arrived_ms: int
 
 
 class DeletedMark(NamedTuple):
@@ -106,6 +100,7 @@ class Horizons:
         """When it was last opened after a time to live without an arrival."""
         self._heard: Mapping[bytes, int] = {}
         self._losses: Mapping[bytes, KnownLoss] = {}
+        self.forgotten = ForgottenList(config.forgotten_max)
 
     def load(self, database: Database) -> None:
         """Read the marks."""
@@ -114,6 +109,13 @@ class Horizons:
         self._returned_ms = _times(database, layout.ABSENCE_PREFIX + _RETURNED).get(b"", 0)
         own = self._config.topic_rules.exempt
         self._shared_at_start = {x: self._marks.get(x[:_SHARED_BYTES], 0) for x in own}
+        self.forgotten.load(database)
+
+    def begin_list(self, database: Database, *, has_heads: bool, has_gone_back: bool) -> None:
+        """Start `forgotten` where needed, before `unsaved_return` is saved."""
+        is_new = not (has_heads or self._marks or self._returned_ms)
+        marked_ms = max(self._marks.values(), default=0)
+        self.forgotten.begin(database, marked_ms, self.opened_ms, is_fresh=is_new or has_gone_back)
 
     def unsaved_return(self) -> dict[bytes, int]:
         """Return what to save of this opening, before an arrival hides how long the stop was."""
@@ -131,12 +133,20 @@ class Horizons:
 
     def expired_everywhere_ms(self, topic: NamespaceId | None, now_ms: int) -> int:
         """Return the timestamp up to which messages are past their time to live by the margin."""
-        ttl_ms = self._ttl_ms(topic)
-        return now_ms - ttl_ms - min(ttl_ms // 2, MARGIN_MS_MAX)
+        return now_ms - horizon_lag_ms(self._ttl_ms(topic))
 
-    def forgotten_ms(self, topic: NamespaceId | None, beginning: str) -> int:
-        """Return the mark of a topic, or with None of the topics of patterns that begin so."""
-        mark_of = self._mark_of
+    def forgotten_ms(
+        self, topic: NamespaceId | None, beginning: str, listed_ms: int = NEVER
+    ) -> int:
+        """Return the mark of a topic, or with None of the topics of patterns that begin so.
+
+        The caller knows the lanes that this store has forgotten with an arrival after
+        ``listed_ms``, unless their topics have no name: `unnamed_ms` covers those.
+        """
+
+        def mark_of(key: bytes) -> int:
+            return max(min(self._marks.get(key, 0), listed_ms), self._heard.get(key, 0))
+
         if topic is None:
             # Each of these covers all such topics, so the lowest is the most exact.
             shared = [mark_of(key) for key in (_BY_PATTERN, *_keys_of_name(beginning))]
@@ -145,11 +155,16 @@ class Horizons:
             shared_ms = mark_of(topic[:_SHARED_BYTES])
             if topic in self._config.topic_rules.exempt:
                 # A pattern may have carried it before this start.
-                shared_ms = self._shared_at_start.get(topic, 0)
+                shared_ms = min(self._shared_at_start.get(topic, 0), listed_ms)
             mark = max(mark_of(topic), shared_ms)
         ttl_ms = self._ttl_ms(topic)
         returned_ms = self.opened_ms if self._was_away(ttl_ms) else self._returned_ms
         return max(mark, returned_ms - ttl_ms)
+
+    @property
+    def unnamed_ms(self) -> int:
+        """The mark of the topics whose names were not known."""
+        return self._marks.get(_UNNAMED, 0)
 
     def last_loss(self, topic: NamespaceId | None, beginning: str) -> KnownLoss:
         """Return the latest loss among the topics that `forgotten_ms` covers."""
@@ -164,9 +179,6 @@ class Horizons:
     def _loss_of(self, key: bytes) -> KnownLoss:
         return self._losses.get(key, KnownLoss())
 
-    def _mark_of(self, key: bytes) -> int:
-        return max(self._marks.get(key, 0), self._heard.get(key, 0))
-
     def deleted_since(
         self, database: Database, states: Iterable[NamespaceState], since_ms: int, now_ms: int
     ) -> list[DeletedMark]:
@@ -178,7 +190,7 @@ class Horizons:
         rows = (database.get(layout.META, layout.MARKED_PREFIX + key) for key in times)
         lanes = [ForgottenLane(*_LANE.unpack(x)) for x in rows if x and len(x) == _LANE.size]
         lanes += (
-            ForgottenLane(*_LANE.unpack(_row_of(x)))
+            _lane_of(x)
             for x in states
             if x.arrived_ms > since_ms
             and (not x.messages or x.newest_ms + self._ttl_ms(x.parent) <= now_ms)
@@ -210,7 +222,8 @@ class Horizons:
         # Only keys that a question can name, so that the table is bounded as that of the marks is.
         known = [x for x in marks if len(x) <= _SHARED_BYTES + 1 or x == _UNNAMED or x in own]
         lost = {x: loss for x in known if lacked.get(x, 0) > self._loss_of(x).learned_ms}  # once
-        raised = {x: marks[x] for x in known if marks[x] > self._mark_of(x)}
+        # Also below this store's own mark, which does not count for a reader of `forgotten`.
+        raised = {x: marks[x] for x in known if marks[x] > self._heard.get(x, 0)}
         raised |= dict.fromkeys(lost, loss.learned_ms)
         self._heard, self._losses = {**self._heard, **raised}, {**self._losses, **lost}
         return {_HEARD + key: time_ms for key, time_ms in raised.items()}
@@ -240,10 +253,11 @@ class Horizons:
         self._oldest = oldest
 
     def stage(
-        self, database: Database, batch: RowBatch, forgotten: Iterable[NamespaceState]
+        self, database: Database, batch: RowBatch, forgotten: Sequence[NamespaceState]
     ) -> dict[bytes, int]:
         """Write the marks that these lanes raise; pass the result to `publish` afterwards."""
         raised: dict[bytes, int] = {}
+        self.forgotten.stage(database, batch, [_lane_of(x) for x in forgotten if x.arrived_ms])
         for state in forgotten:
             keys = self._keys_of(database, state.parent)
             if (read := self._watermark(state)) is not None and read < state.latest:
@@ -252,13 +266,15 @@ class Horizons:
                 if state.arrived_ms > raised.get(key, self._marks.get(key, 0)):
                     raised[key] = state.arrived_ms
                     if key == keys[0]:
-                        batch.put(layout.META, layout.MARKED_PREFIX + key, _row_of(state))
+                        row = _LANE.pack(*_lane_of(state))
+                        batch.put(layout.META, layout.MARKED_PREFIX + key, row)
         for key, time_ms in raised.items():
             batch.put(layout.META, layout.MARK_PREFIX + key, layout.u64(time_ms))
         return raised
 
     def publish(self, raised: Mapping[bytes, int]) -> None:
         """Make the result of `stage` visible."""
+        self.forgotten.publish()
         self._marks.update(raised)
 
     def _keys_of(self, database: Database, topic: NamespaceId) -> list[bytes]:
@@ -273,16 +289,24 @@ class Horizons:
         return self._config.unnamed_ttl_ms() if topic is None else self._config.ttl_ms_of(topic)
 
 
+def horizon_lag_ms(ttl_ms: int) -> int:
+    """Return how far the horizon of a topic with this time to live is behind the clock."""
+    return ttl_ms + min(ttl_ms // 2, MARGIN_MS_MAX)
+
+
 def _times(database: Database, prefix: bytes) -> dict[bytes, int]:
     rows = database.scan(layout.META, prefix, layout.after(prefix))
     return {key[len(prefix) :]: layout.read_u64(value) for key, value in rows}
 
 
-def _row_of(state: NamespaceState) -> bytes:
+def _lane_of(state: NamespaceState) -> ForgottenLane:
     last_seq = max(state.contiguous, state.latest)
-    return _LANE.pack(state.parent, state.namespace_id, last_seq, state.newest_ms, state.arrived_ms)
+    return ForgottenLane(
+        state.parent, state.namespace_id, last_seq, state.newest_ms, state.arrived_ms
+    )
 
 
-def _keys_of_name(name: str) -> list[bytes]:
+@lru_cache(_NAMES_CACHED)
+def _keys_of_name(name: str) -> Sequence[bytes]:
     levels = accumulate(each + "/" for each in name.split("/")[:-1][:_LEVELS_MAX])
     return [b"/" + sha3_256(each.encode()).digest()[:_SHARED_BYTES] for each in levels]

@@ -49,10 +49,14 @@ class TopicRules:
     itself, unless the next rule gives more, so that sharing a topic never lowers its quota."""
 
     @cached_property
+    def _parsed(self) -> list[tuple[TopicPattern, TopicRule]]:
+        return [(TopicPattern.parse(rule.text), rule) for rule in self.patterns]
+
+    @cached_property
     def _index(self) -> PatternIndex[int]:
         index: PatternIndex[int] = PatternIndex()
-        for number, rule in enumerate(self.patterns):
-            index.add(TopicPattern.parse(rule.text), number)
+        for number, (pattern, _) in enumerate(self._parsed):
+            index.add(pattern, number)
         return index
 
     @property
@@ -74,6 +78,26 @@ class TopicRules:
         """Return the pattern that counts first for a name; ``**`` without one."""
         matched = (self.patterns[each].text for each in sorted(self._index.match(name)))
         return max(matched, key=lambda text: len(text.partition("*")[0]), default="**")
+
+    def longest_ttl_ms_of(self, pattern: TopicPattern, default_ms: int) -> int:
+        """Return the longest time to live that a name which a pattern matches may get.
+
+        With ``/**`` for a week and ``/logs/**`` for an hour, that of ``/logs/*`` is an hour.
+        """
+        if not self.longest_ttl_ms:
+            return default_ms
+        # Each rule that can apply: the length of its beginning, its time, whether it always does.
+        own = [(x, y) for x, y in self._parsed if x.overlaps(pattern)]
+        rules = [(len(x.beginning), y.ttl_ms, x.covers(pattern)) for x, y in own]
+        is_carried = any(always for *_, always in rules)
+        rules += [
+            (len(x.text), x.ttl_ms, is_carried and pattern.beginning.startswith(x.text))
+            for x in self.prefixes
+            if pattern.under(x.text)
+        ]
+        rules = [*(each for each in rules if each[1]), (-1, default_ms, True)]
+        least = max(length for length, _, always in rules if always)
+        return max(ttl_ms for length, ttl_ms, _ in rules if length >= least)
 
     def inherited_ttl_ms(self, topic: NamespaceId, name: str, otherwise_ms: int) -> int:
         """Return what a table without a time to live takes from the patterns; 0 for nothing.

@@ -20,9 +20,10 @@ c     contents      content id (32)                     namespace ‖ sequence �
 m     slots         message id (32)                     namespace ‖ sequence
 r     references    blob commitment (32) ‖ message key  where the blob is: `BlobLocation`; 3 under a
                                                         sidecar's commitment
-w     lacking       commitment (32) ‖ message key       empty; the message lacks this blob or
-                                                        sidecar. A hint: earlier releases neither
-                                                        write nor delete it
+w     lacking       commitment (32) ‖ message key       the message lacks this blob or sidecar;
+                                                        `WAS_DELETED` if it had it, else empty. A
+                                                        hint: earlier releases neither write nor
+                                                        delete it
 b     blobs         blob commitment (32)                the blob, when not in the header row
 p     sidecars      message key                         the TFHE sidecar (LP-6411 §2.10)
 a     held          message key                         empty; expired, and the archive has not read
@@ -62,6 +63,7 @@ default               ``layout``                             version, u32
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
 slice-letters         see `erasure.letters`
+slice-forgotten       see `luxrelay.store._forgotten_list`
 ====================  =====================================  =================================
 
 *Deviations*: the message key has the whole content id, where P5 has an 8-byte prefix of the digest.
@@ -103,6 +105,7 @@ FAMILIES: Final = (NAMESPACES, LANES, FORGOTTEN, META)
 """The tables beside the slices."""
 INDEXED: Final = "slice-indexed"
 LETTERS: Final = "slice-copies"
+FORGOTTEN_LIST: Final = "slice-forgotten"
 
 HEADERS: Final = b"h"
 TIMES: Final = b"t"
@@ -170,6 +173,8 @@ _PLACES: Final = tuple(BlobLocation)
 _REFERENCE_VALUES: Final = {place: bytes([place]) for place in BlobLocation}
 SIDECAR_REFERENCE: Final = b"\x03"
 """The value of a ``references`` row whose key starts with a sidecar's commitment."""
+WAS_DELETED: Final = b"\x01"
+"""The value of a ``lacking`` row whose blob or sidecar the store has had."""
 _HAS_SIDECAR: Final = 0x10
 """A flag in the blob location: the sidecar is stored, and the row ends with its length as a u32."""
 

@@ -324,11 +324,23 @@ class Ledger:
     def forget(self, names: Iterable[NamespaceId]) -> None:
         """Remove empty states from memory; they stay on disk."""
         for name in names:
+            self.changes.unlisted[name] = self.states[name].parent
             self._leave(self.states.pop(name).parent)
+            self.changes.note([name])
             del self.empty[name]
             self.holding.discard(name)
             self.forgotten += 1
             self.changes.trim(self.states)
+
+    def note_displaced(self, parents: Mapping[NamespaceId, NamespaceId]) -> None:
+        """Log the lanes with new displaced messages, so that a reader need not poll their list."""
+        self.changes.unlisted.update((x, y) for x, y in parents.items() if x not in self.states)
+        self.changes.note(parents)
+
+    def logged_parent(self, name: NamespaceId) -> NamespaceId | None:
+        """Return the parent of a namespace in `changes`; None if the log has just dropped it."""
+        state = self.states.get(name)
+        return self.changes.unlisted.get(name) if state is None else state.parent
 
     def _leave(self, parent: NamespaceId) -> None:
         self.topics[parent] -= 1

@@ -39,7 +39,7 @@ from luxrelay.store.config import Durability, RelayStoreConfig, with_names
 from luxrelay.store.displaced.reading import DisplacedMessages
 from luxrelay.store.displaced.rows import Displacement
 from luxrelay.store.durability import _trees as trees
-from luxrelay.store.durability import marks
+from luxrelay.store.durability import copies, marks
 from luxrelay.store.durability._damage import DamageRecord
 from luxrelay.store.durability._recovery import Recovery
 from luxrelay.store.durability.folder import DATABASE, Folder
@@ -56,6 +56,7 @@ from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writin
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
 from luxrelay.store.namespaces import NamespaceState, check_names
 from luxrelay.store.reading.deliveries import DeliveryRecords
+from luxrelay.store.reading.following import Following
 from luxrelay.store.reading.store_reading import StoreReading
 from luxrelay.store.retention import Collector, CycleStats
 from luxrelay.store.rocks import Database
@@ -104,6 +105,15 @@ class RelayStore(StoreReading):
         self._attach(found)
         if not read_only:
             self._writer.letters.complete()
+        self.loss = marks.compare(mark, sequence, self._ledger)
+        """The data loss that was detected when the store was opened; None if there was none."""
+        if not read_only:
+            has_heads = bool(self._ledger.states or self._ledger.forgotten)
+            has_gone_back = self.loss is not None or copies.is_copy(folder.path)
+            with suppress(StoreError):  # the marks alone then say what was forgotten
+                self._horizons.begin_list(
+                    database, has_heads=has_heads, has_gone_back=has_gone_back
+                )
         self._save_absence(self._horizons.unsaved_return())
         self.documents = Documents(database, self._gate)
         self._deliveries = DeliveryRecords(
@@ -123,8 +133,7 @@ class RelayStore(StoreReading):
         self.topic_rows = TopicRows(
             database, self._gate, self._recovery, lambda: self._durable, note_names
         )
-        self.loss = marks.compare(mark, sequence, self._ledger)
-        """The data loss that was detected when the store was opened; None if there was none."""
+        self._following = Following(database, self._gate, lambda: self._ledger)
         self._marker = None if read_only else self._start_marker()
         self._rate = HitRate()
         self._rate_lock = threading.Lock()
@@ -176,6 +185,7 @@ class RelayStore(StoreReading):
         else:
             self._writer.take_over_from(before)
             self._collector.serve(self._writer)
+        self._horizons.forgotten.erasures = self._writer.erasures
 
     @classmethod
     def open(
@@ -551,8 +561,7 @@ class RelayStore(StoreReading):
         at the peers too. With None the answer holds for all topics that are not configured one by
         one. It is 0 while the wall clock is not trusted.
         """
-        trusted = self.believes(now_ms, time.monotonic())
-        return self._ledger.horizons.horizon_ms(topic, now_ms) if trusted else 0
+        return self._ledger.horizons.horizon_ms(topic, now_ms) if self._trusts(now_ms) else 0
 
     def _deleted_marks(self, since_ms: int, now_ms: int) -> list[DeletedMark]:
         """Return `Horizons.deleted_since`, for a peer that has been away since a time."""
@@ -580,10 +589,9 @@ class RelayStore(StoreReading):
     def _horizons(self) -> Horizons:
         return self._ledger.horizons
 
-    def _empty_horizon_ms(self, topic: NamespaceId | None, now_ms: int) -> int:
-        """Return `horizon_ms` for a reader that knows which lanes still have messages."""
-        trusted = self.believes(now_ms, time.monotonic())
-        return max(0, self._ledger.horizons.expired_everywhere_ms(topic, now_ms)) if trusted else 0
+    def _trusts(self, now_ms: int) -> bool:
+        """Return whether the store may state a horizon at this wall clock reading."""
+        return self.believes(now_ms, time.monotonic())
 
     def expire(self, now_ms: int, now: float | None = None, *, doubted: bool = False) -> CycleStats:
         """Run a deletion cycle: delete the expired messages, at most gc_batch_limit of them.

@@ -15,6 +15,7 @@ from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter
 from luxrelay.archive import _tokens
 from luxrelay.archive.source import LuxRelaySource, _outage
+from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.bus import topic_namespace
@@ -370,3 +371,28 @@ def test_some_topics_that_the_relay_has_forgotten_are_checked_with_each_token(re
     Path(options["tokenFile"]).write_text(stand.token("read", topics=[SHARED]))
     with pytest.raises(LuxRelayError, match="no longer allows the topic '/freight/1/old: 2'"):
         stream.run(reader=reader)
+
+
+@pytest.mark.parametrize("selection", [{"topics": SHARED}, {"topicPattern": "/*/1/*"}, {}])
+def test_a_limited_token_polls_without_learning_of_other_topics(relay, selection):
+    partner = relay()
+    store([partner], SHARED, SMALL)
+    path = token_file(partner, topic_prefixes=["/freight/"])
+    options = SourceOptions.parse({"relays": partner.grpc, "tokenFile": path} | selection)
+    surveyor, cursors = Surveyor(options), set()
+    first = surveyor.survey()
+    for shapes in ([], [], SMALL):
+        store([partner], PRIVATE, shapes)
+        assert surveyor.survey() is first
+        cursors.add(surveyor._listings[partner.grpc]._mirror._cursor)
+    assert (len(cursors), len({*map(len, cursors)})) == (3, 1)
+
+    store([partner], SHARED, [[], [], [5]])
+    assert len(surveyor.survey().reach) == len(first.reach) + 1
+
+    Path(path).write_text(partner.token("read", topics=[PRIVATE]))
+    if "topics" in selection:
+        with pytest.raises(SyncUnreachableError, match="PERMISSION_DENIED"):
+            surveyor.survey()
+    else:
+        assert {*surveyor.survey().parents.values()} == {topic_namespace(PRIVATE).hex()}

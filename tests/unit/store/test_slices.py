@@ -254,7 +254,8 @@ def test_a_crash_between_batch_and_drop_is_mended(
     assert again.stats().messages == before == 4
     assert again.verify() == []
     named = [name for name in again._database.names if name.startswith("slice-")]
-    assert len(set(named) - {layout.INDEXED, layout.LETTERS}) == len(again._ledger.slices.live)
+    others = {layout.INDEXED, layout.LETTERS, layout.FORGOTTEN_LIST}
+    assert len(set(named) - others) == len(again._ledger.slices.live)
 
 
 def test_the_batch_is_on_the_disk_before_the_table_goes(

@@ -17,6 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from luxrelay._relay.access.auth import Caller, Scope, authorize
+from luxrelay._relay.access.topic_limit import TopicLimit
 from luxrelay._relay.history.archive_fallback import place_of
 from luxrelay._relay.history.store_and_archive import Found
 from luxrelay._relay.parts import RelayParts
@@ -45,6 +46,20 @@ class Visibility:
     def sees(self, namespace_id: NamespaceId) -> bool:
         """Return whether a namespace is one of the caller's topics, or a stored lane of one."""
         return self._limit is None or self._limit.covers(self._topic_of(namespace_id))
+
+    @property
+    def limit(self) -> TopicLimit | None:
+        """The caller's topics; None for all."""
+        return self._limit
+
+    def allows(self, name: str) -> bool:
+        """Return whether the caller may read the topic with a name."""
+        limit = self._limit
+        return limit is None or name.startswith(limit.all_prefixes) or name in limit.all_names
+
+    def topics(self) -> set[NamespaceId]:
+        """Return the caller's topics; without a limit, those that have heads."""
+        return self._store.topics_with_heads() if self._limit is None else self._limit.covered()
 
     def require(self, namespaces: Iterable[NamespaceId]) -> None:
         """Raise `GatewayError` (``gateway.scope``) unless the caller `sees` all of them."""

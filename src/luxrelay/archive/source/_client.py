@@ -58,10 +58,10 @@ class SourceClient(RelaySyncClient):
         self.busy: LuxRelayError | None = None
         """The last refusal that it has waited out; it names the relay's limit."""
 
-    @property
-    def denied(self) -> frozenset[bytes]:
-        """The topics and lanes for which the relay has refused the token."""
-        return frozenset(self._denied)
+    def take_denied(self) -> frozenset[bytes]:
+        """Return the topics and lanes for which the token was refused, and forget them."""
+        denied, self._denied = frozenset(self._denied), set()
+        return denied
 
     def list_heads(self, parent: bytes | None = None, **more: Any) -> Generator[PeerHead]:
         """Yield the heads; none of a topic that the token denies, if it allows another."""

@@ -96,10 +96,11 @@ class DisplacedChanges:
         """Return the messages that the batch deletes; call `stage` first."""
         return [each for each in self._gone.values() if isinstance(each, Displacement)]
 
-    def publish(self) -> None:
-        """Change the index, once the batch is written."""
+    def publish(self) -> dict[NamespaceId, NamespaceId]:
+        """Change the index, once the batch is written; return the parent of each lane with news."""
         if self._new or self._gone:
             self._index.apply(self._gone, self._new.values())
+        return {each.namespace_id: each.parent for each in self._new.values()}
 
     def _limit_messages(self, bytes_max: int) -> None:
         growth: Counter[Account] = Counter()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._erasure import Erasures, Order
+from luxrelay.bus._erasure import Erasures, Order, OrderScope
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
@@ -68,8 +68,8 @@ class StoreEraser:
 
     def sweep(self, orders: Iterable[Order]) -> int:
         """Durably delete the messages of enforced orders, check that, and return their number."""
-        ledger, writer = self._parts()
-        search, count = ErasedSearch(ledger, self._gate, Erasures(orders)), 0
+        (ledger, writer), erasures = self._parts(), Erasures(orders)
+        search, count = ErasedSearch(ledger, self._gate, erasures), 0
         for page in filter(None, search.in_slots()):
             with self._gate.passage():
                 self._require(writer).erase([each.key for each in page])
@@ -78,6 +78,9 @@ class StoreEraser:
         losers = [each.header.content_id for each in search.displaced()]
         with self._gate.passage():
             self._require(writer).erase_displaced(losers)
+            with writer.lock:
+                topics = erasures.until_ms[OrderScope.TOPIC]
+                ledger.horizons.forgotten.erase_names(ledger.slices.database, topics)
             ledger.slices.database.sync()
         self.changes += 1
         if any(search.in_slots()) or any(search.displaced()):
@@ -94,6 +97,8 @@ class StoreEraser:
         files.wait_until_deleted(logs, self._live_files)
         with self._gate.passage():  # it has the payloads of displaced messages
             files.rewrite(database, database.table(layout.META))
+            if layout.FORGOTTEN_LIST in database.names:
+                files.rewrite(database, database.table(layout.FORGOTTEN_LIST))
         for each in ledger.slices.live:
             with self._gate.passage(), self._deleting:
                 if each in ledger.slices.live:

@@ -132,6 +132,7 @@ def _salvage(copy: Path, target: Folder, config: RelayStoreConfig) -> Salvage:
             bring_up_to_date(target, fresh, config)
             complete_topic_index(fresh)
             _fill(database, fresh, config, result)
+            fresh.create(layout.FORGOTTEN_LIST)  # so the next opening knows that the store is new
             fresh.sync()
         finally:
             fresh.close()

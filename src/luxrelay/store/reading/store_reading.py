@@ -18,8 +18,8 @@ from luxrelay.bus._merkle import root_of
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import layout
+from luxrelay.store._forgotten_list import ForgottenLane
 from luxrelay.store._head_log import Changed
-from luxrelay.store._horizons import ForgottenLane
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT

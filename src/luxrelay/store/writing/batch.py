@@ -479,7 +479,8 @@ class PendingWrite:
             ledger.deletions.publish(deleted)
             ledger.publish(changed, self._messages, self._size_bytes)
             self._rows.publish(ledger.tree)
-            self.displaced.publish()
+            if contested := self.displaced.publish():
+                ledger.note_displaced(contested)
             ledger.forget(self._unlisted)
             ledger.forgotten -= len(revived)
             ledger.returning = {}

@@ -216,7 +216,7 @@ class Rows:
 
     def strip(self, where: Slice, key: bytes, row: MessageRow, value: bytes, growth: int) -> None:
         """Replace a message's ``row`` with ``value``, which has neither blob nor sidecar."""
-        lacking = [(each, b"") for each in layout.lacking_keys(key, row, lacks=False)]
+        lacking = [(x, layout.WAS_DELETED) for x in layout.lacking_keys(key, row, lacks=False)]
         self._batch.put_rows(where.table, [(layout.HEADERS + key, value), *lacking])
         doomed = [kind + name for kind, name, _ in layout.index_rows(key, row)]
         doomed = [each for each in doomed if each.startswith(layout.REFERENCES)]

@@ -13,20 +13,26 @@ from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc.connection import RelayConnection
 from luxrelay.sync.rpc.frames import to_head
 
+IDS_MAX: Final = 256
+"""Parents, and namespaces, that a request may name."""
 _CURSOR_BYTES_MAX: Final = 256
 
 
 class ChangedHeadsQuery(NamedTuple):
-    """A request; the horizon is of its parents and patterns, or with neither of all topics."""
+    """The fields of ``ListChangedHeadsRequest`` and of its ``HorizonRequest``."""
 
     cursor: bytes = b""
     parents: Sequence[bytes] = ()
     patterns: Sequence[str] = ()
     without_heads: bool = False
+    selected: bool = False
+    namespaces: Sequence[bytes] = ()
+    recall_since_ms: int | None = None
+    recall_cursor: bytes = b""
 
 
 class HorizonFields(NamedTuple):
-    """The fields of the message ``Horizon``."""
+    """What a relay says of the lanes that it no longer lists; see the message ``Horizon``."""
 
     now_ms: int
     horizon_ms: int
@@ -39,6 +45,14 @@ class HorizonFields(NamedTuple):
     """The horizons that are later than ``horizon_ms``, by the topic's id."""
 
 
+class RecallPage(NamedTuple):
+    """How the ``last_forgotten`` of an answer continue those before; by default they do not."""
+
+    cursor: bytes = b""
+    has_more: bool = False
+    restarted: bool = True
+
+
 class ChangedHeads(NamedTuple):
     """One answer; the fields are those of ``ListChangedHeadsResponse``."""
 
@@ -47,6 +61,9 @@ class ChangedHeads(NamedTuple):
     has_more: bool
     restarted: bool
     horizon: HorizonFields | None = None
+    selected: bool = False
+    unlisted: Sequence[bytes] = ()
+    recall: RecallPage = RecallPage()
 
 
 class ChangedHeadsCalls(RelayConnection):
@@ -64,10 +81,11 @@ class ChangedHeadsCalls(RelayConnection):
         count, pace = 0, self._pace()
         while True:
             page = self._changed_page(wanted)
-            wanted, count = wanted._replace(cursor=page.cursor), count + len(page.heads)
+            brought = len(page.heads) + len(page.unlisted)
+            wanted, count = wanted._replace(cursor=page.cursor), count + brought
             if count > self.config.heads_max:
                 raise self._too_much(f"{self.config.heads_max} heads", "heads_max")
-            pace.brought(len(page.heads), self.address)
+            pace.brought(brought, self.address)
             yield page
             pace.waits()
             if not page.has_more:
@@ -76,22 +94,41 @@ class ChangedHeadsCalls(RelayConnection):
     def _changed_page(self, wanted: ChangedHeadsQuery) -> ChangedHeads:
         request = pb.ListChangedHeadsRequest(
             cursor=wanted.cursor,
-            horizon=pb.HorizonRequest(parent_ids=wanted.parents, patterns=wanted.patterns),
+            horizon=pb.HorizonRequest(
+                parent_ids=wanted.parents,
+                patterns=wanted.patterns,
+                namespace_ids=wanted.namespaces,
+                recall_since_ms=wanted.recall_since_ms,
+                recall_cursor=wanted.recall_cursor,
+            ),
             without_heads=wanted.without_heads,
+            selected=wanted.selected,
         )
         answer = self._unary(
             lambda channel: RelaySyncStub(channel).ListChangedHeads(
                 request, timeout=self.config.call_s
             )
         )
-        if len(answer.next_cursor) > _CURSOR_BYTES_MAX or (answer.has_more and not answer.heads):
+        fields, is_empty = answer.horizon, not (answer.heads or answer.unlisted)
+        cursor_bytes = max(len(answer.next_cursor), len(fields.recall_cursor))
+        if cursor_bytes > _CURSOR_BYTES_MAX or (answer.has_more and is_empty):
             raise self._bad("a cursor that leads nowhere")
         try:
             heads = [to_head(each, b"") for each in answer.heads]
         except ValueError as error:
             raise self._bad(str(error)) from None
-        fields = answer.horizon
         times = fields.now_ms, fields.horizon_ms, fields.forgotten_ms, fields.unread_ms
         lanes = [x for x in fields.last_forgotten if len(x.namespace_id) == NAMESPACE_BYTES]
-        horizon = HorizonFields(*times, lanes) if answer.HasField("horizon") else None
-        return ChangedHeads(heads, answer.next_cursor, answer.has_more, answer.restarted, horizon)
+        is_anew = fields.recall_restarted or not fields.recall_cursor
+        return ChangedHeads(
+            heads,
+            answer.next_cursor,
+            answer.has_more,
+            answer.restarted,
+            HorizonFields(*times, lanes, fields.store_since_ms)
+            if answer.HasField("horizon")
+            else None,
+            answer.selected,
+            answer.unlisted,
+            RecallPage(fields.recall_cursor, fields.recall_has_more, is_anew),
+        )

@@ -6,7 +6,8 @@ search apply this scope to their answers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
+from collections.abc import Set as AbstractSet
 from contextvars import ContextVar
 from typing import Protocol
 
@@ -20,6 +21,16 @@ class TopicScope(Protocol):
 
     def sees(self, namespace_id: NamespaceId) -> bool:
         """Return whether a namespace is one of the topics, or a stored lane of one."""
+
+    @property
+    def limit(self) -> Hashable:
+        """What the token allows; equal for tokens that allow the same."""
+
+    def allows(self, name: str) -> bool:
+        """Return whether a name is that of one of the topics, even if the relay has dropped it."""
+
+    def topics(self) -> AbstractSet[NamespaceId]:
+        """Return the ids of the topics, as far as the relay can tell them now."""
 
     def heads(self, after: bytes, limit: int) -> tuple[Sequence[StoreHead], bytes]:
         """Return a page of the topics' heads by id, and the next cursor; empty at the end."""

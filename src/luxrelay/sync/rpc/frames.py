@@ -59,7 +59,7 @@ def read_page_frame(data: bytes) -> pb.StoredMessage | list[WireMessage]:
     fields: tuple[Sequence[Any], ...] = (
         batch.blob_data, batch.received_at, batch.expires_at, batch.finality, batch.sidecar_len,
     )  # fmt: skip
-    alike = count and all(len(each) in {0, count} for each in fields)
+    alike = count and all(len(each) in {0, count} for each in fields) and not batch.blob_deleted
     # Two bytes make an empty header: millions of them must not become objects before any check.
     fits = count * HEADER_PEEK_BYTES <= len(data)
     if not (alike and fits) or batch.status or frame.header or frame.HasField("status"):
@@ -250,6 +250,8 @@ class PageCheck:
                     entry.expires_at,
                     entry.finality,
                     entry.sidecar_len,
+                    b"",
+                    not blob and entry.blob_deleted,
                 )
             )
         self._note(lane, last, rows, size_bytes)

@@ -46,6 +46,8 @@ _EXPIRES: Final = b"\x28"
 _FINALITY: Final = b"\x30"
 _SIDECAR_LEN: Final = b"\x50"
 """Field 6, varint."""
+_BLOB_DELETED: Final = b"\x58\x01"
+"""Field 11, true."""
 _BATCH: Final = b"\x4a"
 """Field 9, a message."""
 _SEQ: Final = slice(c.OFFSET_SEQ, c.OFFSET_SEQ + 8)
@@ -63,13 +65,21 @@ class FrameBytes:
         grouped: True for frames of `batch`; False for the plain protocol, one message a frame.
         blob_max: Bytes of a blob above which it is left out; 0 for 2 MiB.
         marks: Of each blob only the first byte is sent.
+        was_deleted: Says of a row without its blob whether the store has had that.
 
     """
 
-    __slots__ = ("_blob_max", "_grouped", "_marks", "_parts", "count", "size_bytes")
+    __slots__ = ("_blob_max", "_grouped", "_marks", "_parts", "_was_deleted", "count", "size_bytes")
 
-    def __init__(self, *, grouped: bool, blob_max: int = 0, marks: bool = False) -> None:
-        self._grouped, self._marks = grouped, marks
+    def __init__(
+        self,
+        *,
+        grouped: bool,
+        blob_max: int = 0,
+        marks: bool = False,
+        was_deleted: Callable[[StoreRow], bool] | None = None,
+    ) -> None:
+        self._grouped, self._marks, self._was_deleted = grouped, marks, was_deleted
         self._blob_max = blob_max or c.MAX_BLOB_BYTES
         self._parts: list[bytes] = []
         self.count = 0
@@ -95,13 +105,15 @@ class FrameBytes:
                 tail = _tail(received, expires, finality)
                 if sidecar_len:
                     tail += _SIDECAR_LEN + varint(sidecar_len)
-            header, blob = row.header_bytes, row.blob
+            header, blob, end = row.header_bytes, row.blob, tail
             if blob is None or len(blob) > blob_max:
+                if blob is None and self._was_deleted and self._was_deleted(row):
+                    end += _BLOB_DELETED
                 blob = b""
             elif self._marks:
                 blob = blob[:1]
-            heads = _heads(len(header), len(blob), len(tail))
-            parts += (heads[grouped], header, heads[2], blob, tail)
+            heads = _heads(len(header), len(blob), len(end))
+            parts += (heads[grouped], header, heads[2], blob, end)
         self.count += len(rows)
         self.size_bytes += size_bytes
 
@@ -286,8 +298,13 @@ class PageReader:
         self._now_ms = now_ms
         self._stop = stop
         self._turns = turns
+        # `SyncStore` cannot ask for more than it did in the first release.
+        following = getattr(store, "_following", None)
         self._frame = FrameBytes(
-            grouped=request.frame_rows > 1, blob_max=request.blob_size, marks=request.blob_marks
+            grouped=request.frame_rows > 1,
+            blob_max=request.blob_size,
+            marks=request.blob_marks,
+            was_deleted=following and following.has_deleted_blob,
         )
         self.messages = 0
         """Messages sent so far."""

@@ -5,8 +5,7 @@ Source: LP-6421 §2.2; decisions P18, P22, P23, P35, J6; 21-18 to 21-24, 21-53, 
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator
 from functools import partial
 from math import ceil
 from typing import Final
@@ -24,13 +23,12 @@ from luxrelay.bus.header import MessageId, NamespaceId, message_id
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.negentropy import ReconcileConfig
 from luxrelay.sync.reconcile import TreeConfig
+from luxrelay.sync.rpc._changed_heads_answers import ChangedHeadsAnswers
 from luxrelay.sync.rpc._displaced_answers import list_displaced
 from luxrelay.sync.rpc._earlier_store import completed
-from luxrelay.sync.rpc._horizon_answers import horizon_of
 from luxrelay.sync.rpc._listing_answers import ListingAnswers
 from luxrelay.sync.rpc._resolved_answers import Resolver, get_resolved
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
-from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncServerConfig
@@ -70,8 +68,6 @@ class SyncServicer(RelaySyncServicer):
         resolver: Resolver | None = None,
     ) -> None:
         self._store = None if store is None else completed(store)
-        self._instance = os.urandom(8)
-        """Begins the cursors that mean nothing after a restart."""
         self._directory, self._documents, self._resolver = directory, documents, resolver
         self._uplink = uplink
         self._beyond = beyond
@@ -85,6 +81,7 @@ class SyncServicer(RelaySyncServicer):
         self._clock_ms = clock_ms
         self._sets = SetAnswers(config, calls.counters)
         self._listings = ListingAnswers(config, calls.counters)
+        self._changes = ChangedHeadsAnswers(directory, config.heads_read)
         self._desk = ReconcileService(
             config.reconciles_max,
             ReconcileConfig(ranges_max=config.reconcile_ranges_max),
@@ -168,33 +165,14 @@ class SyncServicer(RelaySyncServicer):
         with self._calls.call("ListChangedHeads", context) as call, call.turn() as turn:
             store, now_ms = self._open_store(call), self._clock_ms()
             # `SyncStore` cannot ask for more than it did in the first release.
-            if (changed := getattr(store, "_changed_heads", None)) is None:
+            if not hasattr(store, "_changed_heads"):
                 call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this store keeps no log of changes")
-            if request.without_heads:
-                horizon = horizon_of(store, self._directory, request.horizon, now_ms)
-                return pb.ListChangedHeadsResponse(horizon=horizon)
-            ours = request.cursor.startswith(self._instance)
-            cursor = request.cursor.removeprefix(self._instance) if ours else b""
-            if (scope := TOPIC_SCOPE.get()) is None:
-                page = changed(cursor, self._config.heads_read)
-                heads: Sequence[StoreHead] = [store.head(name) for name in page.names]
-                following, has_more, restarted = page.cursor, page.has_more, page.restarted
-            else:  # a complete list each time: the log would show when other topics change
-                heads, following = scope.heads(cursor, self._config.heads_read)
-                has_more, restarted = bool(following), not cursor
-            turn.read(len(heads) * HEAD_BYTES)
+            page, heads = self._changes.page(store, request, now_ms)
+            page.heads.extend(self._head(head, now_ms) for head in heads)
+            turn.read(page.ByteSize() if heads or page.horizon.last_forgotten else 0)
             if heads:  # an empty poll serves nothing
                 self._calls.counters.sent(heads=len(heads))
-            horizon = None
-            if request.HasField("horizon") and not has_more:
-                horizon = horizon_of(store, self._directory, request.horizon, now_ms)
-            return pb.ListChangedHeadsResponse(
-                heads=[self._head(head, now_ms) for head in heads],
-                next_cursor=self._instance + following,
-                has_more=has_more,
-                restarted=restarted,
-                horizon=horizon,
-            )
+            return page
         raise AssertionError  # the call above returns or aborts
 
     def ListHeld(  # noqa: N802 - the name in relay_sync.proto

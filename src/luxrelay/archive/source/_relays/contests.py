@@ -9,7 +9,7 @@ only with a valid signature, and its payload is taken from whichever relay has t
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -91,6 +91,7 @@ class Contests:
     def __init__(self, options: SourceOptions, *, held: bool = False) -> None:
         self._options, self._held = options, held
         self._cursors: dict[str, bytes] = {}
+        self._versions: dict[str, int | None] = {}
         self._contests: dict[tuple[Span, bytes], Contest] = {}
         self._winners: dict[str, dict[bytes, Contest]] = {}  # still to be fetched, by relay
         self.lost: dict[bytes, Span] = {}
@@ -108,9 +109,14 @@ class Contests:
         """Return whether it has two signed messages, or every relay lists it."""
         return len(contest.offers) > 1 or len(contest.received) == len(self._options.relays)
 
-    def poll(self, relays: Iterable[str]) -> list[str]:
-        """Fetch the new displaced messages, and return the relays that answered."""
-        listed, self.faults = ask_each(self._options, [*relays], self._list, _LISTED)
+    def poll(self, relays: Iterable[str], versions: Mapping[str, int] | None = None) -> list[str]:
+        """Fetch the new displaced messages, and return the relays that answered.
+
+        A relay is not asked again while its entry of `Survey.versions` stays the same.
+        """
+        relays, versions = [*relays], versions or {}
+        due = [x for x in relays if x not in versions or versions[x] != self._versions.get(x)]
+        listed, self.faults = ask_each(self._options, due, self._list, _LISTED)
         for relay, pages in listed.items():
             for page in pages:
                 self._take(relay, page)
@@ -126,7 +132,10 @@ class Contests:
                 if contest and is_in_slot and self._is_valid(relay, contest.parent, message):
                     contest.note(relay, header, message, whole=whole)
         self.faults |= faults
-        return [relay for relay in listed if relay not in faults]
+        for relay in due:
+            is_done = relay not in self.faults and not listed[relay][-1].has_more
+            self._versions[relay] = versions.get(relay) if is_done else None
+        return [relay for relay in relays if relay not in self.faults]
 
     def _is_valid(self, relay: str, parent: bytes, message: WireMessage) -> bool:
         return self._verifier is None or bool(self._verifier.valid(relay, parent, [message]))

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final
 
 from luxrelay._model.topics import TopicInfo
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._client import SourceClient, warn_of_fault
+from luxrelay.archive.source._relays.kept_connection import KeptConnection
 from luxrelay.archive.source.offsets import (
     LEAP_MAX,
     NAMESPACES_MAX,
 )
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import (
-    connect,
-)
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import (
     LuxRelayError,
@@ -23,7 +20,7 @@ from luxrelay.errors import (
     SyncUnreachableError,
 )
 from luxrelay.sync.heads import PeerHead
-from luxrelay.sync.rpc._changed_heads_calls import ChangedHeadsQuery, HorizonFields
+from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 from luxrelay.sync.rpc._head_mirror import HeadMirror
 from luxrelay.sync.rpc.client import RelaySyncClient
 
@@ -32,18 +29,28 @@ _PAGE_COST: Final = 100
 
 
 class Listing:
-    """Follows one relay; unless the options name namespaces, it asks only for changes."""
+    """Follows one relay. While nothing changes, a refresh is one call on a kept connection."""
 
     def __init__(self, relay: str, options: SourceOptions) -> None:
         self._relay, self._options = relay, options
-        self._mirror, self._mirrored = HeadMirror(sorted(options.pattern_texts)), -1
-        self._may_have_horizon = True
+        self._mirror = HeadMirror(
+            sorted(options.pattern_texts),
+            () if options.namespaces else options.parents,
+            options.namespaces,
+        )
+        self._mirrored = -1
+        self._connection = KeptConnection(relay, options)
         self.horizon: HorizonFields | None = None
         """The horizon at the time of `heads`; None from a relay of an earlier release."""
-        self._since_ms: int | None = None
         self._names_cursor = b""
+        self._named: set[bytes] | None = None
+        """The topics whose names this relay has given; None before it has been asked."""
+        self.unnamed: set[bytes] = set()
+        """The topics of `heads` that are not among them."""
+        self.seeks_names = False
+        """Whether to ask for new names although its heads need none, since another relay's do."""
         self.heads: list[PeerHead] = []
-        """The heads of the namespaces that the options name, or of all."""
+        """The heads of the namespaces that the options name, or of all that they may select."""
         self.version = 0
         """Rises when `heads` may have changed."""
         self.new_names: list[TopicInfo] = []
@@ -53,57 +60,61 @@ class Listing:
         self.denied: frozenset[bytes] = frozenset()
         """The named topics that its token does not allow."""
 
+    @property
+    def reports_displaced(self) -> bool:
+        """Whether `version` also rises when the relay has a new displaced message."""
+        return self._mirror.is_selected
+
     def refresh(self) -> LuxRelayError | None:
         """Ask the relay; return why it cannot be used now, if so."""
-        with connect(self._relay, self._options) as client:
-            try:
-                self._list_heads(client)
-                if self._options.needs_names:  # second: a name is stored before its messages
-                    self._list_names(client)
-            except (SyncUnreachableError, SyncRemoteError) as error:
-                self._may_have_horizon = True  # it may be back as a later release
-                name = next(iter(self._options.parents), bytes(NAMESPACE_BYTES))
-                fault = client.cause_of(error, name) if isinstance(client, SourceClient) else error
-                warn_of_fault(self._options, self._relay, fault)
-                return fault
-            if isinstance(client, SourceClient):
-                self.denied = client.denied
+        try:
+            self._connection.run(self._refresh)
+        except (SyncUnreachableError, SyncRemoteError) as fault:
+            warn_of_fault(self._options, self._relay, fault)
+            return fault
         return None
+
+    def _refresh(self, client: RelaySyncClient) -> None:
+        try:
+            self._list_heads(client)
+            # Second: a name is stored before its messages.
+            lacks_names = self._named is None or self.unnamed or self.seeks_names
+            if self._options.needs_names and lacks_names:
+                self._list_names(client)
+        except (SyncUnreachableError, SyncRemoteError) as error:
+            name = next(iter(self._options.parents), bytes(NAMESPACE_BYTES))
+            cause = client.cause_of(error, name) if isinstance(client, SourceClient) else error
+            raise cause from None
 
     def recall(self, since_ms: int) -> bool:
         """Set the time of `Surveyor.recall`; return whether `horizon` may lack lanes for it."""
-        self._since_ms = since_ms
-        return False
+        return self._mirror.recall(since_ms)
 
     def list_names_again(self) -> None:
         """Make the next refresh list all names."""
-        self._names_cursor = b""
+        self._names_cursor, self._named = b"", None
 
     def _list_heads(self, client: RelaySyncClient) -> None:
-        if self._options.scope:
-            horizon = self._ask_horizon(client)  # first: the heads have what had arrived by then
-            heads, self.horizon = _named_heads(client, self._options), horizon
-        else:
+        listings = self._mirror.listings
+        try:
             self._mirror.refresh(client)
-            self.horizon = self._mirror.horizon
-            if self._mirror.version == self._mirrored:
-                return
-            heads = [*self._mirror.heads.values()]
+        finally:  # a failure may follow a complete list, which is then not asked for again
+            if isinstance(client, SourceClient):
+                denied = client.take_denied()
+                self.denied = self.denied if self._mirror.listings == listings else denied
+        self.horizon = self._mirror.horizon
+        if self._mirror.version == self._mirrored:
+            return
+        heads = [*self._mirror.heads.values()]
         for head in heads:
             if head.earliest_seq and head.contiguous_seq - head.earliest_seq > LEAP_MAX:
                 _verify_head(client, self._relay, head)
         self.heads, self.version, self._mirrored = heads, self.version + 1, self._mirror.version
-
-    def _ask_horizon(self, client: RelaySyncClient) -> HorizonFields | None:
-        wanted, horizon = ChangedHeadsQuery(parents=self._options.parents, without_heads=True), None
-        if self._may_have_horizon:
-            with suppress(SyncRemoteError):  # the heads show whether the relay can be used
-                horizon = next(client._changed_heads(wanted)).horizon  # noqa: SLF001
-        self._may_have_horizon = horizon is not None  # an older relay answers with a page of heads
-        return horizon
+        if self._options.needs_names:
+            self.unnamed = {bytes(head.parent_id) for head in heads} - (self._named or set())
 
     def _list_names(self, client: RelaySyncClient) -> None:
-        room = NAMESPACES_MAX
+        room, named = NAMESPACES_MAX, self._named or set()
         while room > 0:
             try:
                 page = client.list_topics(cursor=self._names_cursor)
@@ -113,20 +124,15 @@ class Listing:
                 self.knows_names = False
                 return
             self.new_names += page.topics
+            named.update(topic.namespace_id for topic in page.topics)
             self._names_cursor, self.knows_names = page.next_cursor, True
             if not page.has_more:
+                self._named = named
+                self.unnamed = {bytes(head.parent_id) for head in self.heads} - named
                 return
             room -= max(len(page.topics), _PAGE_COST)
         what = f"the relay lists more than {NAMESPACES_MAX} topics"
         raise SyncRemoteError(what, where=self._relay)
-
-
-def _named_heads(client: RelaySyncClient, options: SourceOptions) -> list[PeerHead]:
-    """Return one relay's heads of the namespaces that the options name."""
-    if options.namespaces:
-        return [client.get_head(namespace) for namespace in options.namespaces]
-    listed = (head for parent in options.parents for head in client.list_heads(parent))
-    return list({head.namespace_id: head for head in listed}.values())
 
 
 def _verify_head(client: RelaySyncClient, relay: str, head: PeerHead) -> None:

@@ -65,6 +65,8 @@ class Survey(NamedTuple):
     """The heads as the relays gave them."""
     doubted: Mapping[str, int] = MappingProxyType({})
     """The highest sequence that a relay states, in the namespaces where that is not believed."""
+    versions: Mapping[str, int] = MappingProxyType({})
+    """For some relays, a number that changes whenever they have a new displaced message."""
 
     def as_stated(self) -> Survey:
         """Return it with all that any relay states, for a report of what may be missing."""
@@ -217,6 +219,9 @@ class Surveyor:
     def recall(self, since_ms: int) -> bool:
         """Ask, from the next survey on, for all forgotten lanes with an arrival after a time.
 
+        They are then in ``last_forgotten`` of `horizons`, whose marks cover only the others. A lane
+        is there once for each time that it was forgotten or began again, and may have a head too.
+
         Returns:
             Whether the last survey may lack some of them.
 
@@ -255,6 +260,9 @@ class Surveyor:
             )
         for listing in asked.values():
             self._learn(listing)
+        lacks_names = any(x not in self._names for y in answering.values() for x in y.unnamed)
+        for listing in self._listings.values():
+            listing.seeks_names = lacks_names
         if self._names_max is None:
             self._names_max = 2 * len(self._names) + NAMES_SLACK
         horizons = {
@@ -270,7 +278,9 @@ class Surveyor:
             survey = self._joined({x: each.heads for x, each in answering.items()}, until_ms)
             # A relay that failed to back its heads is asked again, although they have not changed.
             whole = survey.heads.keys() == answering.keys()
-            self._last = state if whole else None, survey._replace(tell_horizons=all_report)
+            reporting = {x: y.version for x, y in answering.items() if y.reports_displaced}
+            survey = survey._replace(tell_horizons=all_report, versions=reporting)
+            self._last = state if whole else None, survey
         self.now_ms = agreed_now_ms(reported, len(self.options.relays), own_ms)
         self.horizon = agreed_horizon(horizons, self.now_ms)
         self.horizons = {relay: each for relay, each in horizons.items() if each}
