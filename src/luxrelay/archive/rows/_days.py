@@ -48,7 +48,10 @@ def days_between(first: date, last: date) -> Iterator[date]:
 
 def may_change(row: Row) -> bool:
     """Return whether relays are still asked about a day; they may withdraw a silence's loss."""
-    return row["closed_at"] is None or any(x["reason"] == "silent" for x in row["losses"])
+    if row["closed_at"] is None:
+        return True
+    # A day that was given up has no resolved time, and no later answer makes it complete.
+    return bool(row["resolved_ms"]) and any(x["reason"] == "silent" for x in row["losses"])
 
 
 def unknown(reason: str, closed_at: int | None, before: Row | None = None) -> Row:

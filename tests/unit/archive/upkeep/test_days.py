@@ -167,6 +167,16 @@ def test_a_loss_is_saved_although_another_relay_cannot_tell(archive, monkeypatch
     assert (archive.ingest(2.6), archive.days()[1].losses) == ("ulo", (reset,))
 
 
+def test_a_day_that_was_given_up_keeps_its_losses_and_stays_unknown(archive):
+    archive.ingest(1.2)
+    silent = PossibleLoss("port", "**", at(1.5), at(1.6), "silent")
+    archive.said = {"resolved_ms": at(1.7), "losses": (silent,)}
+    assert (archive.ingest(2.5), archive.days()[1].losses) == ("uoo", (silent,))
+    archive.said = {}
+    archive.ingest(2.6, namespaces=LANE.hex())
+    assert (archive.states(), archive.days()[1].losses) == ("uuu", (silent,))
+
+
 def test_a_day_waits_only_for_the_named_members_and_says_so(archive):
     archive.ingest(1.5)
     archive.said = {"resolved_ms": at(1.6), "holders": (Holder("port", at(1.6)),)}
