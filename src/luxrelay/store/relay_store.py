@@ -56,7 +56,7 @@ from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writin
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
 from luxrelay.store.namespaces import NamespaceState, check_names
 from luxrelay.store.reading.deliveries import DeliveryRecords
-from luxrelay.store.reading.following import Following
+from luxrelay.store.reading.following import FollowerReads
 from luxrelay.store.reading.store_reading import StoreReading
 from luxrelay.store.retention import Collector, CycleStats
 from luxrelay.store.rocks import Database
@@ -133,7 +133,7 @@ class RelayStore(StoreReading):
         self.topic_rows = TopicRows(
             database, self._gate, self._recovery, lambda: self._durable, note_names
         )
-        self._following = Following(database, self._gate, lambda: self._ledger)
+        self._following = FollowerReads(database, self._gate, lambda: self._ledger)
         self._marker = None if read_only else self._start_marker()
         self._rate = HitRate()
         self._rate_lock = threading.Lock()

@@ -207,7 +207,8 @@ def test_requests_and_tasks_do_not_grow_with_the_topics(relays):
     rows, requests, _ = cost(lambda: query.run(ReadMaxRows(1_000)))
     assert (rows, requests < 150, query.tasks <= 6) == (1_500, True, True)
 
-    assert cost(query.run) == (0, 3, 0)
+    rows, requests, heads = cost(query.run)
+    assert (rows, requests <= 2, heads) == (0, True, 0)
     relay.publish(topics[:2], 2)
     rows, requests, heads = cost(query.run)
     assert (rows, requests < 20, heads) == (2, True, 2)

@@ -1,4 +1,4 @@
-"""`Following`: what a reader needs that follows topics, and accounts for each of their messages."""
+"""`FollowerReads`: what a reader needs that follows topics, and accounts for each of their messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from luxrelay.store.namespaces import NamespaceHead
 from luxrelay.store.rocks import Database
 
 
-class Following:
+class FollowerReads:
     """Any thread may call it; its methods raise `StoreError`.
 
     Args:

@@ -14,7 +14,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay.sync.rpc._horizon_answers import Selection
+from luxrelay.sync.rpc._horizon_answers import RequestedTopics
 from luxrelay.sync.rpc._topic_answers import Directory
 from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.backing import StoreHead
@@ -41,7 +41,7 @@ class ChangedHeadsAnswers:
         """Return an answer without its heads, and those; raises `SyncArgumentError`."""
         store = cast("RelayStore", logging_store)  # no other keeps a log of changes
         wanted = request.horizon
-        selection = Selection(store, self._directory, wanted)
+        selection = RequestedTopics(store, self._directory, wanted)
         if request.selected:
             page, heads = self._selected(store, request, selection)
         elif request.without_heads:
@@ -58,7 +58,7 @@ class ChangedHeadsAnswers:
         return page, heads
 
     def _selected(
-        self, store: RelayStore, request: pb.ListChangedHeadsRequest, selection: Selection
+        self, store: RelayStore, request: pb.ListChangedHeadsRequest, selection: RequestedTopics
     ) -> _Page:
         cursor = self._opened(request.cursor, b"heads", selection)
         changed, heads = store._following.changes(
@@ -86,13 +86,13 @@ class ChangedHeadsAnswers:
             next_cursor=self._instance + following, has_more=has_more, restarted=restarted
         ), heads
 
-    def _sealed(self, position: bytes, kind: bytes, selection: Selection) -> bytes:
+    def _sealed(self, position: bytes, kind: bytes, selection: RequestedTopics) -> bytes:
         if not position:
             return b""
         bound = [b"%s %d" % (kind, selection.identity)]
         return self._cipher.encrypt(os.urandom(_NONCE_BYTES) + position, bound)
 
-    def _opened(self, cursor: bytes, kind: bytes, selection: Selection) -> bytes:
+    def _opened(self, cursor: bytes, kind: bytes, selection: RequestedTopics) -> bytes:
         """Return a cursor's position; empty if it is unknown, or the caller's topics differ."""
         bound = [b"%s %d" % (kind, selection.identity)]
         try:

@@ -27,7 +27,7 @@ _LANES_MAX: Final = 1_000
 """Forgotten lanes in a page."""
 
 
-class Selection:
+class RequestedTopics:
     """What a request selects and its caller may see; raises `SyncArgumentError`."""
 
     def __init__(
