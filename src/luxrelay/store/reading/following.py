@@ -1,4 +1,4 @@
-"""`FollowerReads`: what a reader needs that follows topics, and accounts for each of their messages."""
+"""`FollowerReads`: reads for a client that follows topics and accounts for each message."""
 
 from __future__ import annotations
 
