@@ -23,9 +23,9 @@ BRIEF = "/history/1/brief"
 BRIEF_TTL_S = 40
 PROFILES = ("relay", "validator", "da-operator", "light", "light")
 RELAY, VALIDATOR, OPERATOR, LIGHT, OTHER_LIGHT = range(SIZE)
-SIZES = [(0, 6), (20, 60), (4_000, 8), (6_000, 8), (50_000, 10), (600_000, 5), (MAX_BLOB_BYTES, 3)]
-"""Bytes of a payload with their weights."""
-BURST = [5_000] * 1_200 + [50_000] * 200 + [0, MAX_BLOB_BYTES]
+SIZES = [(0, 20), (20, 310), (4_000, 30), (6_000, 30), (50_000, 10), (600_000, 1)]
+"""Bytes of a payload with their weights. All links are threads of one process, so few are large."""
+BURST = [4_200] * 1_100 + [50_000] * 20 + [0, MAX_BLOB_BYTES]
 """More payloads than a relay lists as missing for one sender."""
 EDGE_MAX = 6
 """Messages that a peer may have got just before a cut, which then kept it from confirming them."""

@@ -88,9 +88,10 @@ async def test_a_silent_peer_costs_the_timeout(world):
 
 
 @pytest.mark.parametrize(
-    ("status", "second", "blames"), [(BlobStatus.FOUND, b"forged", 1), (BlobStatus.FAILED, None, 0)]
+    ("status", "blobs", "kept", "blames"),
+    [(BlobStatus.FOUND, [BLOBS[0], b"forged"], BLOBS[0], 1), (BlobStatus.FAILED, [], None, 0)],
 )
-def test_a_peer_that_lies_or_stalls_gets_no_further_batch(status, second, blames):
+def test_a_peer_that_lies_or_stalls_gets_no_further_batch(status, blobs, kept, blames):
     peer, header = b"peer", SimpleNamespace(blob_len=5_000, flags=0)
     wanted = [
         SimpleNamespace(
@@ -98,7 +99,7 @@ def test_a_peer_that_lies_or_stalls_gets_no_further_batch(status, second, blames
         )
         for x in BLOBS[:2]
     ]
-    sent = {x.commitment: blob for x, blob in zip(wanted, (BLOBS[0], second), strict=True) if blob}
+    sent = {x.commitment: blob for x, blob in zip(wanted, blobs, strict=False)}
     peers = SimpleNamespace(
         batch_support=lambda: {peer: True},
         holders=lambda _: [peer],
@@ -117,6 +118,6 @@ def test_a_peer_that_lies_or_stalls_gets_no_further_batch(status, second, blames
     fetcher.add(peer, wanted)
 
     assert done.wait(60)
-    assert ([blob for _, blob in ended], len(blamed)) == ([BLOBS[0], None], blames)
+    assert ([blob for _, blob in ended], len(blamed)) == ([kept, None], blames)
     assert fetcher.router()(wanted[1]) is None
     fetcher.close()

@@ -9,8 +9,9 @@ come first, and later alternate with the others. If the turn is at a peer withou
 is fetched singly. A blob that a batch lacks is due again after its pause.
 
 *Each peer* has a queue and one request in flight, so a slow peer delays only its own queue. Its
-requests grow while it answers within `QUICK_S`. After a timeout or a wrong blob it gets no batches
-for `REST_S`: on a narrow link only single requests can resume.
+requests grow while it answers within `QUICK_S`, and shrink otherwise. On a narrow link a blob that
+exceeds them is fetched singly, because only that can resume. A peer gets no batches for a while
+after a failure that has brought nothing, and for longer after a wrong blob.
 
 *Bounds*: `QUEUED_MAX` blobs, each for `QUEUED_S`; `PEERS_MAX` requests at once.
 """
@@ -48,9 +49,11 @@ QUEUED_MAX: Final = 2_048
 QUEUED_S: Final = 10.0
 PEERS_MAX: Final = 8
 TIMEOUT_S: Final = 8.0
-QUICK_S: Final = 1.0
-REST_S: Final = 120.0
+QUICK_S: Final = 2.0
+FAILED_REST_S: Final = 10.0
+WRONG_REST_S: Final = 120.0
 _FIRST_BYTES: Final = 128 * 1024
+_LEAST_BYTES: Final = 32 * 1024
 _BUSY_S: Final = 0.25
 _HOLDERS_FIRST: Final = 3
 """Attempts at the known holders alone, which may still be fetching the blob themselves."""
@@ -130,6 +133,11 @@ class BatchFetcher:
                 if each.running or peer in connected
             }
             resting = {peer for peer, each in self._queues.items() if each.rests_until > now}
+            narrow = {
+                x: y.request_bytes
+                for x, y in self._queues.items()
+                if y.request_bytes < _FIRST_BYTES
+            }
             suppliers, turn = dict(self._suppliers), self._rounds
         everybody = [each for each in connected if source_name(each) in allowed]
         usable = {each for each in everybody if connected[each]} - resting
@@ -148,7 +156,9 @@ class BatchFetcher:
                 peer = holders[(asked if asked < _HOLDERS_FIRST else asked // 2) % len(holders)]
             else:
                 peer = others[turn % len(others)]
-            return peer if peer in usable else None
+            if peer is None or peer not in usable:
+                return None
+            return peer if header.blob_len <= narrow.get(peer, BLOB_BYTES_MAX) else None
 
         return route
 
@@ -227,12 +237,16 @@ class BatchFetcher:
         if wrong := blobs.keys() - valid.keys():
             self._blamed(Blame(source_name(peer), min(wrong), "other bytes than committed to"))
         with self._lock:
-            if wrong or status is BlobStatus.FAILED:
-                queue.rests_until, queue.request_bytes = now + REST_S, _FIRST_BYTES
+            if wrong or (status is BlobStatus.FAILED and not valid):
+                queue.rests_until = now + (WRONG_REST_S if wrong else FAILED_REST_S)
+            if status is BlobStatus.FAILED:
+                queue.request_bytes = max(size // 2, _LEAST_BYTES)
             elif now - queue.asked_at > QUICK_S:
-                queue.request_bytes = max(queue.request_bytes // 2, _FIRST_BYTES)
+                queue.request_bytes = max(queue.request_bytes // 2, _LEAST_BYTES)
             else:
-                queue.request_bytes = min(max(queue.request_bytes, 2 * size), BATCH_BYTES_MAX)
+                queue.request_bytes = min(
+                    max(queue.request_bytes, 2 * size, _FIRST_BYTES), BATCH_BYTES_MAX
+                )
             for topic in {each.parent for each in batch if each.commitment in valid}:
                 self._suppliers[topic] = peer
                 if len(self._suppliers) > _TOPICS_MAX:
