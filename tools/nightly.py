@@ -285,6 +285,11 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-3 'ARGS=--workloads closing --settle 150'",
         "SEEDS=1",
     ),
+    "history-changing": Part(
+        "planned work at three firms leaves every period complete",
+        "history SEEDS=1-3 'ARGS=--workloads changing --settle 150'",
+        "SEEDS=1",
+    ),
     "history-closing-clean": Part(
         "kills and cuts alone cause no reported loss",
         "history SEEDS=1-3 'ARGS=--workloads closing --settle 150 --faults kill,cut "

@@ -255,6 +255,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} may lack the last {{ $value | humanizeDuration }} of the messages of {{ $labels.source }}"
           action: "luxrelay consortium status; start or remove a relay that is down, or end the refusal that /healthz names"
+      - alert: PeriodsCannotClose
+        expr: luxrelay_trouble{trouble="periods-unknown"} == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot tell whether a period is complete"
+          action: "/healthz names the cause; finish the restarts of a changed cluster, or upgrade the relay that it names"
       - alert: MemberLacksOurMessages
         expr: time() - max without (peer) (luxrelay_member_delivered_timestamp_seconds) > 180
         for: 1m

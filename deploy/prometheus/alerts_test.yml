@@ -132,6 +132,7 @@ tests:
       - {eval_time: 80m, alertname: GroupFallsBehind}
       - {eval_time: 80m, alertname: ArchiveFallsBehind}
       - {eval_time: 80m, alertname: ResolvedTimeStalls}
+      - {eval_time: 80m, alertname: PeriodsCannotClose}
       - {eval_time: 80m, alertname: MemberLacksOurMessages}
       - {eval_time: 80m, alertname: MessagesMayBeLost}
   - name: a relay in trouble
@@ -144,6 +145,7 @@ tests:
       - {series: 'luxrelay_store_damaged{job="luxrelay", instance="b"}', values: "1x90"}
       - {series: 'luxrelay_service_refused{job="luxrelay", instance="b", service="publish"}', values: "1x90"}
       - {series: 'luxrelay_trouble{job="luxrelay", instance="b", trouble="disk-full"}', values: "1x90"}
+      - {series: 'luxrelay_trouble{job="luxrelay", instance="b", trouble="periods-unknown"}', values: "1x90"}
       - {series: 'luxrelay_disk_free_bytes{job="luxrelay", instance="b"}', values: "400-2x90"}
       - {series: 'luxrelay_disk_size_bytes{job="luxrelay", instance="b"}', values: "1000x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="b", le="500.0"}', values: "0+900x90"}
@@ -186,7 +188,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 36}]
+        exp_samples: [{labels: "{}", value: 37}]
   - name: a hung job is one alert, which names the worker
     interval: 1m
     input_series:

@@ -7,6 +7,7 @@ nobody who asks for port 0, refuses who connects, and lets a listener with SO_RE
 
 import atexit
 import socket
+from contextlib import suppress
 
 
 def held_port() -> int:
@@ -16,3 +17,16 @@ def held_port() -> int:
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind(("127.0.0.1", 0))
     return int(holder.getsockname()[1])
+
+
+def held_ports(count: int) -> list[int]:
+    """Return consecutive ports that are held in the same way."""
+    while True:
+        ports = range(first := held_port(), first + count)
+        with suppress(OSError, OverflowError):
+            for port in ports[1:]:
+                holder = socket.socket()
+                atexit.register(holder.close)
+                holder.bind(("127.0.0.1", port))  # without SO_REUSEADDR, so that a held port fails
+                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            return list(ports)

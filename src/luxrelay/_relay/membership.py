@@ -72,6 +72,21 @@ class PeerMembership:
         self._limit_index = PatternIndex[tuple[str, frozenset[str]]]()
         self._confirmed: Mapping[bytes, TopicLimits] = {}
         self.own_firm = ""
+        self.upcoming: PeerMembership | None = None
+        """The next version of the roster, while the topics that it restricts are drained."""
+
+    def preview(
+        self, members: Sequence[Firm], shared: Sequence[str], limits: TopicLimits
+    ) -> PeerMembership:
+        """Return a copy with another version of the roster."""
+        other = PeerMembership(self._own, self.cluster, [each.text for each in self._offered])
+        other.update(members, shared, self.steward, limits)
+        return other
+
+    def stops_sharing(self, later: PeerMembership, name: str) -> bool:
+        """Return whether a topic crosses with some member now, and not under a later version."""
+        others = (each.name for each in self.members if each.name != self.own_firm)
+        return any(self.shares_with(x, name) and not later.shares_with(x, name) for x in others)
 
     def update(
         self,

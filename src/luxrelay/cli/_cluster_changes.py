@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from luxrelay._relay.resolved.retirement import RETIRED_FILE
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_path, whole_number
@@ -25,6 +26,7 @@ from luxrelay.node._deployment.folder import (
     runs_in_containers,
 )
 from luxrelay.node.config import load_config
+from luxrelay.node.folder import STORE_FOLDER
 
 _AGAIN_S: Final = 2.0
 
@@ -137,6 +139,9 @@ def _can_stop(arguments: argparse.Namespace) -> int:
     else:
         lines = [*(f"{each.address} {each.text}" for each in verdict.peers), *verdict.notes]
         answer = [f"no: {each}" for each in verdict.objections]
+        if not answer:
+            lines += ["Only if you will remove it or replace its disk, first run:"]
+            lines += [f"  luxrelay cluster retire --config {shlex.quote(str(arguments.config))}"]
         print_lines([*lines, *(answer or [f"yes: {config.name} can be stopped now"])])
     return 1 if verdict.objections else 0
 
@@ -164,8 +169,11 @@ def _add(arguments: argparse.Namespace) -> int:
         f"Wrote {added.path.parent}, with the peer id {added.peer_id}. {copy}",
         f"  luxrelay node run --config {shlex.quote(str(added.path))}",
     ]
-    first += _for_the_steward(added, f"add MEMBER {added.gossip}")
-    _report(arguments, added, others, [*others, added], first)
+    # Last, because a relay takes a listed one for a partner unless gossip.peers has it too.
+    last = _for_the_steward(added, f"add MEMBER {added.gossip}", "After those restarts, ask")
+    if last and len(others) == 1:
+        first += ["While the roster has limits, the next check cannot succeed: restart without it."]
+    _report(arguments, added, others, [*others, added], (first, last))
     return 0
 
 
@@ -179,20 +187,26 @@ def _remove(arguments: argparse.Namespace) -> int:
     if len(others) < 2:
         raise UsageError("a cluster has at least two relays", hint="add the new relay first")
     if status_of(gone.config.data_dir) is not None:
-        hint = f"stop it when `luxrelay cluster can-stop --config {gone.path}` says yes"
+        hint = (
+            f"stop it after `luxrelay cluster can-stop --config {gone.path}` and `cluster retire`"
+        )
         raise UsageError(f"{gone.name} is running", hint=hint)
     with writing(arguments.dir):
         remove_member(gone, others)
     first = [f"Removed {gone.name}. Delete {gone.path.parent} and its copies: they hold its keys."]
-    first += _for_the_steward(gone, f"remove MEMBER {gone.peer_id}")
-    _report(arguments, gone, others, others, first)
+    if (store := gone.config.data_dir / STORE_FOLDER).is_dir() and not (
+        store / RETIRED_FILE
+    ).exists():
+        first += ["It was not retired, so the others will report a possible loss."]
+    last = _for_the_steward(gone, f"remove MEMBER {gone.peer_id}", "Now or later, ask")
+    _report(arguments, gone, others, others, (first, last))
     return 0
 
 
-def _for_the_steward(relay: ClusterMember, action: str) -> list[str]:
+def _for_the_steward(relay: ClusterMember, action: str, ask: str) -> list[str]:
     if relay.config.consortium.roster is None:
         return []
-    return ["Ask the consortium's steward to run:", f"  luxrelay consortium {action}"]
+    return [f"{ask} the consortium's steward to run:", f"  luxrelay consortium {action}"]
 
 
 @contextmanager
@@ -210,7 +224,7 @@ def _report(
     changed: ClusterMember,
     restarted: Sequence[ClusterMember],
     members: Sequence[ClusterMember],
-    first: Sequence[str],
+    around: tuple[Sequence[str], Sequence[str]],
 ) -> None:
     urls, files = [each.url for each in members], [str(each.path) for each in restarted]
     if arguments.json:
@@ -218,10 +232,15 @@ def _report(
         print_json({**relay, "config": str(changed.path), "restart": files, "gateways": urls})
         return
     copy = "" if changed.place.is_local else "copy its changed file to its host, and "
-    lines = [*first, f"Then, for one relay at a time, {copy}restart it when this says yes:"]
-    replicas = " --replicas 1" * (len(members) == 2)
-    lines += [f"  luxrelay cluster can-stop --config {shlex.quote(x)}{replicas}" for x in files]
-    print_lines([*lines, "Give applications the new list of relays:", f"  {','.join(urls)}"])
+    lines = [*around[0], f"Then, for one relay at a time, {copy}restart it when this says yes:"]
+    # With a roster, no relay admits a new one before the first restart.
+    first_peers = len(restarted if changed.config.consortium.roster else members) - 1
+    for number, file in enumerate(files):
+        replicas = " --replicas 1" * ((len(members) - 1 if number else first_peers) < 2)
+        lines += [f"  luxrelay cluster can-stop --config {shlex.quote(file)}{replicas}"]
+    print_lines(
+        [*lines, *around[1], "Give applications the new list of relays:", f"  {','.join(urls)}"]
+    )
 
 
 def print_lines(lines: Sequence[str]) -> None:

@@ -20,7 +20,7 @@ from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay._model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
 from luxrelay._os.files import make_folder, sync_folder, write_whole
 from luxrelay._relay.access.tokens import TOKENS_FILE, TokenFile
-from luxrelay.cli import _cluster_certificates, _cluster_changes, _cluster_roster
+from luxrelay.cli import _cluster_certificates, _cluster_changes, _cluster_retire, _cluster_roster
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client.connection import RELAYS_MAX
@@ -60,6 +60,7 @@ def register(commands: SubParsers) -> None:
     actions = cluster.add_subparsers(dest="action", metavar="ACTION", required=True)
     _register_init(actions)
     _cluster_changes.register(actions)
+    _cluster_retire.register(actions)
     _cluster_certificates.register(actions)
 
 

@@ -378,6 +378,8 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         parts.certificates.problems,
         lambda: parts.consortium.problems() if parts.consortium else (),
         partial(policy_problems, parts.policies.store, base.config),
+        parts.resolved.retirement.problems,
+        parts.resolved.report.problems,
         parts.eraser.problems,
         parts.erasure_streams.problems,
         parts.refill.pending,

@@ -155,6 +155,7 @@ class PeerRosters:
         if not limits or (firm and not any(firm in to for to in limits.values())):
             return True
         has_stated = self._has_stated(peer)  # first; see `note`
-        # No version will reach a relay without a roster; health names that one.
+        # A relay without a roster can never learn a limit, so its link does not wait. The warning
+        # `roster-missing` names it.
         is_behind = peer in self.lacking and self.statements[peer].version is not None
         return has_stated and not is_behind

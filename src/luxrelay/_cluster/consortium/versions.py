@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -46,17 +47,23 @@ HANDOVER_S: Final = 1.0
 """The longest that a new version waits to be saved, and to be sent to the relays it removes."""
 LEAVING_S: Final = 5.0
 """How long a relay that a version removes tries to pass that version on."""
+DRAIN_S: Final = 5.0
+"""How long a version waits if it restricts a topic that is in use. Meanwhile it reaches the other
+relays, they all refuse the topic's publishers, and the acknowledged messages cross."""
 _SEND_S: Final = 60.0
 _RECEIVED: Final = b"ok"
 
 
 def put_in_force(roster: RosterBranches, membership: PeerMembership) -> None:
     """Tell the membership what a version says."""
-    members = [
+    membership.update(_firms(roster), roster.share, roster.newest.steward, roster.limits)
+
+
+def _firms(roster: RosterBranches) -> list[Firm]:
+    return [
         Firm(name, addresses, frozenset(peer_id_from_text(peer_of(x)) for x in addresses))
         for name, addresses in roster.members.items()
     ]
-    membership.update(members, roster.share, roster.newest.steward, roster.limits)
 
 
 class RosterVersions:
@@ -66,6 +73,10 @@ class RosterVersions:
         self._host, self._membership, self._files = host, membership, files
         self.current = self._seen = files.at_start
         """The roster in force."""
+        self._announced = self.current
+        """The version that peers are sent; during a drain it is not in force yet."""
+        self.is_busy: Callable[[Callable[[str], bool]], bool] = lambda _: False
+        """Returns whether a topic whose name passes a test has got a message within `DRAIN_S`."""
         self.file_fault: ConfigError | None = None
         """Why the configured file does not count now, or the newest version is not saved."""
         self._offered, self._inbound = LoopWakeup(), InboundStreams()
@@ -96,6 +107,8 @@ class RosterVersions:
 
     async def _apply(self, roster: RosterBranches) -> None:
         known, staying = self._membership, set(map(peer_id_from_text, roster.relays))
+        if self.current.relays.keys() <= roster.relays.keys():  # a removal waits for nothing
+            await self._drain(roster)
         if leaves := bool(known.partners) and self._host.peer_id not in staying:
             # It may be the only relay with this version, so it first tells the others.
             self.peers.leaving = True
@@ -107,10 +120,24 @@ class RosterVersions:
                 for peer in known.partners.keys() - staying:
                     nursery.start_soon(self._hand_over, PeerId(peer), roster)
         put_in_force(roster, known)
-        self.current, self.peers.leaving = roster, False
+        self.current = self._announced = roster
+        self.peers.leaving, known.upcoming = False, None
         self.peers.refresh()
         version, members = roster.newest.version, ",".join(roster.members)
         log(logging.INFO, "a new roster is in force", version=version, members=members)
+
+    async def _drain(self, roster: RosterBranches) -> None:
+        """Let the messages under way cross, if a version stops sharing a topic that is in use."""
+        known = self._membership
+        if (roster.share, roster.limits) == (self.current.share, self.current.limits):
+            return
+        later = known.preview(_firms(roster), roster.share, roster.limits)
+        if self.is_busy(partial(known.stops_sharing, later)):
+            known.upcoming, self._announced = later, roster
+            self.peers.refresh()
+            with trio.move_on_after(DRAIN_S):
+                await self._save(roster)
+                await trio.sleep_forever()
 
     async def _save(self, roster: RosterBranches) -> None:
         with suppress(OSError):  # `_watch_file` tries again, and reports it
@@ -179,7 +206,7 @@ class RosterVersions:
             while True:
                 changed, state = (
                     self.peers.changed,
-                    (self.current, self.peers.confirmed_to(stream.peer)),
+                    (self._announced, self.peers.confirmed_to(stream.peer)),
                 )
                 if state != sent:
                     with trio.fail_after(_SEND_S):

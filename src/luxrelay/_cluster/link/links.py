@@ -98,7 +98,10 @@ class PeerLinks:
                 nursery.start_soon(stream.keep)
 
     async def _keep_reclaiming(self) -> None:
-        """Do for broken links what each mark does, because a lane's routes expire with it."""
+        """Call `OwedMessages.reclaim` for links that are down, as each mark does for an open one.
+
+        It cannot wait for the link: when a lane's messages expire, the store forgets whose it was.
+        """
         while self._parts.membership.closed:
             await self._parts.resolved.published.wait()
             for backlog in (each for each in self.table.backlogs.values() if not each.attached):

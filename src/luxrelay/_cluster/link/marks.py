@@ -17,9 +17,9 @@ from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
 from luxrelay._cluster.link.wire import Kind
 from luxrelay._relay.resolved import codec
-from luxrelay._relay.resolved.marking import MarkReader, mark_for
+from luxrelay._relay.resolved.marking import MarkReader
 from luxrelay._relay.resolved.retention import deleted_topics
-from luxrelay._relay.resolved.values import Mark, MarkPosition, SourceRow, TopicCover
+from luxrelay._relay.resolved.values import Mark, TopicCover
 from luxrelay.errors import StoreError
 
 MARK_BYTES_MAX: Final = 1024 * 1024
@@ -40,14 +40,12 @@ class MarkSender:
         self._parts, self._peer, self._calls, self._backlog = parts, peer, calls, backlog
         self._resolved, self._owed = parts.resolved, backlog.owed
         self._opened_at = trio.current_time()
+        self._terms_sent: object = None
 
     async def open(self) -> None:
         """Learn what the peer has of this relay, before any message is sent."""
-        marked_ms, book = (await self._exchange([])).cursor.marked_ms, self._resolved.book
+        await self._exchange([])
         self._owed.opened(self._parts.clock_ms())
-        self._owed.report(book.table.reset(marked_ms))
-        if (link := self._resolved.links.get(self._peer.id)) is not None:
-            book.check_own(link[0], marked_ms, self._parts.clock_ms())
 
     async def keep(self) -> None:
         """Send a mark for each table of this relay, until the stream fails."""
@@ -55,7 +53,7 @@ class MarkSender:
             await self._resolved.published.wait()
             await self._exchange([_fitted(self._peer.measured(self._mark))])
 
-    async def _exchange(self, fields: Sequence[bytes]) -> MarkPosition:
+    async def _exchange(self, fields: Sequence[bytes]) -> None:
         self._backlog.mark_sent_at = time.monotonic()
         try:
             answer = await self._calls.call(Kind.MARK, fields)
@@ -64,49 +62,30 @@ class MarkSender:
         position = _decoded(self._peer, codec.decode_position, answer)
         if self._peer.member and len(position.floors) > 1:
             raise wire.malformed()
-        self._owed.moved(position, self._parts.clock_ms())
-        self._owed.divisions = self._resolved.book.divisions
-        if (link := self._resolved.links.get(self._peer.id)) is not None:
-            floors = position.floors
-            if self._peer.member:  # its own name for this firm may be any text, and is not saved
-                floors = {self._resolved.book.table.own: min(floors.values(), default=0)}
-            self._resolved.book.peer_floors[link[0]] = floors
-        return position
+        self._resolved.exchange.answered(self._peer.id, position, self._owed)
 
     def _mark(self) -> Mark:
-        own, theirs = self._parts.own.current, self._backlog.selection
-        is_covered = own.headers <= theirs.headers and not theirs.exceeds(own)
-        reader = MarkReader(self._backlog.relay, bool(self._peer.member), self._gets, is_covered)
-        self._owed.reclaim(self._parts.store._deliveries.is_own)  # noqa: SLF001  no user needs it
-        mark = mark_for(reader, self._owed, self._resolved.tables)
-        mark = mark._replace(members=tuple(x.name for x in self._parts.membership.members))
-        if self._peer.member:
-            return self._for_partner(mark)
-        return mark._replace(shares=self._resolved.shares)
-
-    def _for_partner(self, mark: Mark) -> Mark:
-        """Narrow a mark to what this relay passes on of its firm's messages."""
-        membership, resolved = self._parts.membership, self._resolved
-        # A relay of this firm outside its cluster has messages that this one cannot speak for.
-        is_split = any(each.name == membership.own_firm for each in membership.partners.values())
-        withholds = bool(membership.withheld(self._peer.id))
-        if resolved.firm.is_known and not (is_split or withholds):
-            mark = resolved.firm.for_partner(self._peer.member, mark)
-            bare = map(resolved.topic, resolved.headers_only if membership.cluster else ())
-            if not (holds := [(x, 0) for x in bare if self._gets(x)]) and mark.passes is None:
-                return mark
-            rows = {key: row.holding(holds) for key, row in mark.rows.items()}
-        else:
-            lasts = is_split or (withholds and trio.current_time() - self._opened_at > CONFIRM_S)
-            rows = {key: SourceRow(0, unknown=lasts or x.unknown) for key, x in mark.rows.items()}
-        # The peer has not answered what was left out, which this relay may have to send later.
-        cursor = mark.cursor._replace(answered_ms=self._owed.position.cursor.answered_ms)
-        return mark._replace(cursor=cursor, rows=rows)
+        parts, resolved, theirs = self._parts, self._resolved, self._backlog.selection
+        bare = map(resolved.topic, resolved.headers_only if parts.membership.cluster else ())
+        reader = MarkReader(
+            self._backlog.relay,
+            self._peer.member,
+            self._gets,
+            parts.own.current.headers <= theirs.headers and not theirs.exceeds(parts.own.current),
+            headers_only=list(filter(self._gets, bare)),
+            is_overdue=trio.current_time() - self._opened_at > CONFIRM_S,
+        )
+        self._owed.reclaim(parts.store._deliveries.is_own)  # noqa: SLF001  no user needs it
+        mark = resolved.exchange.mark(self._peer.id, reader, self._owed, resolved.tables)
+        if mark.cluster_terms is self._terms_sent:  # they grow with the roster, and rarely change
+            return mark._replace(cluster_terms=None)
+        self._terms_sent = mark.cluster_terms
+        return mark
 
     def _gets(self, topics: TopicCover) -> bool:
         if topics.id:
             return bool(self._backlog.selection.share(topics.id, topics.name))
-        return not self._peer.member or self._resolved.may_tell(self._peer.member, topics)
+        return not self._peer.member or self._resolved.exchange.may_tell(self._peer.member, topics)
 
     async def end_comparison(self) -> None:
         """Turn into losses what the comparison could not find, because it is gone."""
@@ -148,6 +127,8 @@ def _fitted(mark: Mark) -> bytes:
         kept = sorted(mark.rows, key=lambda source: len(mark.losses.get(source, ())))[:-1]
         losses = {source: mark.losses.get(source, ()) for source in kept}
         mark = mark._replace(rows={source: mark.rows[source] for source in kept}, losses=losses)
+    if len(data) > MARK_BYTES_MAX:  # without them, the receiver treats the sender as one of 0.6.0
+        return codec.encode_mark(mark._replace(heard=None, cluster_terms=None, undelivered={}))
     return data
 
 

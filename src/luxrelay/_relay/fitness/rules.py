@@ -52,11 +52,15 @@ CUT_OFF: Final = "cut-off"
 REFILL: Final = "refill"
 UNFILLED: Final = "unfilled"
 NOT_SERVING: Final = "not-serving"
+RETIRED: Final = "retired"
+UNKNOWN: Final = "periods-unknown"
 
 _NOT_DURABLE: Final = {Service.PUBLISH: Effect.REFUSED, Service.RECEIPTS: Effect.REFUSED}
 _FOR_CLIENTS: Final = dict.fromkeys((Service.PUBLISH, *READERS), Effect.REPORTED)
 
 RULES: Final = {
+    # First, because a full disk lets the relay's own messages through, and this must not.
+    RETIRED: Rule("it is retired", {**_NOT_DURABLE, Service.GROUPS: Effect.YIELDED}, quiet_s=0.0),
     "data-folder": Rule(
         "its data folder was deleted or replaced",
         {**_NOT_DURABLE, Service.GROUPS: Effect.YIELDED},
@@ -126,6 +130,7 @@ RULES: Final = {
     "catch-up": Rule("no peer has served it yet", lagging=Effect.REPORTED, quiet_s=0.0),
     # Under load, refusing would pile every reader onto the relay that has kept up so far.
     "behind-peers": Rule("it is behind its peers", lagging=Effect.REPORTED),
+    UNKNOWN: Rule("it cannot tell whether a period is complete", quiet_s=0.0, also_warning=True),
 }
 """By the name of the check. Of two troubles with one effect, the earlier is given as the reason."""
 

@@ -14,21 +14,35 @@ from luxrelay._model.resolution import (
     Resolution,
     pattern_of,
 )
-from luxrelay._relay.resolved.sharing import changes, crossed, crosses, during, shared_parts
+from luxrelay._relay.resolved.carried import known_since
+from luxrelay._relay.resolved.sharing import (
+    crossed,
+    crosses,
+    during,
+    shared_parts,
+    unstated_losses,
+)
 from luxrelay._relay.resolved.spans import merged
 from luxrelay._relay.resolved.values import (
+    AHEAD_MS,
     ANY,
     LossReason,
     LostSpan,
     MarkSource,
     ResolvedTable,
+    Sharing,
+    SharingTerms,
     TopicCover,
     parsed,
 )
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
 SILENCE_MIN_MS: Final = 30_000
 """A healthy link's marks take some seconds, which must be no loss for a short time to live."""
+PASSING_MS: Final = 600_000
+"""For this long a change of the cluster leaves a period open, and then makes it unknown. The relays
+disagree while they are restarted one after another."""
 
 
 class PeriodQuery(NamedTuple):
@@ -46,38 +60,44 @@ class PeriodQuery(NamedTuple):
 
 def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
     """Return the answer, without what has expired since."""
-    carried = [_carried_since(table, each) for each in question.ttls_ms]
+    carried = [known_since(table.carried, each) for each in question.ttls_ms]
     if not carried or None in carried:
         return unknown(table, question, "this relay does not carry the topic in full")
     known_ms = max([table.since_ms, *filter(None, carried)])
     reason = "the period begins before this relay's records" * (question.since_ms < known_ms)
     shares = {source.name: _shared_with(table, source, question) for source in table.shared}
-    untimed = _unshared(shares, question)
-    times, losses = dict[MarkSource, int](), list[PossibleLoss]()
+    untimed, passing = _unshared(table, question), ""
+    times, oldest, losses = dict[MarkSource, int](), list[int](), list[PossibleLoss]()
     for source in sorted({*table.rows, *table.losses}):
         if not _is_named(source, question):
             continue
         asked, spans = _asked_of(table, source, question), list(_recorded(table, source, question))
         if asked and (row := table.rows.get(source)) is not None:
             if row.unknown and min(map(row.at, asked)) < question.until_ms:
-                untimed = untimed or _no_marks(source)
+                if row.time_ms > max(table.joined_ms(source), table.taken_ms - PASSING_MS):
+                    passing = passing or no_marks(source)
+                else:
+                    untimed = untimed or no_marks(source)
                 losses += (_loss(source, each) for each in spans if each.reason.is_loss)
                 continue
             silences = [_silence(table, source, each, question) for each in asked]
             times[source] = min(max(each.since_ms, each.until_ms) for each in silences)
+            # The resolved time stays before a refused message, although later periods can close.
+            oldest += (max(row.at(each.topics), each.until_ms) for each in silences)
             spans += (each for each in merged(silences) if _overlaps(each, question))
         if unrecorded_ms := _unrecorded_until(source, spans, question):
             known_ms = max(known_ms, unrecorded_ms)
             reason = reason or f"part of the period lies before the records of {source.name}"
         losses += (_loss(source, each) for each in spans if each.reason.is_loss)
-    if untimed:
-        return replace(unknown(table, question, untimed), losses=tuple(losses))
+    if untimed or passing:
+        found = replace(unknown(table, question, untimed or reason or passing), losses=(*losses,))
+        return found if untimed or reason else replace(found, state="open")
     behind = sorted((ms, x.name) for x, ms in times.items() if ms < question.until_ms)
     closed: PeriodState = "lost" if losses else "complete"
     return replace(
         unknown(table, question, reason),
         state="unknown" if reason else "open" if behind else closed,
-        resolved_ms=min(times.values()),
+        resolved_ms=min(oldest) if behind else max(min(oldest), question.until_ms),
         holders=tuple(Holder(name, ms) for ms, name in behind),
         losses=tuple(losses),
         known_since_ms=known_ms,
@@ -94,8 +114,26 @@ def unknown(table: ResolvedTable, question: PeriodQuery, reason: str) -> Resolut
         until_ms=question.until_ms,
         relay=table.own.name,
         cluster=tuple(sorted(each.name for each in table.rows if not each.is_member)),
-        topics=tuple(sorted({x for each in question.ttls_ms for x in _carried(table, each)})),
+        topics=tuple(
+            sorted({x for each in question.ttls_ms for x in _carried(table, each, question)})
+        ),
     )
+
+
+def crosses_elsewhere(table: ResolvedTable, question: PeriodQuery) -> bool:
+    """Return whether partners' messages of the period come here without their marks.
+
+    That is so while only another relay of the cluster shares a topic.
+    """
+    for source, history in table.shared.items():
+        if source in table.rows and _is_named(source, question) and history[-1].partly:
+            # A period that could have closed before the other relay shared the topic stays closed.
+            since_ms = question.until_ms + LIVE_TOLERANCE_MS - 1
+            for each in during(history, since_ms, since_ms + 1):
+                elsewhere = SharingTerms(each.partly, closed=history[-1].terms.ours)
+                if any(crosses(elsewhere, topics) for topics in question.ttls_ms):
+                    return True
+    return False
 
 
 def confine(found: Resolution, asked: Collection[TopicCover]) -> Resolution:
@@ -127,13 +165,14 @@ def _has(topics: TopicCover, part: str) -> bool:
     return parsed(topics.pattern).covers(pattern_of(part))
 
 
-def _carried(table: ResolvedTable, topics: TopicCover) -> Iterator[str]:
-    """Yield the parts of some topics that the relay carries."""
+def _carried(table: ResolvedTable, topics: TopicCover, question: PeriodQuery) -> Iterator[str]:
+    """Yield the parts of some topics that the relay carries; of a pattern, those of the period."""
     if topics.id:
-        if _carried_since(table, topics) is not None:
+        if known_since(table.carried, topics) is not None:
             yield _text(topics)
         return
-    for each in filter(topics.overlaps, table.carried):
+    parts = {each: ms for each, ms in table.carried.items() if topics.overlaps(each)}
+    for each in [x for x, ms in parts.items() if ms < question.until_ms] or parts:
         common = each.pattern and parsed(each.pattern).common(parsed(topics.pattern))
         yield common.text if common else _text(each)
 
@@ -145,39 +184,31 @@ def _shared_with(
     history = table.shared[member] if _is_named(member, question) else ()
     parts, excluded = set[TopicPattern](), set[TopicPattern | None]()
     for sharing in during(history, question.since_ms, question.until_ms):
-        found = {x for topics in question.ttls_ms for x in shared_parts(sharing, topics)}
+        found = {
+            x for y in question.ttls_ms for x in shared_parts(sharing.terms, y.name, y.pattern)
+        }
         parts |= found
-        excluded |= {x.common(parsed(limit)) for x in found for limit in sharing.closed}
+        excluded |= {x.common(parsed(limit)) for x in found for limit in sharing.terms.closed}
     texts = (tuple(sorted(x.text for x in each if x)) for each in (parts, excluded))
     return MemberShare(member.name, *texts) if parts else None
 
 
-def _unshared(shares: Mapping[str, MemberShare | None], question: PeriodQuery) -> str:
-    """Return a sentence if a named member has shared no part of a topic or a pattern."""
+def _unshared(table: ResolvedTable, question: PeriodQuery) -> str:
+    """Return a sentence if a named member shared no part of a topic or a pattern at some time."""
+    subjects = sorted(question.subjects or question.ttls_ms)
     for name in sorted(question.members or ()):
-        parts = share.topics if (share := shares.get(name)) else ()
-        for subject in sorted(question.subjects or question.ttls_ms):
-            if not any(_has(subject, each) for each in parts):
-                return f"{_text(subject)} was not shared with {name} then"
+        history = table.shared.get(MarkSource(name, is_member=True)) or [Sharing(SharingTerms())]
+        for each in during(history, question.since_ms, question.until_ms):
+            shared = [topics for topics in question.ttls_ms if crosses(each.terms, topics)]
+            if rest := [x for x in subjects if not any(map(x.overlaps, shared))]:
+                return f"{_text(rest[0])} was not shared with {name} then"
     return ""
 
 
-def _no_marks(source: MarkSource) -> str:
+def no_marks(source: MarkSource) -> str:
+    """Return the sentence for a source whose row is unknown."""
     cause = "a relay is of a release before 0.6.0, or those of a cluster do not all list each other"
     return f"{source.name} states no time: {cause}"
-
-
-def _carried_since(table: ResolvedTable, topics: TopicCover) -> int | None:
-    """Return since when the relay has carried a topic, or its part of a pattern."""
-    if topics.id and not topics.name:
-        return table.carried.get(ANY, table.carried.get(topics))
-    found = {each: ms for each, ms in table.carried.items() if each.overlaps(topics)}
-    covering = (
-        ms
-        for each, ms in found.items()
-        if topics.id or (each.pattern and parsed(each.pattern).covers(parsed(topics.pattern)))
-    )
-    return min(covering, default=max(found.values(), default=None))
 
 
 def _is_named(source: MarkSource, question: PeriodQuery) -> bool:
@@ -187,7 +218,13 @@ def _is_named(source: MarkSource, question: PeriodQuery) -> bool:
 def _asked_of(table: ResolvedTable, source: MarkSource, question: PeriodQuery) -> list[TopicCover]:
     """Return the topics that wait for a source's row."""
     history = table.shared.get(source)
-    return [x for x in question.ttls_ms if history is None or crosses(history[-1], x)]
+    if history is None or (row := table.rows.get(source)) is None:
+        return list(question.ttls_ms)
+    # A topic that has stopped crossing waits until the row has passed its last message.
+    since_ms = max(question.since_ms, row.floor_ms) - AHEAD_MS
+    # A topic that began to cross after a period could have closed does not reopen it.
+    until_ms = max(since_ms, question.until_ms) + LIVE_TOLERANCE_MS
+    return [each for each in question.ttls_ms if crossed(history, each, since_ms, until_ms)]
 
 
 def _overlaps(span: LostSpan, question: PeriodQuery) -> bool:
@@ -209,8 +246,9 @@ def _recorded(
         asked = question.ttls_ms if _overlaps(span, question) else ()
         if any(concerns(table, source, span, each) for each in asked):
             yield span
-    changed = (x for each in question.ttls_ms for x in changes(table.shared.get(source, ()), each))
-    yield from merged(each for each in changed if _overlaps(each, question))
+    history = table.shared.get(source, ())
+    unstated = (x for each in question.ttls_ms for x in unstated_losses(history, each))
+    yield from merged(each for each in unstated if _overlaps(each, question))
 
 
 def _silence(
@@ -221,7 +259,8 @@ def _silence(
     It is not recorded: if the source returns, its marks say what was lost, which may be nothing.
     """
     until_ms = table.rows[table.own].time_ms - max(question.ttls_ms[topics], SILENCE_MIN_MS)
-    return LostSpan(topics, LossReason.SILENT, table.rows[source].at(topics), until_ms)
+    since_ms = table.rows[source].reached(topics, question.since_ms)
+    return LostSpan(topics, LossReason.SILENT, since_ms, until_ms)
 
 
 def _unrecorded_until(source: MarkSource, spans: Sequence[LostSpan], question: PeriodQuery) -> int:
@@ -234,6 +273,7 @@ def _unrecorded_until(source: MarkSource, spans: Sequence[LostSpan], question: P
         each.until_ms
         for each in spans
         if each.reason in untold
+        and (each.reason is LossReason.UNRECORDED or each.topics == ANY)
         and not any(x.since_ms <= each.since_ms and each.until_ms <= x.until_ms for x in lost)
     )
     return max(ends, default=0)

@@ -11,6 +11,10 @@ one row, for its whole cluster. A peer of the cluster also passes on the rows of
 
 A row only advances. No timeout moves it, so a fault stalls the time and never hides a loss.
 
+Planned work is no loss, because the source states where its responsibility ends: a relay before it
+is removed or wiped (`pauses.py`), and a firm when a topic stops crossing (`terms.py`). A source
+that nobody has seen running owes nothing.
+
 The book does not know whether a source is honest. Messages come late from a liar, after a clock was
 set back, by an import, and with the past of a new source or of a newly shared topic.
 
@@ -23,8 +27,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._relay.resolved.spans import beyond, merged
+from luxrelay._relay.resolved import pauses
+from luxrelay._relay.resolved.carried import carried_since
+from luxrelay._relay.resolved.sharing import continued, with_unstated
+from luxrelay._relay.resolved.spans import beyond, ending_after, merged
 from luxrelay._relay.resolved.values import (
+    AHEAD_MS,
     ANY,
     LossReason,
     LostSpan,
@@ -32,8 +40,10 @@ from luxrelay._relay.resolved.values import (
     MarkCursor,
     MarkPosition,
     MarkSource,
+    Pause,
     ResolvedTable,
     Sharing,
+    SharingTerms,
     SourceRow,
     TopicCover,
     reset_between,
@@ -42,11 +52,8 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
 KEPT_MS: Final = 30 * 24 * 3_600_000
 RUNS_MAX: Final = 32
-SHARINGS_MAX: Final = 32
 _FORGET_STEP_MS: Final = 5000
 _DAY_MS: Final = 24 * 3_600_000
-_AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
-"""How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
 
 Holds = Mapping[MarkSource, Sequence[tuple[TopicCover, int]]]
 
@@ -69,7 +76,7 @@ class ResolvedBook:
             carried={},
             shared={},
         )
-        """The last one that was saved. Answers and marks come from it alone."""
+        """The last table that was saved. Answers and marks come from it alone."""
         if saved is not None and not self._is_new:
             self.table = saved
         runs = self.table.runs
@@ -83,43 +90,62 @@ class ResolvedBook:
         self._cursors = dict(self.table.cursors)
         self._partial: dict[MarkSource, dict[str, SourceRow]] = {}
         """A member's row for each shared pattern, from the marks that hold only for some."""
-        self.peer_shares, self.peer_floors = self.table.peer_shares, dict(self.table.peer_floors)
+        self._unheard, self.pauses = self.table.unheard, self.table.pauses
+        self._first_marks: dict[tuple[str, MarkSource], int] = {}
+        """When a relay with younger records first tried to move a row; see `_must_wait`."""
+        self.peer_floors = dict(self.table.peer_floors)
         self.divisions: Sequence[str] = ()
         """See `merged`."""
 
     def restored(self, now_ms: int) -> None:
         """Note that the store is a copy, whose original may have run on."""
-        if not self._is_new:
+        if not (self._is_new or self.table.is_retired(self.table.own)):
             self._record(self.table.own, [reset_between(self.table.taken_ms, now_ms)], now_ms)
 
     def revert(self) -> None:
         """Forget the marks since the last saved table: the store may have lost what they cover."""
         self._rows = {k: self.table.rows.get(k, row) for k, row in self._rows.items()}
-        self._cursors, self._partial = dict(self.table.cursors), {}
+        self._cursors, self._partial, self.pauses = dict(self.table.cursors), {}, self.table.pauses
 
     # The configuration.
 
     def follow(
-        self, sources: Collection[MarkSource], links: Mapping[str, MarkSource], now_ms: int
+        self,
+        sources: Collection[MarkSource],
+        links: Mapping[str, MarkSource],
+        now_ms: int,
+        renamed: Collection[MarkSource] = (),
     ) -> None:
-        """Take the other sources, and the source of each relay that has a link to this one."""
+        """Take the other sources, and the source of each relay that has a link to this one.
+
+        The relays of a ``renamed`` source are sources of their own now, so its removal is no loss.
+        """
         for gone in self._rows.keys() - sources:
-            self.lose(gone, [LostSpan(ANY, LossReason.REMOVED, 0, now_ms + _AHEAD_MS)], now_ms)
+            if gone in self._unheard:
+                self._record(gone, [LostSpan(ANY, LossReason.JOINED, 0, now_ms)], now_ms)
+            elif not (self.is_retired(gone) or gone in renamed):
+                self.lose(gone, [LostSpan(ANY, LossReason.REMOVED, 0, now_ms + AHEAD_MS)], now_ms)
             del self._rows[gone]
-        for new in sources - self._rows.keys():
+            if not self.is_retired(gone):  # the roster may go on listing a former relay
+                self._set_pause(gone, Pause(now_ms, learned_ms=now_ms))
+        self.pauses = pauses.remembered(self.pauses, [*self._rows, self.table.own])
+        added = sources - self._rows.keys()
+        for new in added:
             self._rows[new] = SourceRow(self._earliest_joining(new, now_ms))
             self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
+        self.pauses = {k: v for k, v in self.pauses.items() if k not in added}
+        self._unheard = (self._unheard | added).intersection(sources)
         self._cursors = {k: v for k, v in self._cursors.items() if k in links}
-        self.peer_shares = {k: v for k, v in self.peer_shares.items() if k in links}
         self.peer_floors = {k: v for k, v in self.peer_floors.items() if k in sources}
-        self._links, self._partial = links, {}
-        if stale := self._shared.keys() - self._rows.keys() - self._losses.keys():
-            self._shared = {k: v for k, v in self._shared.items() if k not in stale}
+        self._links, self._partial, self._first_marks = links, {}, {}
+        for member in self._shared.keys() - self._rows.keys():
+            self.share(member, Sharing(SharingTerms()), now_ms)
 
     def _earliest_joining(self, new: MarkSource, now_ms: int) -> int:
-        """Return since when others may have had a new source, while this relay was apart from them.
+        """Return the time at which a new source's row begins.
 
-        No row is moved by a relay that has a source which this one lacks.
+        Other relays may have known the source for longer than this one. Their marks have moved no
+        row here since then, so the oldest row is early enough.
         """
         rows = (each for each in self.table.rows.items() if each[0] != self.table.own)
         known = (
@@ -127,34 +153,56 @@ class ResolvedBook:
         )
         return min([now_ms, *(max(each.time_ms, self._since_ms) for each in known)])
 
-    def share(
-        self, member: MarkSource, ours: tuple[str, ...], closed: tuple[str, ...], now_ms: int
-    ) -> None:
-        """Take what this firm exchanges with a member; call `follow` first."""
-        if history := self._shared.get(member):
-            self._change_sharing(member, history[-1]._replace(ours=ours, closed=closed), now_ms)
-        else:
-            self._shared = {**self._shared, member: (Sharing(ours, closed),)}
+    def share(self, member: MarkSource, sharing: Sharing, now_ms: int) -> None:
+        """Take what crosses with a member from now on."""
+        history = self._shared.get(member, ())
+        if (longer := continued(history, sharing, now_ms)) != history:
+            self._shared = {**self._shared, member: longer}
 
-    def _change_sharing(self, member: MarkSource, new: Sharing, now_ms: int) -> None:
-        *earlier, last = self._shared[member]
-        if new == last:
-            return
-        if new._replace(theirs=None) != last:  # its first word of its own share is no change
-            row = self.table.rows.get(member, self._rows[member])
-            earlier.append(last._replace(until_ms=now_ms, row_ms=row.floor_ms))
-        if len(earlier) >= SHARINGS_MAX:
-            # Nothing is known of the two oldest any more, so all that was shared then is unknown.
-            first, second, *earlier = earlier
-            ours = tuple(sorted({*first.ours, *second.ours}))
-            earlier.insert(0, Sharing(ours, until_ms=second.until_ms, row_ms=second.row_ms))
-            self._record(member, [LostSpan(ANY, LossReason.UNRECORDED, 0, second.until_ms)], now_ms)
-        self._shared = {**self._shared, member: (*earlier, new)}
+    def has_row(self, source: MarkSource) -> bool:
+        """Return whether a source counts now."""
+        return source in self._rows
+
+    def history(self, member: MarkSource) -> Sequence[Sharing]:
+        """Return what has crossed with a member, including changes that are not saved yet."""
+        return self._shared.get(member, ())
 
     def carry(self, topics: Iterable[TopicCover], now_ms: int) -> None:
         """Take what the relay carries; the rows say nothing of a topic's time before that."""
-        since_ms = now_ms if now_ms > self._since_ms else 0
-        self._carried = {each: self._carried.get(each, since_ms) for each in topics}
+        self._carried = carried_since(topics, self._carried, now_ms, self._since_ms)
+
+    # Pauses.
+
+    def is_retired(self, source: MarkSource) -> bool:
+        """Return `ResolvedTable.is_retired`, including changes that are not saved yet."""
+        return source in self.pauses and not self.pauses[source].until_ms
+
+    def retire(self, now_ms: int) -> None:
+        """Note that this relay refuses publishers, and that their last commit has ended."""
+        if not self.is_retired(self.table.own):
+            self._set_pause(self.table.own, Pause(now_ms, learned_ms=now_ms))
+
+    def resume(self, relay: MarkSource, now_ms: int) -> None:
+        """Note that this relay or a former one accepts publishers again."""
+        if self.is_retired(relay):
+            self._set_pause(relay, self.pauses[relay]._replace(until_ms=now_ms))
+
+    def _set_pause(self, source: MarkSource, pause: Pause | None) -> None:
+        if pause is not None and pause != self.pauses.get(source):
+            self.pauses = {**self.pauses, source: pause}
+
+    def _take_pauses(self, sender: MarkSource, mark: Mark, now_ms: int) -> None:
+        own = self.table.own
+        self._set_pause(
+            sender, pauses.stated_by_sender(self.pauses.get(sender), sender, mark, now_ms)
+        )
+        for source, pause in () if sender.is_member else mark.pauses.items():
+            known = self.pauses.get(source)
+            if source == own:
+                if known is None and pause.since_ms < self._since_ms:  # before a planned wipe
+                    self._set_pause(own, pause._replace(until_ms=pause.until_ms or self._since_ms))
+            elif source not in self._links.values() and (source in self._rows or known is None):
+                self._set_pause(source, pauses.learned(known, pause, now_ms))
 
     # Marks.
 
@@ -164,25 +212,84 @@ class ResolvedBook:
         floors = {source: row.floor_ms for source, row in rows}
         return MarkPosition(self._cursors.get(relay, MarkCursor()), floors)
 
-    def take(self, sender: MarkSource, relay: str, mark: Mark, now_ms: int) -> None:
-        """Take a mark of one of a source's relays."""
-        if sender not in self._rows or self._is_of_new_relay(sender, relay, mark):
+    def hear(self, sources: Iterable[MarkSource]) -> None:
+        """Note that some sources have been seen running."""
+        if self._unheard and (heard := self._unheard.intersection(sources)):
+            self._unheard -= heard
+
+    def take(
+        self,
+        sender: MarkSource,
+        relay: str,
+        mark: Mark,
+        now_ms: int,
+        unstated: Collection[MarkSource] = (),
+    ) -> None:
+        """Take a mark of one of a source's relays.
+
+        The rows of the ``unstated`` members have come by way of a relay of 0.6.0.
+        """
+        if sender not in self._rows:
             return
-        if mark.shares is not None and (history := self._shared.get(sender)):
-            self._change_sharing(sender, history[-1]._replace(theirs=mark.shares), now_ms)
+        self.hear([sender])
+        self._take_pauses(sender, mark, now_ms)
         self.check_own(sender, mark.yours_ms, now_ms)
-        self._cursors[relay] = mark.cursor
+        # Without the time of the last mark, a retired sender's new store notices no reset.
+        self._cursors[relay] = mark.cursor._replace(
+            marked_ms=0 if self.is_retired(sender) else mark.cursor.marked_ms
+        )
         for source in self.position(sender, relay).floors.keys() & mark.rows.keys():
-            old, losses = self._rows[source], mark.losses.get(source, ())
-            new = mark.rows[source].holding([(ANY, now_ms - LIVE_TOLERANCE_MS)])
-            is_partial = source.is_member and mark.passes is not None
-            if source == sender or source not in self._links.values():
-                self.lose(source, self._as_of_joining(source, losses), now_ms)
-                new = self._completed(source, new, mark) if is_partial else new
-                self._rows[source] = old.advanced(new)
+            old = self._rows[source]
+            self._rows[source] = self._moved(source, sender, relay, mark, now_ms)
+            if source in unstated and self._rows[source] != old:
+                history = self._shared.get(source, ())
+                if (doubted := with_unstated(history, old.floor_ms)) != history:
+                    self._shared = {**self._shared, source: doubted}
+
+    def _moved(
+        self, source: MarkSource, sender: MarkSource, relay: str, mark: Mark, now_ms: int
+    ) -> SourceRow:
+        """Return a source's row after a mark, and record the losses that the row passes."""
+        old = self._rows[source]
+        losses: Sequence[LostSpan] = mark.losses.get(source, ())
+        new = mark.rows[source].holding([(ANY, now_ms - LIVE_TOLERANCE_MS)])
+        is_partial = source.is_member and mark.passes is not None
+        if source != sender and source in self._links.values():
             # What is lost on the way through the sender may yet come from the source itself.
-            elif not (is_partial or any(beyond(old, losses, new.time_ms))):
-                self._rows[source] = old.advanced(SourceRow(new.time_ms, new.held, old.unknown))
+            if is_partial or any(beyond(old, losses, new.time_ms)):
+                return old
+            return old.advanced(replace(new, unknown=old.unknown))
+        losses = self._as_of_joining(source, losses)
+        began_ms = pauses.records_begin_ms(losses)
+        is_explained = began_ms <= self.pauses.get(source, Pause(0)).until_ms
+        is_young = began_ms > self.table.rows.get(source, old).floor_ms and not is_explained
+        if must_wait := is_young and self._must_wait(source, relay, began_ms, new, now_ms):
+            new = SourceRow(0, unknown=old.unknown)
+        if is_explained or must_wait:
+            losses = tuple(x for x in losses if x[:2] != (ANY, LossReason.UNRECORDED))
+        self.lose(source, losses, now_ms)
+        return old.advanced(self._completed(source, new, mark) if is_partial else new)
+
+    def _must_wait(
+        self, source: MarkSource, relay: str, began_ms: int, row: SourceRow, now_ms: int
+    ) -> bool:
+        """Return whether a relay whose records begin after a source's row must leave it to others.
+
+        A firm's new relay cannot vouch for the time before its start, but its older relays can.
+        They may be cut off, so the wait ends a minute after the new relay's marks cover any time.
+        """
+        others = (self._links.get(each) for each in self._cursors if each != relay)
+        if self._links.get(relay) == source:
+            has_others = source in others
+        else:  # the row has come through the cluster
+            has_others = any(x is not None and not x.is_member for x in others)
+        if not has_others:
+            return False
+        if row.time_ms <= began_ms:
+            return True
+        if (first_ms := self._first_marks.get((relay, source), 0)) < min(began_ms, now_ms):
+            first_ms = self._first_marks[relay, source] = now_ms  # also after a further wipe
+        return 0 <= now_ms - first_ms < AHEAD_MS
 
     def _completed(self, member: MarkSource, row: SourceRow, mark: Mark) -> SourceRow:
         """Return a row, held back by what other relays have said of the patterns that it lacks."""
@@ -191,43 +298,53 @@ class ResolvedBook:
         rows |= {x: rows[x].advanced(row) for x in passes & rows.keys()}
         return row.holding(x for y in rows.values() for x in [(ANY, y.time_ms), *y.held.items()])
 
-    def _is_of_new_relay(self, sender: MarkSource, relay: str, mark: Mark) -> bool:
-        """Return whether another relay of that member must speak for the time before this one."""
-        if relay in self._cursors or sender not in map(self._links.get, self._cursors):
-            return False
-        early = (x for x in mark.losses.get(sender, ()) if x.reason is LossReason.UNRECORDED)
-        # Only just after its start, because the others may be cut off.
-        passed_ms = max(self._rows[sender].time_ms, mark.cursor.marked_ms - _AHEAD_MS)
-        return any(each.until_ms > passed_ms for each in early)
-
     def _as_of_joining(self, source: MarkSource, spans: Sequence[LostSpan]) -> Sequence[LostSpan]:
-        """Let a source that was listed before its first start join at that start."""
+        """Return a mark's losses; a source that was listed before its first start joins then."""
         row, joined = self._rows[source], LossReason.JOINED
+        if not spans or row.unknown:
+            return spans
         known = (x for x in self._losses.get(source, ()) if x.reason is joined)
-        if not spans or row.unknown or not any(each.until_ms >= row.time_ms for each in known):
+        # A relay that has lost its own store cannot tell whether the source ran before.
+        founded_ms = 0 if self.table.own in self._losses else self._since_ms
+        if row.time_ms > max([founded_ms, *(each.until_ms for each in known)]):
             return spans
         return [
             x._replace(reason=joined) if x.reason is LossReason.UNRECORDED else x for x in spans
         ]
 
+    def reset(self, peer: MarkSource, marked_ms: int) -> list[LostSpan] | None:
+        """Return `ResolvedTable.reset` for a mark that a peer has of this relay.
+
+        A partner may have missed that the relay retired before a wipe. The relay's cluster knows,
+        and the result is None until a new store has heard from it.
+        """
+        if peer.is_member and 0 < marked_ms < self._since_ms:
+            if marked_ms < self.pauses.get(self.table.own, Pause(0)).until_ms:
+                return []
+            if any(not x.is_member and x.name not in self._cursors for x in self._rows):
+                return None
+        return self.table.reset(marked_ms)
+
     def check_own(self, sender: MarkSource, marked_ms: int, now_ms: int) -> None:
         """Record a loss if a peer has a mark of this relay that its store does not know."""
         if sender.is_member:  # a partner's word moves only its own row
-            self.lose(sender, self.table.reset(marked_ms), now_ms)
-        else:
-            self._record(self.table.own, self.table.reset(marked_ms), now_ms)
+            self.lose(sender, self.reset(sender, marked_ms) or (), now_ms)
+        elif spans := self.table.reset(marked_ms):
+            self._record(self.table.own, spans, now_ms)
+            self._unheard = frozenset()  # the lost store may have heard any of them
 
     def unmarked(self, source: MarkSource) -> None:
         """Note that a relay of a source sends no marks."""
         if source in self._rows:
             self._rows[source] = replace(self._rows[source], unknown=True)
+            self.hear([source])
 
     def lose(self, source: MarkSource, spans: Sequence[LostSpan], now_ms: int) -> None:
         """Record the parts of some losses that the source's row has not passed."""
         if spans and source in self._rows:
             # The saved row, because a missing payload may hold it behind the marks.
             row = self.table.rows.get(source, self._rows[source])
-            self._record(source, list(beyond(row, spans, now_ms + _AHEAD_MS)), now_ms)
+            self._record(source, list(beyond(row, spans, now_ms + AHEAD_MS)), now_ms)
 
     def _record(self, source: MarkSource, spans: Sequence[LostSpan], now_ms: int) -> None:
         old, new = self._losses.get(source, ()), (x._replace(learned_ms=now_ms) for x in spans)
@@ -256,17 +373,19 @@ class ResolvedBook:
             cursors=dict(self._cursors),
             carried=self._carried,
             shared=self._shared,
-            peer_shares=self.peer_shares,
+            unheard=self._unheard,
+            pauses=self.pauses,
             peer_floors=dict(self.peer_floors),
         )
 
     def _forget_before(self, time_ms: int) -> None:
         if time_ms > self._since_ms:
             self._since_ms, self._is_new = time_ms, False
-            if any(x.until_ms <= time_ms for spans in self._losses.values() for x in spans):
-                losses = self._losses.items()
-                kept = {k: tuple(x for x in spans if x.until_ms > time_ms) for k, spans in losses}
-                self._losses = {source: spans for source, spans in kept.items() if spans}
+            self._losses = ending_after(self._losses, time_ms)
+            if any(0 < history[0].until_ms <= time_ms for history in self._shared.values()):
+                shared = self._shared.items()
+                kept = {k: tuple(x for x in v if not 0 < x.until_ms <= time_ms) for k, v in shared}
+                self._shared = {k: v for k, v in kept.items() if k in self._rows or len(v) > 1}
 
     def seal(self, draft: ResolvedTable, lacking: Holds) -> ResolvedTable:
         """Return the table to save; ``lacking`` has the dates of headers without their payloads."""
@@ -276,7 +395,7 @@ class ResolvedBook:
             rows[source] = before.advanced(rows[source].holding(lacking[source]))
         if dates := [ms for holds in lacking.values() for _, ms in holds]:
             # If such a header is deleted during a restart, only its sender can report the loss.
-            whole_ms = max(0, min(whole_ms, min(dates) - _AHEAD_MS))
+            whole_ms = max(0, min(whole_ms, min(dates) - AHEAD_MS))
             cursors = {k: MarkCursor(x[0], min(x[1], whole_ms)) for k, x in cursors.items()}
         return replace(draft, rows=rows, cursors=cursors, whole_ms=whole_ms, losses=self._losses)
 

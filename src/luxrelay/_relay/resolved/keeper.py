@@ -12,10 +12,12 @@ from typing import Final
 import trio
 
 from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.fitness.rules import RETIRED
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.book import Holds
 from luxrelay._relay.resolved.payloads import LackingPayloads, Periods
 from luxrelay._relay.resolved.report import ResolvedReport
+from luxrelay._relay.resolved.retirement import RetirementOrder
 from luxrelay._relay.resolved.service import RECORDS_KEY, TIMES_KEY, ResolvedTime
 from luxrelay._relay.resolved.values import (
     LossReason,
@@ -33,9 +35,19 @@ from luxrelay.store.durability import copies
 
 INTERVAL_S: Final = 1.0
 _REST_MS: Final = 600_000
-"""Between two calls of `copies.claim`, and two saves without peers."""
-_RECORDS: Final = attrgetter("losses", "carried", "shared", "peer_shares")
-"""The book replaces each of these only when it changes."""
+"""The time between two calls of `copies.claim`, and between two saves of a relay without peers."""
+_RECORDS: Final = attrgetter(
+    "losses",
+    "carried",
+    "shared",
+    "peer_shares",
+    "unheard",
+    "pauses",
+    "terms",
+    "peer_terms",
+    "undelivered",
+)
+"""The fields of `codec.encode_records`. Each is replaced only when it changes."""
 _LOOK_S: Final = 0.01, 0.25
 """The first and the longest pause while commits are under way."""
 
@@ -50,7 +62,8 @@ def spans_by_source(
     ]
     saved = resolved.book.table.rows
     cluster = [row for x, row in saved.items() if not x.is_member and x != draft.own]
-    # A key may publish at several firms, and what the cluster's rows have passed is not ours.
+    # One key can publish at several firms, so a header in a lane of this firm may be a partner's.
+    # It must be, if it has come after the rows of the whole cluster had passed its date.
     spans += [
         (None, x)
         for firms, x in spans
@@ -58,7 +71,8 @@ def spans_by_source(
     ]
     for source in draft.rows.keys() - {draft.own}:
         if source.is_member:
-            # A partner may pass another's message off as its own, but not one that we had already.
+            # A partner can claim another member's message, so any member whose row has not passed
+            # the date may be the author.
             row = saved.get(source, draft.rows[source])
             own = (
                 x
@@ -79,7 +93,8 @@ class ResolvedKeeper:
         self, resolved: ResolvedTime, store: RelayStore, ingest: Ingest, hosted: HostedNamespaces
     ) -> None:
         self.time, self._book, self._store = resolved, resolved.book, store
-        self._under_way = ingest.under_way
+        self._ingest = ingest
+        self.retirement = RetirementOrder(store._folder.path)  # noqa: SLF001  no user needs it
         self._payloads = LackingPayloads(
             store, ingest.wanted, self._counts, resolved.topic, time.monotonic
         )
@@ -124,16 +139,27 @@ class ResolvedKeeper:
         if self._follows_others:
             self._follows_others = False
             book.carry(self.time.carried(), clock_ms())
-        draft = book.draft(clock_ms())
-        # They may have passed the clock before the draft, or be stored and in no link's list yet.
-        have_ended, pause_s = self._under_way.watch(), _LOOK_S[0]
+        refuses = await self._follow_retirement()
+        draft = self.time.draft()
+        # A commit under way may have been validated by an earlier clock than the draft's, or be
+        # stored and in no link's list yet.
+        have_ended, pause_s = self._ingest.under_way.watch(), _LOOK_S[0]
         while not have_ended():
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, _LOOK_S[1])
+        if refuses:  # no commit can follow, so the next table says that the relay is retired
+            book.retire(clock_ms())
         table = book.seal(draft, await self._lacking(draft))
         if not self._reopened:
             await self._save(table)
             self.time.publish(table)
+
+    async def _follow_retirement(self) -> bool:
+        """Look for the operator's order; return whether the relay refuses publishers for it."""
+        await abandoned_on_cancel(self.retirement.look)
+        if not self.retirement.is_ordered:
+            self._book.resume(self._book.table.own, self.time.clock_ms())
+        return self.retirement.is_ordered and RETIRED in self._ingest.fitness.current.troubles
 
     async def _lacking(self, draft: ResolvedTable) -> Holds:
         holds: dict[MarkSource, list[tuple[TopicCover, int]]] = {}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from luxrelay._relay.resolved.owed import Debt, OwedMessages
-from luxrelay._relay.resolved.spans import merged
+from luxrelay._relay.resolved.periods import without
+from luxrelay._relay.resolved.spans import Losses, merged
 from luxrelay._relay.resolved.values import (
     ANY,
     LossReason,
@@ -14,10 +15,12 @@ from luxrelay._relay.resolved.values import (
     Mark,
     MarkCursor,
     MarkSource,
+    Pause,
     ResolvedTable,
     SourceRow,
     TopicCover,
 )
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.store._routes import AcceptedBy
 
 
@@ -25,22 +28,34 @@ class MarkReader(NamedTuple):
     """The peer that a mark is for."""
 
     relay: str
-    is_partner: bool
+    member: str
+    """The name of a partner's firm; empty for a peer of the cluster."""
     gets: Callable[[TopicCover], bool]
     """Whether the link carries any of these topics."""
     is_covered: bool = True
     """Whether this relay carries all that a peer of the cluster does, and so can pass rows on."""
+    headers_only: Sequence[TopicCover] = ()
+    """The topics of a partner's link whose payloads only other relays of the cluster keep."""
+    is_overdue: bool = False
+    """Whether a partner has had enough time to confirm the roster's limits."""
+
+    @property
+    def is_partner(self) -> bool:
+        """Whether the peer is another firm's."""
+        return bool(self.member)
 
 
 def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTable]) -> Mark:
     """Return the next mark; ``tables`` are the last few, the one in force last."""
     table, (cursor, floors) = tables[-1], owed.position
     debts = owed.debts(max(row.time_ms for row in table.rows.values()), table.taken_ms)
-    if reader.is_partner:  # or a liar could stall this firm's row, by what the relay passes on
+    if reader.is_partner:  # a third firm's messages must not let a liar stall this firm's row
         del debts[AcceptedBy.PARTNER]
     rows, losses = {}, {}
+    pauses = {} if reader.is_partner else _known_pauses(table, reader, floors)
     deferred = _of_peers(table, min(floors.values(), default=0)) if reader.is_partner else []
     deferred = deferred if owed.defers(deferred, table.taken_ms) else []
+    undelivered = table.undelivered.get(MarkSource(reader.member, is_member=True), ())
     for source, floor_ms in floors.items():
         if parts := _sources_in(source, reader, table):
             own = [debt for by, debt in debts.items() if by <= _widest(source, table)]
@@ -48,12 +63,17 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
             holds += ((each.topics, each.since_ms) for each in deferred)
             unknown = any(table.rows[each].unknown for each in parts)
             row = SourceRow(table.taken_ms, unknown=unknown)
-            rows[source] = row.holding(x for x in holds if not x[0].id or reader.gets(x[0]))
+            row = row.holding(x for x in holds if not x[0].id or reader.gets(x[0]))
+            rows[source] = _with_passed(row, [table.rows[each] for each in parts], own, deferred)
             spans = (x for x in _losses(source, reader, table, own) if x.until_ms > floor_ms)
-            losses[source] = merged(_shown(set(spans).difference(deferred), reader), owed.divisions)
+            shown = [*_shown(set(spans).difference(deferred), reader)]
+            shown += (x._replace(learned_ms=0) for x in undelivered if x.until_ms > floor_ms)
+            losses[source] = merged(shown, owed.divisions)
+            if not deferred and _has_delivered(table, parts, own):
+                pauses[source] = max(table.pauses[each] for each in parts)
     if not reader.is_partner and _has_further_sources(table, reader, floors):
         rows[table.own] = SourceRow(0, unknown=True)
-    # A restart forgets the link's losses, and must find their messages again.
+    # A link's losses are in memory. The cursor stays before them, so a restart finds them again.
     answered_ms = min(table.whole_ms, *(0 if x.losses else x.queued_ms for x in debts.values()))
     return Mark(
         MarkCursor(table.taken_ms, max(cursor.answered_ms, answered_ms)),
@@ -61,7 +81,55 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
         {source: spans for source, spans in losses.items() if spans},
         table.cursors.get(reader.relay, MarkCursor()).marked_ms,
         behind=any(each.behind for each in debts.values()),
+        pauses=pauses,
+        undelivered={} if reader.is_partner else _news(table, min(floors.values(), default=0)),
     )
+
+
+def _with_passed(
+    row: SourceRow, parts: Sequence[SourceRow], debts: Sequence[Debt], deferred: Sequence[LostSpan]
+) -> SourceRow:
+    """Return a mark's row with the periods of its held topics in which nothing is owed."""
+    passed = {}
+    for topic in row.held:
+        if any(topic in x.passed for x in parts) or any(topic in x.periods for x in debts):
+            owed = [period for part in parts for period in part.open_periods(topic)]
+            owed += ((x.since_ms, MAX_U64) for x in deferred if x.topics.overlaps(topic))
+            for debt in debts:
+                starts = (ms for topics, ms in debt.holds.items() if topics.overlaps(topic))
+                owed += debt.periods.get(topic) or [(ms, MAX_U64) for ms in starts]
+            passed[topic] = without([(0, row.time_ms)], owed)
+    return row.passing(passed) if passed else row
+
+
+def _has_delivered(
+    table: ResolvedTable, sources: Sequence[MarkSource], debts: Iterable[Debt]
+) -> bool:
+    """Return whether some sources are retired, and the peer has answered all their messages."""
+    if not all(map(table.is_retired, sources)):
+        return False
+    arrived_ms = max(table.pauses[each].learned_ms for each in sources)
+    return all(each.queued_ms > arrived_ms for each in debts)
+
+
+def _known_pauses(
+    table: ResolvedTable, reader: MarkReader, sources: Collection[MarkSource]
+) -> dict[MarkSource, Pause]:
+    """Return the pauses that a peer of the cluster gets whatever it is owed.
+
+    Those are the closed ones, the peer's own, and those of relays that have left the cluster.
+    """
+    return {
+        source: pause
+        for source, pause in table.pauses.items()
+        if pause.until_ms or source.name == reader.relay or source not in {*sources, *table.rows}
+    }
+
+
+def _news(table: ResolvedTable, floor_ms: int) -> Losses:
+    """Return what was found undelivered after the time that a peer's rows have reached."""
+    found = ((k, [x for x in v if x.learned_ms > floor_ms]) for k, v in table.undelivered.items())
+    return {member: tuple(spans) for member, spans in found if spans}
 
 
 def _of_peers(table: ResolvedTable, floor_ms: int) -> list[LostSpan]:
@@ -73,14 +141,14 @@ def _of_peers(table: ResolvedTable, floor_ms: int) -> list[LostSpan]:
 
 
 def _sources_in(source: MarkSource, reader: MarkReader, table: ResolvedTable) -> list[MarkSource]:
-    """Return the rows of which one row of the peer is the minimum."""
+    """Return the sources whose oldest row becomes the peer's row for ``source``."""
     if reader.is_partner:
         return [each for each in table.rows if not each.is_member]
     return [source] if source == table.own or (reader.is_covered and source in table.rows) else []
 
 
 def _widest(source: MarkSource, table: ResolvedTable) -> AcceptedBy:
-    """Return the last kind of messages that may be a source's; a relay cannot tell more exactly."""
+    """Return the farthest `AcceptedBy` that a source's messages can have at this relay."""
     if source == table.own:
         return AcceptedBy.SELF
     return AcceptedBy.PARTNER if source.is_member else AcceptedBy.CLUSTER
@@ -93,7 +161,8 @@ def _holds(
     yield ANY, row.time_ms
     yield from row.held.items()
     for debt in (each for each in debts if each.holds):
-        # A row never waits for what arrived after it, or backdated messages could stall it.
+        # A message cannot hold a row before the time that the row had when the message arrived.
+        # Otherwise a stream of backdated messages would stall the row.
         earlier = (x.rows.get(source) for x in reversed(tables) if x.taken_ms < debt.queued_ms)
         passed = next(earlier, None) or SourceRow(0)
         yield from ((topics, max(ms, passed.at(topics))) for topics, ms in debt.holds.items())
@@ -111,8 +180,9 @@ def _losses(
         return
     yield from table.losses.get(source, ())
     if source != table.own:
-        later = (each for each in table.carried.items() if each[1])
-        yield from (LostSpan(topics, LossReason.UNRECORDED, 0, ms) for topics, ms in later)
+        # A member's messages of a topic that this relay did not carry were not shared through it.
+        reason = LossReason.JOINED if source.is_member else LossReason.UNRECORDED
+        yield from (LostSpan(topics, reason, 0, ms) for topics, ms in table.carried.items() if ms)
 
 
 def _shown(spans: Iterable[LostSpan], reader: MarkReader) -> Iterator[LostSpan]:
@@ -122,9 +192,9 @@ def _shown(spans: Iterable[LostSpan], reader: MarkReader) -> Iterator[LostSpan]:
 
 
 def _has_further_sources(
-    table: ResolvedTable, reader: MarkReader, known: Iterable[MarkSource]
+    table: ResolvedTable, reader: MarkReader, known: Collection[MarkSource]
 ) -> bool:
     """Return whether the peer gets messages through this relay from a source that it lacks."""
-    theirs = {*known, MarkSource(reader.relay)}
-    has_roster = any(each.is_member for each in theirs)  # a new version reaches it in a moment
+    theirs = {*known, MarkSource(reader.relay), *filter(table.is_retired, table.rows)}
+    has_roster = any(each.is_member for each in known)  # a new version reaches it in a moment
     return any(not (each.is_member and has_roster) for each in table.rows.keys() - theirs)

@@ -42,7 +42,7 @@ class _Announced(NamedTuple):
     at_ms: int
     recorded: Sequence[LostSpan]
     by_topic: Mapping[bytes, dict[LostSpan, int]]
-    """With when the whole cluster has passed each on; those of patterns are under the empty id."""
+    """When the whole cluster has announced each loss; a pattern's losses are under the empty id."""
 
 
 class LossNotices:
@@ -76,7 +76,7 @@ class LossNotices:
                 continue
             by_topic = dict[bytes, dict[LostSpan, int]]()
             for span in recorded:
-                # It must be later than the progress of any reader that has not heard of it.
+                # A reader that has not heard of the loss must have a position before this time.
                 at_ms = min(now_ms, span.learned_ms + 2 * PAUSE_MS) if starting else now_ms + 1
                 at_ms = old.by_topic.get(span.topics.id, {}).get(span, at_ms)
                 by_topic.setdefault(span.topics.id, {})[span] = at_ms
@@ -86,7 +86,7 @@ class LossNotices:
             self.changed.notify()
 
     def _await_cluster(self, member: MarkSource, now_ms: int) -> None:
-        """Keep the losses new that a reader who fails over may not have heard at its relay."""
+        """Treat a loss as news until every peer has it, because a reader may fail over to here."""
         table = self._resolved.book.table
         row = table.rows.get(member, SourceRow(0))
         peers = (table.peer_floors.get(each, {}) for each in table.rows if not each.is_member)

@@ -31,16 +31,10 @@ JOINING_MS: Final = 600_000
 _OWED: Final = Impairment("member-owes", "a partner's messages may still arrive", False)
 
 
-def joined_ms(table: ResolvedTable, member: MarkSource) -> int:
-    """Return the time at which a member's row has begun."""
-    spans = table.losses.get(member, ())
-    return max([table.since_ms, *(x.until_ms for x in spans if x.reason is LossReason.JOINED)])
-
-
 def marked_ms(table: ResolvedTable, member: MarkSource, topics: TopicCover) -> int:
-    """Return a member's time; 0 until a mark has moved it, because its past may yet come."""
+    """Return a member's row; 0 before its first mark, when its stored messages may yet come."""
     time_ms = table.rows.get(member, SourceRow(0)).at(topics)
-    return time_ms if time_ms > joined_ms(table, member) else 0
+    return time_ms if time_ms > table.joined_ms(member) else 0
 
 
 def possible_losses(table: ResolvedTable, member: MarkSource) -> list[LostSpan]:
@@ -48,7 +42,7 @@ def possible_losses(table: ResolvedTable, member: MarkSource) -> list[LostSpan]:
 
     A relay that was replaced, with its disk and its identity, can only say that it has none.
     """
-    since_ms, unrecorded = joined_ms(table, member), LossReason.UNRECORDED
+    since_ms, unrecorded = table.joined_ms(member), LossReason.UNRECORDED
     spans = table.losses.get(member, ())
     return [
         x for x in spans if x.reason.is_loss or (x.reason is unrecorded and x.since_ms > since_ms)
@@ -75,7 +69,7 @@ class PartnerOutlook:
             return None
         table = resolved.book.table
         times = [marked_ms(table, member, topics) for member in rows]
-        # What was refused comes when its cause is gone, and a third firm may have any lost job.
+        # A lost job can still arrive: the refusal may end, or a third firm may have a copy.
         expired_ms = resolved.clock_ms() - self._store.config.ttl_ms_of(topic)
         lost = [span for _, span in resolved.losses(topics)]
         lost += (x for each in rows for x in possible_losses(table, each) if x[0].overlaps(topics))

@@ -14,11 +14,16 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
+from types import MappingProxyType
 from typing import Final, NamedTuple, Protocol
 
+from luxrelay._relay.resolved.periods import Period
 from luxrelay._relay.resolved.spans import merged
 from luxrelay._relay.resolved.values import (
+    AHEAD_MS,
     ANY,
+    HELD_MAX,
+    PASSED_MAX,
     LossReason,
     LostSpan,
     MarkCursor,
@@ -26,7 +31,7 @@ from luxrelay._relay.resolved.values import (
     TopicCover,
 )
 from luxrelay.bus import NamespaceId
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 from luxrelay.store._routes import AcceptedBy
 
 BEHIND_MS: Final = 3000
@@ -36,7 +41,7 @@ COMPARED_TOPICS_MAX: Final = 64
 _LAG_SAMPLE: Final = 64
 _NAMES_MIN: Final = 1024
 _FOREIGN_LOSSES_MAX: Final = 4096
-DEFER_MS: Final = 5000
+DEFER_MS: Final = 15_000
 """Long enough for the marks of the cluster's other relays to reach a partner."""
 
 
@@ -45,15 +50,15 @@ class DatedMessage(Protocol):
 
     @property
     def parent(self) -> NamespaceId:
-        """Its topic."""
+        """The message's topic."""
 
     @property
     def lane(self) -> NamespaceId:
-        """Its sender's lane there."""
+        """The sender's lane in that topic."""
 
     @property
     def timestamp(self) -> int:
-        """Its signed date."""
+        """The signed date."""
 
 
 class Debt(NamedTuple):
@@ -62,9 +67,11 @@ class Debt(NamedTuple):
     holds: Mapping[TopicCover, int]
     """The oldest date in each topic."""
     queued_ms: int
-    """When the first of them was queued; 0 if that is not known."""
+    """When the first owed message was queued; 0 if that is not known."""
     losses: tuple[LostSpan, ...]
     behind: bool
+    periods: Mapping[TopicCover, Sequence[Period]] = MappingProxyType({})
+    """For a topic with messages that the peer has refused for now, all dates that are owed."""
 
 
 class _Part:
@@ -89,10 +96,12 @@ class OwedMessages:
         self._parts = {by: _Part() for by in AcceptedBy}
         self._found: dict[DatedMessage, AcceptedBy] = {}
         self.position = MarkPosition(MarkCursor(), {})
-        """The peer's last; it has no floors if the peer takes no marks."""
+        """The peer's last answer to a mark; it has no floors if the peer takes no marks."""
         self.divisions: Sequence[str] = ()
         """See `merged`."""
-        self._opened_ms = self._deferred_ms = 0
+        self._opened_ms = 0
+        self._deferral: tuple[int, int] | None = None
+        """The date at which marks are held before a loss, and since when."""
         self._names: dict[NamespaceId, str] = {}
         """The relay may forget a topic's name while its messages are owed."""
         self._names_max = _NAMES_MIN
@@ -125,7 +134,10 @@ class OwedMessages:
             self._remember_names(messages)
 
     def reclaim(self, is_own: Callable[[NamespaceId], bool]) -> None:
-        """Count for the cluster what a partner has brought first, and a peer has claimed since."""
+        """Count messages as this firm's if their lane has turned out to be its own.
+
+        For example, a partner passes on a message of this firm before the peer that accepted it.
+        """
         theirs, ours = self._parts[AcceptedBy.PARTNER], self._parts[AcceptedBy.CLUSTER]
         with self._lock:
             listed = [*theirs.queued, *theirs.waiting, *self._foreign]
@@ -220,14 +232,15 @@ class OwedMessages:
 
     def found(self, arrivals: Iterable[tuple[DatedMessage, AcceptedBy, int]]) -> None:
         """Take the messages that a comparison offers next, each with the time of its arrival."""
-        # The peer may refuse an earlier one just because it has had it, and has deleted it since.
+        # The peer has answered the messages that arrived before its cursor. If it refuses one of
+        # those now, it has deleted it since, which is no loss.
         since_ms = self.position.cursor.answered_ms
         with self._lock:
             self._found = {each: by for each, by, at_ms in arrivals if at_ms >= since_ms}
             self._remember_names(self._found)
 
     def end_comparison(self, deleted: Iterable[tuple[TopicCover, AcceptedBy, int]]) -> None:
-        """End it with the newest dates of what has arrived and gone since the peer's cursor."""
+        """End a comparison; ``deleted`` has the newest dates of what it could not find."""
         spans: dict[AcceptedBy, list[LostSpan]] = {}
         with self._lock:
             compared = [(by, *x) for by, y in self._parts.items() for x in y.comparing.items()]
@@ -245,7 +258,7 @@ class OwedMessages:
     # Marks.
 
     def opened(self, now_ms: int) -> None:
-        """Note that a stream begins; the peer has missed what is queued, however briefly."""
+        """Note that a stream begins; the link is behind until all queued messages are answered."""
         self._opened_ms = now_ms
 
     def moved(self, position: MarkPosition, now_ms: int) -> None:
@@ -262,13 +275,22 @@ class OwedMessages:
                     part.losses = tuple(each for each in part.losses if each.until_ms > floor_ms)
 
     def defers(self, spans: Sequence[LostSpan], now_ms: int) -> bool:
-        """Return whether the mark waits before some losses, which it does once and briefly."""
-        self._deferred_ms = (self._deferred_ms or now_ms) if spans else 0
+        """Return whether marks are held before some losses, which another relay may not have.
+
+        The wait begins again each time that the peer's row passes the first of them.
+        """
+        if not spans:
+            self._deferral = None
+            return False
+        floor_ms = min(self.position.floors.values(), default=0)
+        if self._deferral is None or floor_ms > self._deferral[0]:
+            self._deferral = max(floor_ms, min(each.since_ms for each in spans)), now_ms
         # No other relay's mark can pass a loss that is still within the clients' tolerance.
-        return 0 <= now_ms - self._deferred_ms < LIVE_TOLERANCE_MS + DEFER_MS
+        began_ms = min(max(self._deferral), self._deferral[1] + AHEAD_MS)
+        return self._deferral[1] <= now_ms < began_ms + LIVE_TOLERANCE_MS + DEFER_MS
 
     def debts(self, before_ms: int, now_ms: int) -> dict[AcceptedBy, Debt]:
-        """Return what is owed; a message holds nothing back unless it is dated ``before_ms``."""
+        """Return what is owed; only messages dated before ``before_ms`` hold their topics back."""
         with self._lock:
             return {by: self._debt(part, before_ms, now_ms) for by, part in self._parts.items()}
 
@@ -288,7 +310,24 @@ class OwedMessages:
         # A topic that the peer keeps refusing is held, and says nothing of the other topics.
         refused = {each.parent for each in part.waiting} if compared else ()
         behind = any(x.id not in refused for x, _ in compared) or bool(part.queued and has_waited)
-        return Debt(holds, 0 if compared or part.waiting else queued_ms, part.losses, behind)
+        periods = self._owed_periods(part, compared) if part.waiting else {}
+        queued_ms = 0 if compared or part.waiting else queued_ms
+        return Debt(holds, queued_ms, part.losses, behind, periods)
+
+    def _owed_periods(
+        self, part: _Part, compared: Sequence[tuple[TopicCover, int]]
+    ) -> dict[TopicCover, list[Period]]:
+        dates: dict[NamespaceId, list[int]] = {}
+        for each in part.waiting:
+            dates.setdefault(each.parent, []).append(each.timestamp)
+        for each in (x for x in part.queued if x.parent in dates):
+            dates[each.parent].append(each.timestamp)
+        found = {}
+        for parent, times in islice(dates.items(), HELD_MAX):
+            topic, is_few = self._topic(parent), len(times) < PASSED_MAX
+            periods = [(x, x + 1) for x in times] if is_few else [(min(times), max(times) + 1)]
+            found[topic] = periods + [(ms, MAX_U64) for x, ms in compared if x.overlaps(topic)]
+        return found
 
     def lag(self, now_ms: int) -> tuple[int, int | None]:
         """Return how many messages are owed, and about the date of the oldest.

@@ -130,7 +130,7 @@ class LackingPayloads:
                 if self._lacks.pop(content_id, None) is None:
                     continue
                 if may_come:
-                    self._lacks[content_id] = lack  # behind those that were not looked up
+                    self._lacks[content_id] = lack  # at the end, so that the others get a turn
                 else:
                     self._widen(self._lost, lack)
         awaited: Periods = {}

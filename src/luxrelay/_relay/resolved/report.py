@@ -6,16 +6,22 @@ import logging
 import math
 import time
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
 from luxrelay._metrics import counter, gauge
 from luxrelay._relay.commit.batch import Commit
-from luxrelay._relay.resolved.service import ResolvedTime, log
+from luxrelay._relay.fitness.assessment import Problem
+from luxrelay._relay.fitness.rules import UNKNOWN
+from luxrelay._relay.resolved.answer import no_marks
+from luxrelay._relay.resolved.service import OTHER_ROSTER, STRANGERS, ResolvedTime, log
 from luxrelay._relay.resolved.values import LostSpan, MarkSource
 
 LOSSES_SHOWN: Final = 8
 """The latest of each source."""
+UNKNOWN_S: Final = 60.0
+"""How long an obstacle lasts before health warns; restarting a few relays takes less."""
 _LOG_INTERVAL_S: Final = 60.0
 
 
@@ -52,6 +58,7 @@ class ResolvedReport:
         self.writes = 0
         self._late = Counter[MarkSource]()
         self._logged_at: dict[MarkSource, float] = {}
+        self._unknown_since: dict[str, float] = {}
         resolved.lost.subscribe(self._log)
 
     def _log(self, source: MarkSource, span: LostSpan) -> None:
@@ -63,9 +70,33 @@ class ResolvedReport:
         """Count the messages of a commit that have come late."""
         batch, table = commit.stored, self._resolved.book.table
         if batch.sources and (link := self._resolved.links.get(batch.sources[0])) is not None:
-            floor_ms = min(row.floor_ms for row in table.rows.values())
-            if late := [x for x in batch.headers if floor_ms > x.timestamp >= table.since_ms]:
-                self._late[link[0]] += len(late)
+            routes = batch.provenance.routes if batch.provenance else {}
+            own_ms = min(row.floor_ms for x, row in table.rows.items() if not x.is_member)
+            times = {x.name: row.floor_ms for x, row in table.rows.items() if x.is_member}
+            for header in (x for x in batch.headers if x.timestamp >= table.since_ms):
+                # Only the author's row counts, so a stalled member hides no other's messages.
+                route = routes.get(header.namespace_id)
+                passed_ms = min(times.get(firm, 0) for firm in route) if route else own_ms
+                self._late[link[0]] += header.timestamp < passed_ms
+
+    def _obstacles(self) -> list[str]:
+        """Return why no recent period can close, apart from sources that are away."""
+        resolved = self._resolved
+        if resolved.is_open:  # the operator has chosen that
+            return []
+        found = [no_marks(x) for x, row in sorted(resolved.book.table.rows.items()) if row.unknown]
+        found += (OTHER_ROSTER.format(x.name) for x in sorted(resolved.exchange.ignored))
+        return found + [STRANGERS] * resolved.has_strangers
+
+    def problems(self) -> Iterator[Problem]:
+        """Warn when the relay has been unable for a while to tell whether a period is complete."""
+        now, earlier = time.monotonic(), self._unknown_since
+        since = self._unknown_since = {each: earlier.get(each, now) for each in self._obstacles()}
+        if lasting := [each for each, began in since.items() if now - began >= UNKNOWN_S]:
+            more = f", and {len(lasting) - 1} more" * (len(lasting) > 1)
+            remedy = "list the same relays in each gossip.peers, upgrade, and pass the roster on"
+            text = f"no period can be closed: {lasting[0]}{more}"
+            yield Problem(UNKNOWN, text, remedy, failing=False)
 
     def _losses(self) -> dict[MarkSource, list[LostSpan]]:
         losses = self._resolved.book.table.losses.items()
@@ -77,9 +108,12 @@ class ResolvedReport:
     def view(self) -> dict[str, Any]:
         """Return the table for the status page."""
         table, losses = self._resolved.book.table, self._losses()
+        waiting = (exchange := self._resolved.exchange).unconfirmed()
+        retired = {"unconfirmed": waiting, "successors": sorted(exchange.successors().values())}
         return {
             "now_ms": self._resolved.clock_ms(),
-            "open_network": self._resolved.is_open,
+            "open_network": self._resolved.is_open or self._resolved.has_strangers,
+            "retired": None if waiting is None else retired,
             "known_since_ms": table.since_ms,
             "sources": [
                 {"source": source.name, "resolved_ms": None if row.unknown else row.floor_ms}

@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache, partial
 from typing import Final
 
 import trio
@@ -18,13 +19,21 @@ from luxrelay._parsing.text import clean
 from luxrelay._relay.log import field_log
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved import codec
-from luxrelay._relay.resolved.answer import PeriodQuery, concerns, confine, resolve, unknown
+from luxrelay._relay.resolved.answer import (
+    PASSING_MS,
+    PeriodQuery,
+    concerns,
+    confine,
+    crosses_elsewhere,
+    resolve,
+    unknown,
+)
 from luxrelay._relay.resolved.book import ResolvedBook
-from luxrelay._relay.resolved.firm_share import FirmShare
+from luxrelay._relay.resolved.exchange import MarkExchange
 from luxrelay._relay.resolved.owed import BEHIND_MS
-from luxrelay._relay.resolved.retention import TopicRetention
-from luxrelay._relay.resolved.sharing import covers, crosses
+from luxrelay._relay.resolved.retention import TopicRetention, deleted_topics
 from luxrelay._relay.resolved.values import (
+    AHEAD_MS,
     ANY,
     LossReason,
     LostSpan,
@@ -32,7 +41,6 @@ from luxrelay._relay.resolved.values import (
     MarkPosition,
     MarkSource,
     ResolvedTable,
-    Sharing,
     TopicCover,
     parsed,
 )
@@ -49,11 +57,11 @@ log = field_log(logging.getLogger("luxrelay.node.resolved"))
 
 TIMES_KEY: Final = b"times"
 RECORDS_KEY: Final = b"records"
+STRANGERS: Final = "this relay is connected to a relay that is not in its gossip.peers"
+OTHER_ROSTER: Final = "{} has another version of the roster than this relay"
 _RECENT_TABLES: Final = 16
 _STALLED_MS: Final = LIVE_TOLERANCE_MS + 10_000
 """A row that trails the clock by more gets no marks, not even through a relay of the cluster."""
-_SHARES_CHARS_MAX: Final = 4096
-"""A partner whose patterns are longer together counts as sharing everything."""
 
 
 class ResolvedTime:
@@ -66,10 +74,11 @@ class ResolvedTime:
         own: This relay's id.
         carried: Returns the topics and patterns that the relay carries.
         headers_only: The topics whose payloads it does not keep.
-        is_open: Whether it gets messages from relays beyond its cluster and its consortium.
+        is_open: Whether it is on the open network.
         clock_ms: The clock by which it accepts messages.
         rolled_back: Whether the last run was of a release that records no deletions.
         sync_peers: The sync addresses of the other relays of its cluster.
+        has_strangers: Whether relays beyond its cluster and its consortium are connected.
 
     """
 
@@ -86,64 +95,77 @@ class ResolvedTime:
         clock_ms: Callable[[], int],
         rolled_back: bool = False,
         sync_peers: Sequence[str] = (),
+        has_strangers: Callable[[], bool] = bool,
     ) -> None:
         self.sync_peers = sync_peers
-        self._membership, self._names, self._own = membership, names, own
+        self._membership, self._names = membership, names
         self.carried, self.headers_only = carried, headers_only
-        self._is_open, self.clock_ms = is_open, clock_ms
+        self._is_open, self._has_strangers, self.clock_ms = is_open, has_strangers, clock_ms
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide)
         saved = None if rolled_back else saved_table(store)
         self.book = book = ResolvedBook(MarkSource(peer_text(own)), saved, now_ms := clock_ms())
-        self.links: Mapping[bytes, tuple[MarkSource, str]] = {}
-        """The source and the id as text of each relay that may have a link to this one."""
         self._through_at: Mapping[bytes, float] = {}
         """For each open link with marks, when it last had no backlog."""
-        self.shares: tuple[str, ...] = ()
-        self._follow(now_ms)
+        self.exchange = MarkExchange(book, membership, own, self._arrivals, clock_ms)
+        self.crosses = self.exchange.crosses
+        self._divided: Sequence[str] = ()
+        self._divide()
+        # A restart that adds a relay to the cluster explains the strangers of the last run.
+        is_grown = any(not x.is_member and x not in book.table.rows for x, _ in self.links.values())
+        self._strangers_ms = 0 if is_grown else book.table.strangers_ms
+        self._strangers_seen_ms, self.has_strangers = now_ms, False
         if saved is not None and copies.is_copy(store._folder.path):  # noqa: SLF001
             log(logging.WARNING, "the store is a copy, so later messages count as possibly lost")
             book.restored(now_ms)
         book.carry(carried(), now_ms)
-        book.publish(book.seal(book.draft(now_ms), {}))
         self.is_open = is_open()
+        book.publish(book.seal(self.draft(), {}))
         self.tables: deque[ResolvedTable] = deque(maxlen=_RECENT_TABLES)
-        """The last ones that were saved."""
+        """The last tables that were saved."""
         self.published = trio.Event()
-        """Set, and replaced, with each of them."""
+        """Set and replaced after each saved table."""
         self.lost: Observers[MarkSource, LostSpan] = Observers()
         """Notified on the loop of each new or widened loss, once it is saved."""
-        membership.changed.subscribe(lambda: self._follow(clock_ms()))
+        membership.changed.subscribe(self.exchange.follow)
+        membership.changed.subscribe(self._divide)
 
-    def _follow(self, now_ms: int) -> None:
-        membership = self._membership
-        cluster = membership.cluster | {self._own}
-        links = {peer: MarkSource(peer_text(peer)) for peer in cluster - {self._own}}
-        links |= {
-            peer: MarkSource(x.name, is_member=True) for peer, x in membership.partners.items()
-        }
-        sources = set(links.values())
-        # A relay that the roster leaves out still gets the members' messages from its cluster.
-        if any(map(membership.member_of, cluster)):
-            others = (each for each in membership.members if each.peers - cluster)
-            sources |= {MarkSource(each.name, is_member=True) for each in others}
-        self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
-        self.book.follow(sources, {text: source for source, text in self.links.values()}, now_ms)
-        self.shares = membership.crossing
-        for each in (source for source in sources if source.is_member):
-            self.book.share(each, self.shares, membership.closed_to(each.name), now_ms)
-        self._divide()
+    @property
+    def links(self) -> Mapping[bytes, tuple[MarkSource, str]]:
+        """See `MarkExchange.links`."""
+        return self.exchange.links
 
     def _divide(self) -> None:
-        """Keep the records of private, shared and limited topics apart."""
-        self.firm = FirmShare(self._membership, self._own, self.book.peer_shares)
-        self.book.divisions = *self.shares, *self.firm.further, *self._membership.limits
-        patterns = map(parsed, self.book.divisions)
-        self._store._deliveries.divide(patterns)  # noqa: SLF001  no user needs it
+        """Keep the store's records of private, shared and limited topics apart."""
+        self._divided = self.book.divisions
+        self._store._deliveries.divide(map(parsed, self._divided))  # noqa: SLF001  no user needs it
+
+    def _arrivals(
+        self, arrived_ms: int, from_ms: int, wanted: Callable[[TopicCover], bool]
+    ) -> list[tuple[TopicCover, int]]:
+        """See `Arrivals`."""
+        cover = partial(deleted_topics, names=self._names)
+        records = self._store._deliveries  # noqa: SLF001  no user needs it
+        try:
+            found = records.accepted_since(arrived_ms, from_ms, cache(lambda x: wanted(cover(x))))
+        except StoreError:  # health reports the store, which may have any message
+            return [(ANY, self.clock_ms() + AHEAD_MS)]
+        return [(cover(key), newest_ms) for key, newest_ms in found.items()]
+
+    def draft(self) -> ResolvedTable:
+        """Return the table as it is now; see `ResolvedBook.draft`."""
+        now_ms, self.is_open = self.clock_ms(), self._is_open()
+        if has_strangers := self._has_strangers():
+            self._strangers_seen_ms, self._strangers_ms = now_ms, self._strangers_ms or now_ms
+        elif now_ms - self._strangers_seen_ms > PASSING_MS:
+            self._strangers_ms = 0
+        self.has_strangers = has_strangers
+        table = self.exchange.terms.added_to(self.book.draft(now_ms))
+        return replace(table, strangers_ms=self._strangers_ms)
 
     def publish(self, table: ResolvedTable) -> None:
         """Put a saved table in force."""
-        news, self.is_open = self.book.publish(table), self._is_open()
+        news = self.book.publish(table)
         self.tables.append(table)
         published, self.published = self.published, trio.Event()
         published.set()
@@ -153,51 +175,22 @@ class ResolvedTime:
     # The links.
 
     def take(self, peer: bytes, mark: Mark | None) -> MarkPosition | None:
-        """Take a mark, or with None the news that marks will follow; None for a former peer."""
-        if (link := self.links.get(peer)) is None:
-            return None
-        at = -math.inf if mark is None or mark.behind else time.monotonic()
-        self._through_at = {**self._through_at, peer: at}
-        names = {each.name for each in self._membership.members}
-        # A later roster follows in a moment; no period may close without its members meanwhile.
-        if mark is not None and (not names or names.issuperset(mark.members)):
-            self.book.take(*link, self._believed(link[0], mark), self.clock_ms())
-        return self.book.position(*link)
-
-    def _believed(self, sender: MarkSource, mark: Mark) -> Mark:
-        """Return a mark without what its sender cannot know, or has no say in."""
-        if not sender.is_member:
-            if self.book.peer_shares.get(sender.name) != (shares := mark.shares or ()):
-                self.book.peer_shares = {**self.book.peer_shares, sender.name: shares}
-                self._divide()
-            return self.firm.of_peer(mark)
-        if (row := mark.rows.get(sender)) is None:
-            return mark._replace(shares=None)
-        fits = sum(len(each) + 16 for each in mark.shares or ()) <= _SHARES_CHARS_MAX
-        held = {k: v for k, v in row.held.items() if self.crosses(sender.name, k)}
-        losses = tuple(
-            x for x in mark.losses.get(sender, ()) if self.crosses(sender.name, x.topics)
-        )
-        return mark._replace(
-            rows={sender: replace(row, held=held)},
-            losses={sender: losses},
-            shares=mark.shares if fits else (ANY.pattern,),
-        )
-
-    def may_tell(self, member: str, topics: TopicCover) -> bool:
-        """Return whether a pattern's loss is for a member; a wider one is of private topics."""
-        history = self.book.table.shared.get(MarkSource(member, is_member=True), ())
-        shared = [*self.shares, *(pattern for each in history for pattern in each.ours)]
-        return covers(shared, [topics.pattern]) and self.crosses(member, topics)
+        """See `MarkExchange.take`."""
+        if (position := self.exchange.take(peer, mark)) is not None:
+            at = -math.inf if mark is None or mark.behind else time.monotonic()
+            self._through_at = {**self._through_at, peer: at}
+        if self.book.divisions != self._divided:
+            self._divide()
+        return position
 
     def unmarked(self, peer: bytes) -> None:
         """Note that a peer sends no marks."""
-        if (link := self.links.get(peer)) is not None:
-            self.book.unmarked(link[0])
+        self.exchange.unmarked(peer)
 
     def closed(self, peer: bytes) -> None:
         """Note that a peer's link has ended."""
         self._through_at = {k: v for k, v in self._through_at.items() if k != peer}
+        self.exchange.closed(peer)
 
     def is_through(self, peer: bytes) -> bool:
         """Return whether a peer has lately said that it has no backlog for this relay."""
@@ -208,10 +201,6 @@ class ResolvedTime:
     def topic(self, topic: NamespaceId) -> TopicCover:
         """Return a topic with its name."""
         return TopicCover(topic, self._names.get(topic))
-
-    def crosses(self, member: str, topics: TopicCover) -> bool:
-        """Return whether this firm exchanges any of some topics with a member now."""
-        return crosses(Sharing(self.shares, self._membership.closed_to(member)), topics)
 
     def links_through(self, source: MarkSource) -> list[bool]:
         """Return `is_through` for each open link with marks from the relays of a source."""
@@ -264,8 +253,12 @@ class ResolvedTime:
             None if members is None else set(members) - {own},
             tuple(map(self._cover, confined)),
         )
-        reason = self._why_unknown(question)
-        found = unknown(table, question, reason) if reason else resolve(table, question)
+        found = resolve(table, question)
+        reason, began_ms = self._obstacle(table, question)
+        if reason:
+            is_passing = found.state != "unknown" and began_ms > now_ms - PASSING_MS
+            found = replace(unknown(table, question, reason), losses=found.losses)
+            found = replace(found, state="open") if is_passing else found
         found = confine(found, asked) if confined else found
         found = replace(found, firm=own, reason=found.reason or self._unlinked(found, now_ms))
         aged = any(since_ms <= now_ms - min(each) for each in ttls_ms.values())
@@ -274,29 +267,38 @@ class ResolvedTime:
     def _cover(self, wanted: NamespaceId | TopicPattern) -> TopicCover:
         return self.topic(wanted) if isinstance(wanted, bytes) else TopicCover.matching(wanted)
 
-    def _why_unknown(self, question: PeriodQuery) -> str:
-        """Return why the table cannot answer a question; empty if it can."""
-        asked, members = question.ttls_ms, question.members
+    def _obstacle(self, table: ResolvedTable, question: PeriodQuery) -> tuple[str, int]:
+        """Return why the rows cannot answer a question, or an empty text.
+
+        If a change of the cluster may be the cause, the second value is the time of that change.
+        """
         if self.is_open:
-            return "this relay is on the open network, where nobody knows all relays"
-        if any(x.overlaps(y) for x in map(self.topic, self.headers_only) for y in asked):
-            return "this relay keeps only the topic's headers"
-        if (members is None or members) and any(map(self.firm.crosses_elsewhere, asked)):
-            return "only another relay of this cluster has the topic in its consortium.share"
-        return ""
+            return "this relay is on the open network, where nobody knows all relays", 0
+        bare = map(self.topic, self.headers_only)
+        if any(each.overlaps(topics) for each in bare for topics in question.ttls_ms):
+            return "this relay keeps only the topic's headers", 0
+        # A stranger reopens no period that could have closed before it came.
+        if self.has_strangers and question.until_ms > self._strangers_ms - LIVE_TOLERANCE_MS:
+            return STRANGERS, self._strangers_ms
+        if crosses_elsewhere(table, question):
+            reason = "only another relay of this cluster has the topic in its consortium.share"
+            return reason, self.exchange.terms.reshared_ms
+        return "", 0
 
     def _unlinked(self, found: Resolution, now_ms: int) -> str:
-        """Return a sentence on the members that hold a period back and have no link; or empty."""
+        """Return why the marks of some holders do not move their rows; or an empty text."""
         stalled = {x.source for x in found.holders if x.resolved_ms < now_ms - _STALLED_MS}
         stalled |= {x.source for x in found.losses if x.reason == LossReason.SILENT}
         members = (x for x in self.book.table.rows if x.is_member and x.name in stalled)
+        if ignored := sorted(x.name for x in self.exchange.ignored if x.name in stalled):
+            return OTHER_ROSTER.format(", ".join(ignored))
         if not (names := sorted(x.name for x in members if not self.links_through(x))):
             return ""
         return f"no link to {', '.join(names)}; firms need a direct link to close a period"
 
     def _require_members(self, table: ResolvedTable, members: Collection[str]) -> None:
         """Refuse a misspelt name, for which the answer would wait for nobody."""
-        known = {each.name for each in table.losses if each.is_member}
+        known = {each.name for each in (*table.losses, *table.shared) if each.is_member}
         if others := set(members) - known - {each.name for each in self._membership.members}:
             what = f"{clean(min(others), 80)!r} is not a member of this relay's consortium"
             raise BusArgumentError(what, where="members", hint="see `luxrelay consortium status`")

@@ -8,11 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, product
+from typing import Final
 
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, Sharing, TopicCover, parsed
-from luxrelay.bus._patterns import TopicPattern
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    Sharing,
+    SharingTerms,
+    TopicCover,
+    parsed,
+)
+from luxrelay.bus._patterns import PatternIndex, TopicPattern
+
+SHARINGS_MAX: Final = 64
+"""Intervals for each member. A liar can make any number, so beyond it the oldest are merged."""
+_PATTERNS_MAX: Final = 256
+"""Of a merged interval; with more, any topic counts as having crossed at times."""
 
 
 def covers(wide: Sequence[str], narrow: Iterable[str]) -> bool:
@@ -24,72 +38,127 @@ def _is_within(part: TopicPattern, patterns: Iterable[str]) -> bool:
     return any(parsed(each).covers(part) for each in patterns)
 
 
-@lru_cache(1024)
-def _parts(sharing: Sharing, name: str, pattern: str) -> tuple[TopicPattern, ...]:
-    """Return the parts of a name or a pattern that cross."""
+# One set of terms.
+
+
+@lru_cache(4096)
+def shared_parts(terms: SharingTerms, name: str, pattern: str) -> tuple[TopicPattern, ...]:
+    """Return the parts of a name or a pattern that both firms share and no limit covers whole."""
     if not (name or pattern) or name.endswith(DEAD_LETTERS):
         return ()
-    asked = parsed(pattern) if pattern else TopicPattern.exactly(name)
-    ours = filter(None, (parsed(each).common(asked) for each in sharing.ours))
-    return tuple(
-        each
-        for each in ours
-        if not _is_within(each, sharing.closed)
-        and (sharing.theirs is None or any(map(each.overlaps, map(parsed, sharing.theirs))))
+    parts = [parsed(pattern) if pattern else TopicPattern.exactly(name)]
+    for share in (x for x in (terms.ours, terms.theirs) if x is not None):
+        parts = list(filter(None, (parsed(each).common(x) for x in parts for each in share)))
+    return tuple(each for each in parts if not _is_within(each, terms.closed))
+
+
+def crosses(terms: SharingTerms, topics: TopicCover) -> bool:
+    """Return whether any of some topics crosses."""
+    if not topics.id:
+        return bool(shared_parts(terms, "", topics.pattern))
+    if not (name := topics.name) or name.endswith(DEAD_LETTERS):
+        return False
+    shares = (each for each in (terms.ours, terms.theirs) if each is not None)
+    return all(_index(x).match(name) for x in shares) and not _index(terms.closed).match(name)
+
+
+@lru_cache(256)
+def _index(patterns: tuple[str, ...]) -> PatternIndex[bool]:
+    index = PatternIndex[bool]()
+    for each in patterns:
+        index.add(parsed(each), True)
+    return index
+
+
+def stops_crossing(before: SharingTerms, after: SharingTerms, topics: TopicCover = ANY) -> bool:
+    """Return whether one of some topics may cross under ``before`` and not under ``after``."""
+    if before == after:
+        return False
+    if topics.id:
+        return crosses(before, topics) and not crosses(after, topics)
+    return _pattern_stops(before, after, topics.pattern)
+
+
+@lru_cache(1024)
+def _pattern_stops(before: SharingTerms, after: SharingTerms, pattern: str) -> bool:
+    limits = [parsed(each) for each in after.closed if not covers(before.closed, [each])]
+    limited = (part.common(limit) for limit in limits for part in shared_parts(before, "", pattern))
+    if any(each and not _is_within(each, before.closed) for each in limited):
+        return True
+    for one, other in (before, after), (_swapped(before), _swapped(after)):
+        dropped = one._replace(ours=tuple(x for x in one.ours if not covers(other.ours, [x])))
+        if any(not _is_within(x, other.ours) for x in shared_parts(dropped, "", pattern)):
+            return True
+    return False
+
+
+def _swapped(terms: SharingTerms) -> SharingTerms:
+    """Return the terms as the member sees them."""
+    return SharingTerms(
+        (ANY.pattern,) if terms.theirs is None else terms.theirs, terms.closed, terms.ours
     )
 
 
-def crosses(sharing: Sharing, topics: TopicCover) -> bool:
-    """Return whether any of some topics crosses."""
-    return bool(_parts(sharing, topics.name, topics.pattern))
-
-
-def crossed(history: Sequence[Sharing], topics: TopicCover, since_ms: int, until_ms: int) -> bool:
-    """Return whether any of some topics has crossed at some time of a period."""
-    return any(crosses(each, topics) for each in during(history, since_ms, until_ms))
+# The intervals of one member, the oldest first.
 
 
 def during(history: Sequence[Sharing], since_ms: int, until_ms: int) -> Iterator[Sharing]:
-    """Yield what was in force at some time of a period."""
-    starts = (0, *(each.until_ms for each in history))
-    for start_ms, each in zip(starts, history, strict=False):
-        if start_ms < until_ms and not 0 < each.until_ms <= since_ms:
-            yield each
+    """Yield the intervals that overlap a period, the newest first."""
+    for index in reversed(range(len(history))):
+        if 0 < history[index].until_ms <= since_ms:
+            return
+        if not index or history[index - 1].until_ms < until_ms:
+            yield history[index]
 
 
-def shared_parts(sharing: Sharing, topics: TopicCover) -> Iterator[TopicPattern]:
-    """Yield the parts of some topics that both firms share and no limit covers whole."""
-    for part in _parts(sharing, topics.name, topics.pattern):
-        theirs = (ANY.pattern,) if sharing.theirs is None else sharing.theirs
-        common = filter(None, (part.common(parsed(each)) for each in theirs))
-        yield from (each for each in common if not _is_within(each, sharing.closed))
+def crossed(history: Sequence[Sharing], topics: TopicCover, since_ms: int, until_ms: int) -> bool:
+    """Return whether any of some topics may have crossed at some time of a period."""
+    return any(
+        crosses(each.terms, topics) or (each.partly and crosses(SharingTerms(each.partly), topics))
+        for each in during(history, since_ms, until_ms)
+    )
 
 
-def changes(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:
-    """Yield what was owed when topics stopped crossing, and the time before they began to."""
+def unstated_losses(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:
+    """Yield what a member with a relay of 0.6.0 may have owed when topics stopped crossing."""
     for before, after in pairwise(history):
-        if _has_more(before, after, topics) and before.row_ms < before.until_ms:
-            yield LostSpan(topics, LossReason.REMOVED, before.row_ms, before.until_ms)
-    for start_ms, (before, after) in zip(
-        (0, *(each.until_ms for each in history)), pairwise(history), strict=False
-    ):
-        if _has_more(after, before, topics):
-            yield LostSpan(topics, LossReason.JOINED, start_ms, before.until_ms)
+        # Only a merged interval lacks the member's share; its topics may have stopped within it.
+        within = SharingTerms(before.partly if before.terms.theirs is None else ()), before.terms
+        if before.unstated_ms < before.until_ms and (
+            stops_crossing(before.terms, after.terms, topics) or stops_crossing(*within, topics)
+        ):
+            yield LostSpan(topics, LossReason.REMOVED, before.unstated_ms, before.until_ms)
 
 
-def _has_more(one: Sharing, other: Sharing, topics: TopicCover) -> bool:
-    """Return whether one of some topics may cross under ``one`` and not under ``other``."""
-    if topics.id:
-        return crosses(one, topics) and not crosses(other, topics)
-    dropped = [x for x in one.ours if not covers(other.ours, [x])]
-    dropped += (x for x in other.closed if not covers(one.closed, [x]))
-    if other.theirs is not None:
-        dropped += (x for x in one.theirs or () if not covers(other.theirs, [x]))
-    parts = (x.common(parsed(y)) for x in _parts(one, "", topics.pattern) for y in dropped)
-    return any(not _keeps(other, each) for each in parts if each)
+def with_unstated(history: Sequence[Sharing], row_ms: int) -> tuple[Sharing, ...]:
+    """Return the intervals after a mark of 0.6.0 has moved the member's row on from ``row_ms``."""
+    return tuple(x._replace(unstated_ms=min(x.unstated_ms, row_ms)) for x in history)
 
 
-def _keeps(sharing: Sharing, part: TopicPattern) -> bool:
-    shared = (each for each in (sharing.ours, sharing.theirs) if each is not None)
-    is_closed = any(map(part.overlaps, map(parsed, sharing.closed)))
-    return not is_closed and all(_is_within(part, each) for each in shared)
+def continued(history: Sequence[Sharing], new: Sharing, now_ms: int) -> tuple[Sharing, ...]:
+    """Return the intervals with a new one that begins now."""
+    if not history:
+        return (new,)
+    *earlier, last = history
+    # A member's first mark tells what it has shared all along, which is no change.
+    if last not in {new, new._replace(terms=new.terms._replace(theirs=None))}:
+        until_ms = max([now_ms, *(each.until_ms for each in earlier[-1:])])
+        earlier.append(last._replace(until_ms=until_ms, unstated_ms=until_ms))
+    if len(earlier) >= SHARINGS_MAX:
+        earlier[:2] = [_merged(*earlier[:2])]
+    return *earlier, new
+
+
+def _merged(first: Sharing, second: Sharing) -> Sharing:
+    """Return one interval with the topics that crossed throughout, and the rest in ``partly``."""
+    one, other = (shared_parts(each.terms, "", ANY.pattern) for each in (first, second))
+    pairs = product(one, other) if max(len(one), len(other)) <= _PATTERNS_MAX else ()
+    always = {both.text for x, y in pairs if (both := x.common(y))}
+    closed = {*first.terms.closed, *second.terms.closed}
+    partly = {*first.partly, *second.partly, *(each.text for each in (*one, *other))}
+    if max(len(always), len(closed), len(partly)) > _PATTERNS_MAX:
+        always, closed, partly = set(), set(), {ANY.pattern}
+    unstated = [x.unstated_ms for x in (first, second) if x.unstated_ms < x.until_ms]
+    terms = SharingTerms(tuple(sorted(always)), tuple(sorted(closed)))
+    unstated_ms = min(unstated, default=second.until_ms)
+    return Sharing(terms, second.until_ms, unstated_ms, tuple(sorted(partly)))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.resolved.values import ANY, LostSpan, SourceRow, TopicCover, parsed
+from luxrelay._relay.resolved.values import ANY, LostSpan, MarkSource, SourceRow, TopicCover, parsed
 from luxrelay.bus._patterns import EVERY_NAME, is_name
 
 SPANS_MAX: Final = 256
@@ -16,6 +16,8 @@ SPANS_MAX: Final = 256
 _GAPS_MS: Final = (0, 1000, 60_000, 3_600_000)
 _PRIVATE: Final = TopicCover(pattern="*"), TopicCover(pattern="*/**")
 """Together every name. Unlike `ANY`, a pattern that is wider than the share goes to no partner."""
+
+Losses = Mapping[MarkSource, tuple[LostSpan, ...]]
 
 
 def merged(spans: Iterable[LostSpan], divisions: Sequence[str] = ()) -> tuple[LostSpan, ...]:
@@ -54,7 +56,7 @@ def _wider(topics: TopicCover, divisions: Sequence[str]) -> Sequence[TopicCover]
 
 def _joined(spans: Iterable[LostSpan], gap_ms: float) -> list[LostSpan]:
     found: list[LostSpan] = []
-    # The widest and earliest first: a span that is stated again is no news.
+    # The widest and earliest span comes first, so a repeated one keeps its `learned_ms`.
     for each in sorted(spans, key=lambda x: (*x[:3], -x.until_ms, x.learned_ms)):
         if (
             not found
@@ -66,6 +68,14 @@ def _joined(spans: Iterable[LostSpan], gap_ms: float) -> list[LostSpan]:
             learned_ms = max(last.learned_ms, each.learned_ms)
             found[-1] = last._replace(until_ms=each.until_ms, learned_ms=learned_ms)
     return found
+
+
+def ending_after(losses: Losses, time_ms: int) -> Losses:
+    """Return the losses that end after a time; the same object if all do."""
+    if all(each.until_ms > time_ms for spans in losses.values() for each in spans):
+        return losses
+    kept = {k: tuple(x for x in spans if x.until_ms > time_ms) for k, spans in losses.items()}
+    return {source: spans for source, spans in kept.items() if spans}
 
 
 def beyond(row: SourceRow, spans: Iterable[LostSpan], until_ms: int) -> Iterator[LostSpan]:

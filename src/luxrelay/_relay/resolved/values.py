@@ -1,22 +1,32 @@
 """The values of the resolved time; no I/O. `book.py` has the rule.
 
+A *source* acknowledges messages: a relay of the cluster, or another member of the consortium. Its
+*row* is the time before which this relay has all of them. A *mark* carries rows over a link, once a
+second; the manual calls it a report.
+
 Times are Unix milliseconds. A period includes its start and excludes its end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from luxrelay._relay.resolved.periods import Period, without
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 
 HELD_MAX: Final = 64
 """Topics that a row holds back one by one; further ones hold back the whole row."""
+PASSED_MAX: Final = 8
+"""Periods that a row keeps for each held topic."""
+AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
+"""How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
 
 parsed: Final = lru_cache(1024)(TopicPattern.parse)
 
@@ -67,13 +77,15 @@ ANY: Final = TopicCover(pattern="**")
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """A source's messages that are dated before this have been stored, or lie in a loss."""
+    """A source's messages that are dated before ``time_ms`` are stored, or lie in a loss."""
 
     time_ms: int
     held: Mapping[TopicCover, int] = field(default_factory=dict)
     """Single topics with an earlier time."""
     unknown: bool = False
     """The time cannot advance, because a relay on the way sends no marks."""
+    passed: Mapping[TopicCover, tuple[Period, ...]] = field(default_factory=dict)
+    """For a held topic, later periods that lack nothing, as after one refused message."""
 
     @property
     def floor_ms(self) -> int:
@@ -86,24 +98,54 @@ class SourceRow:
             return self.held.get(topics, self.time_ms)
         return min((ms for x, ms in self.held.items() if x.overlaps(topics)), default=self.time_ms)
 
+    def reached(self, topics: TopicCover, since_ms: int) -> int:
+        """Return the time until which some topics lack nothing from ``since_ms`` on."""
+        if not self.passed:
+            return self.at(topics)
+        ends = (
+            max([ms, *(end for start, end in self.passed.get(x, ()) if start <= since_ms < end)])
+            for x, ms in self.held.items()
+            if x.overlaps(topics)
+        )
+        return min(ends, default=self.time_ms)
+
+    def open_periods(self, topic: TopicCover) -> list[Period]:
+        """Return the periods in which messages of one topic may still come."""
+        return without([(self.at(topic), MAX_U64)], self.passed.get(topic, ()))
+
+    def passing(self, periods: Mapping[TopicCover, Iterable[Period]]) -> SourceRow:
+        """Return the row with the latest of these periods as `passed`."""
+        passed = {
+            topic: tuple(kept[-PASSED_MAX:])
+            for topic, ms in self.held.items()
+            if (kept := without(periods.get(topic, ()), [(0, ms), (self.time_ms, MAX_U64)]))
+        }
+        return replace(self, passed=passed)
+
     def holding(self, holds: Iterable[tuple[TopicCover, int]]) -> SourceRow:
-        """Return it with these topics at these times at most; a pattern holds back all topics."""
-        time_ms, held = self.time_ms, dict(self.held)
+        """Return the row with each topic set back to its time; a pattern sets back all topics."""
+        time_ms, held, passed = self.time_ms, dict(self.held), dict(self.passed)
         for topics, ms in holds:
+            if topics in passed:
+                passed[topics] = tuple(without(passed[topics], [(ms, MAX_U64)]))
             if topics.id:
                 held[topics] = min(ms, held.get(topics, ms))
             else:
                 time_ms = min(time_ms, ms)
         if len(held) > HELD_MAX:
             time_ms = min(time_ms, sorted(held.values())[HELD_MAX])
-        return SourceRow(time_ms, {k: v for k, v in held.items() if v < time_ms}, self.unknown)
+        row = SourceRow(time_ms, {k: v for k, v in held.items() if v < time_ms}, self.unknown)
+        return row.passing(passed) if passed else row
 
     def advanced(self, new: SourceRow) -> SourceRow:
         """Return the later time of each topic."""
         if not (self.held or new.held) and new.time_ms >= self.time_ms:
             return new
         held = ((x, max(self.at(x), new.at(x))) for x in {*self.held, *new.held})
-        return SourceRow(max(self.time_ms, new.time_ms), unknown=new.unknown).holding(held)
+        row = SourceRow(max(self.time_ms, new.time_ms), unknown=new.unknown).holding(held)
+        if not (self.passed or new.passed):
+            return row
+        return row.passing({x: self.passed.get(x, ()) + new.passed.get(x, ()) for x in row.held})
 
 
 class LossReason(StrEnum):
@@ -137,25 +179,65 @@ class LostSpan(NamedTuple):
     """When this relay recorded it, or last widened it."""
 
 
-class Sharing(NamedTuple):
-    """The patterns that cross with one member, for as long as they stay the same."""
+class SharingTerms(NamedTuple):
+    """What a relay believes that its firm exchanges with one member."""
 
     ours: tuple[str, ...] = ()
+    """The patterns that this firm shares."""
     closed: tuple[str, ...] = ()
     """The limits that leave out that member, or this firm."""
     theirs: tuple[str, ...] | None = None
-    """None until its first mark."""
+    """The patterns that the member shares; None until its first mark."""
+
+
+class Sharing(NamedTuple):
+    """One interval in which the same topics crossed between this relay and a member."""
+
+    terms: SharingTerms
     until_ms: int = 0
-    """0 while it lasts."""
-    row_ms: int = 0
-    """How far the member's row had come by then."""
+    """0 while the interval lasts."""
+    unstated_ms: int = 0
+    """From this time to the interval's end, a relay of 0.6.0 may have kept back messages of the
+    topics that stopped crossing. It equals ``until_ms`` if the member states such losses itself."""
+    partly: tuple[str, ...] = ()
+    """Further patterns, which crossed only at other relays of the cluster or only at times."""
+
+
+class PeerTerms(NamedTuple):
+    """What a relay tells its cluster about one member."""
+
+    terms: SharingTerms
+    is_linked: bool = False
+    """Whether the relay has ``terms.theirs`` from an open link to the member."""
+    is_stated: bool = True
+    """Whether the member reports what it has not delivered of a topic that stops crossing."""
+
+
+class Pause(NamedTuple):
+    """An interval in which a source acknowledges nothing, after it has delivered all messages."""
+
+    since_ms: int
+    until_ms: int = 0
+    """0 while the source is retired."""
+    learned_ms: int = 0
+    """By this relay's clock. All earlier messages of the source had arrived here by then."""
+
+
+class PartnerProgress(NamedTuple):
+    """How much of this firm's messages one relay of a partner has confirmed."""
+
+    floor_ms: int = 0
+    """It has the messages that are dated earlier."""
+    answered_ms: int = 0
+    """It has the messages that had arrived at this relay earlier."""
+    heard_ms: int = 0
 
 
 class MarkCursor(NamedTuple):
     """What a receiver keeps for one sending relay, by that relay's clock; zeros before a mark."""
 
     marked_ms: int = 0
-    """When the table of the last mark was taken."""
+    """When the table of the last mark was taken; 0 after the last mark of a retired sender."""
     answered_ms: int = 0
     """The receiver has answered every message that had arrived at the sender before this."""
 
@@ -184,6 +266,19 @@ class Mark(NamedTuple):
     """Those of ``shares`` that a member's row holds for; None for all."""
     members: tuple[str, ...] = ()
     """The names in the sender's roster."""
+    # A relay of 0.6.0 neither sends nor reads the following fields.
+    heard: tuple[MarkSource, ...] | None = None
+    """The sources that the sender knows to have started."""
+    is_retired: bool = False
+    """Whether the sender refuses publishers."""
+    pauses: Mapping[MarkSource, Pause] = MappingProxyType({})
+    """An open pause is stated only once the receiver has answered all messages of its source."""
+    terms: SharingTerms | None = None
+    """To a partner: the terms up to which the losses include all that has stopped crossing."""
+    cluster_terms: Mapping[str, PeerTerms] | None = None
+    """In a cluster, by member. None on a stream means that they have not changed."""
+    undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = MappingProxyType({})
+    """In a cluster, the recent part of `ResolvedTable.undelivered`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -210,6 +305,29 @@ class ResolvedTable:
     """What each peer of the cluster shares."""
     peer_floors: Mapping[MarkSource, Mapping[MarkSource, int]] = field(default_factory=dict)
     """The last `MarkPosition.floors` from a relay of each source."""
+    unheard: frozenset[MarkSource] = frozenset()
+    """The sources that no relay has seen running; they owe nothing if they are removed."""
+    pauses: Mapping[MarkSource, Pause] = field(default_factory=dict)
+    """The last pause of each source, and an endless one for each former relay of the cluster."""
+    terms: Mapping[str, PeerTerms] = field(default_factory=dict)
+    """This relay's, by member."""
+    peer_terms: Mapping[str, Mapping[str, PeerTerms]] = field(default_factory=dict)
+    """The same of each peer of the cluster, unless it runs 0.6.0."""
+    deliveries: Mapping[str, PartnerProgress] = field(default_factory=dict)
+    """By relay of a partner."""
+    undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = field(default_factory=dict)
+    """For each member, this firm's messages that it lacked when their topics stopped crossing."""
+    strangers_ms: int = 0
+    """Since when unlisted relays have been connected; 0 if none has been lately."""
+
+    def is_retired(self, source: MarkSource) -> bool:
+        """Return whether a source has delivered all its messages, and acknowledges no more."""
+        return source in self.pauses and not self.pauses[source].until_ms
+
+    def joined_ms(self, source: MarkSource) -> int:
+        """Return the time at which a source's row began."""
+        joined = (x for x in self.losses.get(source, ()) if x.reason is LossReason.JOINED)
+        return max([self.since_ms, *(x.until_ms for x in joined if x.topics == ANY)])
 
     def reset(self, marked_ms: int) -> list[LostSpan]:
         """Return what is lost if a peer has a mark that this store has not made.

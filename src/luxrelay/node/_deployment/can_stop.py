@@ -20,13 +20,14 @@ from luxrelay._mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.resolved.outlook import STALE_MS
 from luxrelay._relay.resolved.service import saved_table
-from luxrelay._relay.resolved.values import ResolvedTable
+from luxrelay._relay.resolved.values import MarkSource, ResolvedTable
 from luxrelay._relay.subscriptions.reading import all_heads
 from luxrelay._relay.topics.policy_store import read_histories
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._validity import PolicyHistory, judge
 from luxrelay.bus.seq_ranges import minus, named, union
 from luxrelay.errors import LuxRelayError, StoreError
+from luxrelay.net.addresses import peer_text
 from luxrelay.node._parts.certificates import client_tls_of
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
@@ -94,9 +95,10 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
     """
     if not config.sync_peers:
         return StopVerdict(["sync.peers is empty, so no other relay can be asked"], (), ())
-    notes, held = list[str](), dict[NamespaceId, _Holdings]()
+    notes, held, table = list[str](), dict[NamespaceId, _Holdings](), None
     try:
-        held, notes = _holdings(config)
+        held, table = _holdings(config)
+        notes += _members_behind(table) if table else ()
     except StoreError as error:
         if error.code != "store.corrupt":
             raise
@@ -104,7 +106,7 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
     time.sleep(_SETTLE_S if held else 0)
     with ThreadPoolExecutor(len(config.sync_peers)) as pool:
         peers = list(pool.map(partial(_ask, config, held, timeout_s), config.sync_peers))
-    ready = [each for each in peers if each.counts]
+    ready = _without_newcomers([each for each in peers if each.counts], table, replicas)
     if len(ready) < replicas:
         text = f"{replicas} ready peers are needed, and there are {len(ready)}"
         if len(peers) < replicas:
@@ -120,6 +122,18 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
     if (more := len(objections) - _OBJECTIONS_MAX) > 0:
         objections[_OBJECTIONS_MAX:] = [f"the same goes for {more:,} more topics"]
     return StopVerdict(objections, peers, notes)
+
+
+def _without_newcomers(
+    ready: Sequence[PeerReadiness], table: ResolvedTable | None, replicas: int
+) -> Sequence[PeerReadiness]:
+    """Leave out a peer that only the changed file lists, if enough others remain.
+
+    Relays with a roster admit a new one only after their restart, so it reaches nobody until then.
+    """
+    unlinked = (each for each in ready if each.peer_id and not any(each.reaches.values()))
+    new = [x for x in unlinked if table and MarkSource(peer_text(x.peer_id)) not in table.rows]
+    return ready if len(ready) - len(new) < replicas else [x for x in ready if x not in new]
 
 
 def _linked(one: PeerReadiness, other: PeerReadiness) -> bool | None:
@@ -142,12 +156,12 @@ def _broken_links(ready: Sequence[PeerReadiness], replicas: int) -> Iterator[str
             yield f"{address} has no connection to {', '.join(sorted(links.keys() - reached))}"
 
 
-def _holdings(config: NodeConfig) -> tuple[dict[NamespaceId, _Holdings], list[str]]:
-    """Return what the store holds, and the warnings that follow from its resolved time."""
+def _holdings(config: NodeConfig) -> tuple[dict[NamespaceId, _Holdings], ResolvedTable | None]:
+    """Return what the store holds, and its table of the resolved time."""
     path, now_ms = config.data_dir / STORE_FOLDER, wall_ms()
     held: dict[NamespaceId, _Holdings] = {}
     if config.data_dir.is_dir() and not (path / MARKER).exists():
-        return held, []  # without the data folder, the command runs on the wrong machine
+        return held, None  # without the data folder, the command runs on the wrong machine
     histories = read_histories(config.data_dir, now_ms)
     with RelayStore.open_read_only(path, store_config_of(config), now_ms=now_ms) as store:
         for head in _unexpired(store, now_ms):
@@ -159,8 +173,7 @@ def _holdings(config: NodeConfig) -> tuple[dict[NamespaceId, _Holdings], list[st
         for each in store.large_blobs(config.inline_blob_max, PAYLOADS_MAX, _ROWS_MAX, now_ms):
             for parent in {store.head(x).parent for x in store.blob_namespaces(each)} & held.keys():
                 held[parent].payloads.append(each)
-        table = saved_table(store)
-    return held, list(_members_behind(table)) if table else []
+        return held, saved_table(store)
 
 
 def _members_behind(table: ResolvedTable) -> Iterator[str]:

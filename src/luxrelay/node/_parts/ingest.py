@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Final
 
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._mesh.catch_up.listed_peers import is_unlisted, listed_peers
@@ -28,9 +29,10 @@ from luxrelay._relay.commit.startup import POLICIES_UNKNOWN, StartupBarrier
 from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.kzg import load_kzg_setup
+from luxrelay.bus.verdict import ignore
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp
 from luxrelay.node._parts.foundation import BaseParts
@@ -39,6 +41,10 @@ from luxrelay.node._parts.peering import gossip_params_of, verifies_kzg
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore
+
+_RESTRICTED: Final = ignore(
+    Code.CATCHING_UP, "a new roster restricts the topic, whose last messages cross first", 1000
+)
 
 
 def validator_of(
@@ -207,17 +213,27 @@ def admission_rules_of(
             return _without_topics(batch, hosted.by_pattern)
         return batch
 
+    def restricted_topics_wait(batch: Batch) -> Batch:
+        if (later := base.membership.upcoming) is None:
+            return batch
+        stops = partial(base.membership.stops_sharing, later)
+        return _without_topics(batch, lambda topic: stops(base.names.get(topic)), _RESTRICTED)
+
     def ttl_ms_of(topic: NamespaceId) -> int:
         return base.store.config.ttl_ms_of(topic, base.names.get(topic))
 
     rules: list[AdmissionRule] = [signed_topics_wait, partial(within_half_the_ttl, ttl_ms_of)]
+    if base.membership.closed:
+        rules.append(restricted_topics_wait)
     if hosted.patterns:
         rules += [patterns_wait, partial(within_reserve, base.store, hosted)]
     return rules
 
 
-def _without_topics(batch: Batch, waits: Callable[[NamespaceId], bool]) -> Batch:
-    """Refuse, for now, the rows of the topics whose policies are not known yet."""
+def _without_topics(
+    batch: Batch, waits: Callable[[NamespaceId], bool], verdict: Verdict = POLICIES_UNKNOWN
+) -> Batch:
+    """Refuse the rows of some topics for now."""
     topics = set(filter(waits, set(batch.parents)))
     rows = (row for row, parent in enumerate(batch.parents) if parent in topics)
-    return batch.without(dict.fromkeys(rows, POLICIES_UNKNOWN))
+    return batch.without(dict.fromkeys(rows, verdict))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -18,6 +19,10 @@ from luxrelay.store.rocks import Database
 
 _PREFIX: Final = b"resolved/"
 """Neither a repair nor an export copies these rows, because either may leave out messages."""
+_LANE_ROWS: Final = 1024
+"""The last messages of a lane among which its latest arrival is; a client can skip no further."""
+_ROWS_MAX: Final = 65_536
+"""Rows that `accepted_since` reads; further lanes count as having grown."""
 
 
 class DeliveryRecords:
@@ -104,6 +109,46 @@ class DeliveryRecords:
                 if times.arrived_ms >= arrived_ms and times.newest_ms >= from_ms:
                     widen(found, key, times)
         return {key: times.newest_ms for key, times in found.items()}
+
+    def topics_since(self, arrived_ms: int) -> set[NamespaceId]:
+        """Return the topics that have got a message in this run since a time; reads no disk."""
+        return {x.parent for x in [*self._ledger().states.values()] if x.arrived_ms >= arrived_ms}
+
+    def accepted_since(
+        self, arrived_ms: int, from_ms: int, wanted: Callable[[NamespaceId | str], bool]
+    ) -> dict[NamespaceId | str, int]:
+        """Return the newest date in each wanted topic where this firm has published since a time.
+
+        Deleted messages count too, perhaps under their pattern. Dates before ``from_ms`` do not.
+        """
+        found: dict[NamespaceId | str, int] = {}
+        with self._gate.passage():
+            ledger, rows_left = self._ledger(), _ROWS_MAX
+            lanes = (x for x in [*ledger.states.values()] if ledger.arrived_by(x) >= arrived_ms)
+            for state in (x for x in lanes if x.newest_ms >= from_ms and wanted(x.parent)):
+                lane = state.namespace_id
+                if not state.messages or self.accepted_by(lane) is AcceptedBy.PARTNER:
+                    continue
+                # A restart forgets when a lane last grew, but each message's row has its arrival.
+                if state.arrived_ms < arrived_ms and rows_left > 0:
+                    scan = ledger.slices.scan_back(layout.HEADERS, lane, layout.after(lane))
+                    rows = [layout.decode_row(value) for _, value in islice(scan, _LANE_ROWS)]
+                    rows_left -= len(rows)
+                    if all(each.received_at < arrived_ms for each in rows):
+                        continue
+                found[state.parent] = max(state.newest_ms, found.get(state.parent, 0))
+            others = [
+                (
+                    (x.parent, self.accepted_by(x.namespace_id)),
+                    DeletedTimes(x.timestamp, x.received_at),
+                )
+                for x in ledger.displaced.messages(None)
+            ]
+            for (key, by), times in [*others, *self.deleted().items()]:
+                is_recent = times.arrived_ms >= arrived_ms and times.newest_ms >= from_ms
+                if is_recent and by is not AcceptedBy.PARTNER and wanted(key):
+                    found[key] = max(times.newest_ms, found.get(key, 0))
+        return found
 
     def _expired(self, from_ms: int, now_ms: int) -> Iterator[tuple[DeletedKey, DeletedTimes]]:
         """Yield what is no longer served, although it is still stored."""

@@ -9,15 +9,30 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from luxrelay._relay.membership import Firm, PeerMembership, unkept
 from luxrelay._relay.resolved.book import ResolvedBook
-from luxrelay._relay.resolved.marking import MarkReader, mark_for
+from luxrelay._relay.resolved.exchange import MarkExchange
+from luxrelay._relay.resolved.marking import MarkReader
 from luxrelay._relay.resolved.owed import OwedMessages
+from luxrelay._relay.resolved.sharing import crosses
 from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicCover
+from luxrelay.gossip import peer_id_of
+from luxrelay.net.addresses import peer_text
 from luxrelay.store._routes import AcceptedBy
 
 ORDERS, QUOTES, PRIVATE = TOPICS = [*map(TopicCover.named, ("/f/orders", "/f/quotes", "/own"))]
-BY_ID = {each.id: each for each in TOPICS}
-LIAR = "liar"
+SCANS, ADDED = TopicCover.named("/g/scans"), TopicCover.named("/added")
+BY_ID = {each.id: each for each in (*TOPICS, SCANS, ADDED)}
+LIAR, LIAR_ID = "liar", peer_id_of(bytes(32))
+NARROW, WIDE = ("/f/**",), ("/f/**", "/g/**")
+
+
+class Roster(NamedTuple):
+    version: int
+    members: dict
+    """The ids of each member's relays."""
+    share: tuple
+    limits: dict
 
 
 class Message(NamedTuple):
@@ -43,16 +58,26 @@ class Disk:
     """For the oracle: how many answers had been given when each message was first whole."""
     table: object = None
     is_copy: bool = False
+    is_retired: bool = False
 
     def copy(self):
         return replace(self, copies={**self.copies}, deleted=[*self.deleted], had={**self.had})
 
 
 class Relay:
-    def __init__(self, world, name, firm, *, listed=True):
-        self.world, self.name, self.firm, self.listed = world, name, firm, listed
+    """``peers``, ``share`` and ``carried`` are its configuration, which a start reads."""
+
+    def __init__(self, world, label, firm):
+        self.world, self.label, self.firm = world, label, firm
+        self.id = peer_id_of(label.encode().ljust(32))
+        self.name = peer_text(self.id)
         self.skew_ms, self.disk, self.up = world.rng.randrange(-1000, 1000), Disk(), False
         self.refusing, self.declining = set(), set()
+        self.peers, self.share, self.carried = set(), NARROW, [ANY]
+        self.roster, self.membership, self.is_new = None, None, False
+
+    def __repr__(self):
+        return self.label
 
     @property
     def now_ms(self):
@@ -61,39 +86,64 @@ class Relay:
     def source_of(self, other):
         return MarkSource(other.name) if other.firm == self.firm else MarkSource(other.firm, True)
 
-    def is_linked(self, other):
-        return other is not self and (other.firm == self.firm or (self.listed and other.listed))
-
     def start(self):
+        self.membership = known = PeerMembership(self.id, self.peers, self.share)
+        self.take_roster(self.roster or self.world.roster)
         self.book = ResolvedBook(MarkSource(self.name), self.disk.table, self.now_ms)
-        self.follow()
+        self.exchange = MarkExchange(self.book, known, self.id, self.arrivals, lambda: self.now_ms)
+        known.changed.subscribe(self.exchange.follow)
         self.has_lost = False
         if self.disk.is_copy:
             self.book.restored(self.now_ms)
-        self.book.carry([ANY], self.now_ms)
-        self.book.publish(self.book.seal(self.book.draft(self.now_ms), {}))
+        self.book.carry(self.carried, self.now_ms)
+        self.topics = {x for x in BY_ID.values() if any(map(x.overlaps, self.carried))}
+        self.book.publish(self.book.seal(self.new_draft(), {}))
         self.up, self.tables, self.draft, self.validated = True, deque(maxlen=16), None, []
         self.lacking = {x: copy.by for x, copy in self.disk.copies.items() if not copy.whole}
 
-    def follow(self):
-        others = [each for each in self.world.relays if each is not self]
-        links = {x.name: self.source_of(x) for x in others if self.is_linked(x)}
-        liars = {LIAR: MarkSource(LIAR, True)} if self.world.has_liar else {}
-        sources = {*map(self.source_of, others), *liars.values()}
-        self.book.follow(sources, links | (liars if self.listed else {}), self.now_ms)
-        for member in (each for each in sources if each.is_member):
-            self.book.share(member, ("/f/**",), (), self.now_ms)
+    def take_roster(self, roster):
+        self.roster = roster
+        firms = [Firm(name, (), frozenset(ids)) for name, ids in roster.members.items()]
+        self.membership.update(firms, roster.share, limits=roster.limits)
+
+    def new_draft(self):
+        return self.exchange.terms.added_to(self.book.draft(self.now_ms))
+
+    def arrivals(self, arrived_ms, from_ms, wanted):
+        return [
+            (BY_ID[message.parent], message.timestamp)
+            for message, copy in [*self.disk.copies.items(), *self.disk.deleted]
+            if copy.by is not AcceptedBy.PARTNER
+            and copy.arrived_ms >= arrived_ms
+            and message.timestamp >= from_ms
+            and wanted(BY_ID[message.parent])
+        ]
 
     def stop(self):
-        self.up = False
         for link in self.world.links:
             if self in (link.sender, link.receiver):
-                link.owed, link.is_open = None, False
+                link.close()
+                link.owed = None
+        self.up = False
 
     def commit(self):
         while self.validated:
-            self.world.acknowledged.append(message := self.validated.pop())
+            message = self.validated.pop()
+            readers = [x for x in self.world.relays if self.shares(x, BY_ID[message.parent])]
+            self.world.acknowledged[message] = () if self.is_new else readers
             self.store(message, None)
+
+    def shares(self, other, topic):
+        """Return whether both relays count on a topic's messages getting from here to there."""
+        if other.membership is None or other.is_new or topic not in other.topics:
+            return False
+        return other.firm == self.firm or (self.takes(other, topic) and other.takes(self, topic))
+
+    def takes(self, other, topic):
+        """Return whether a topic crosses by the roster, its own share and the other's last word."""
+        history = self.book.history(self.source_of(other))
+        is_theirs = history and crosses(history[-1].terms, topic)
+        return is_theirs and self.membership.shares_with(other.firm, topic.name)
 
     def store(self, message, peer, *, whole=True):
         by = AcceptedBy.SELF if peer is None else AcceptedBy.CLUSTER
@@ -115,6 +165,7 @@ class Relay:
     def fetch(self):
         """Get the missing payloads from the cluster, and give up those that nobody has."""
         links = [x for x in self.world.links if x.receiver is self and not x.to_partner]
+        links = [each for each in links if each.sender.id in self.membership.cluster]
         for message, by in list(self.lacking.items()):
             copies = [x.sender.disk.copies.get(message) for x in links if x.is_open]
             if message in self.disk.copies and any(each and each.whole for each in copies):
@@ -132,18 +183,20 @@ class Relay:
                 del self.lacking[message]
 
     def suspects(self, message):
-        is_own, is_shared = message.firm == self.firm, message.parent != PRIVATE.id
-        sources = self.book.table.rows.keys() - {self.book.table.own}
-        return [each for each in sources if (is_shared if each.is_member else is_own)]
+        is_own, topic = message.firm == self.firm, BY_ID[message.parent]
+        sources = sorted(self.book.table.rows.keys() - {self.book.table.own})
+        return [x for x in sources if (self.exchange.crosses(x.name, topic) if x[1] else is_own)]
 
     def delete(self, message):
         self.disk.deleted.append((message, self.disk.copies.pop(message)))
 
     def tick(self):
         """Return whether it has published a table."""
-        self.draft = self.draft or self.book.draft(self.now_ms)
+        self.draft = self.draft or self.new_draft()
         if self.validated:
             return False
+        if self.disk.is_retired:
+            self.book.retire(self.now_ms)
         holds = {}
         for message in self.lacking:
             for source in self.suspects(message):
@@ -159,25 +212,63 @@ class Link:
     def __init__(self, sender, receiver):
         self.sender, self.receiver, self.rng = sender, receiver, sender.world.rng
         self.to_partner = sender.firm != receiver.firm
-        self.names = receiver.source_of(sender), sender.name
-        self.owed, self.is_open, self.is_cut = None, False, False
+        self.owed, self.is_open, self.is_cut, self.terms = None, False, False, None
 
     def gets(self, topics):
-        return not (self.to_partner and topics == PRIVATE)
+        sender, receiver = self.sender, self.receiver
+        if not topics.id:
+            return not self.to_partner or sender.exchange.may_tell(receiver.firm, topics)
+        if not self.to_partner:
+            return topics in receiver.topics
+        asked = any(topics.overlaps(TopicCover(pattern=each)) for each in self.terms[-1])
+        return asked and sender.membership.may_have(receiver.id, topics.name)
+
+    def close(self):
+        if self.is_open:
+            self.receiver.exchange.closed(self.sender.id)
+        self.is_open = False
+
+    def is_admitted(self):
+        pairs = (self.sender, self.receiver), (self.receiver, self.sender)
+        return all(
+            other.id in (one.membership.partners if self.to_partner else one.membership.cluster)
+            for one, other in pairs
+        )
+
+    def spread_roster(self):
+        sender, receiver = self.sender, self.receiver
+        if sender.up and receiver.up and not self.is_cut:
+            is_newer = sender.roster.version > receiver.roster.version
+            if is_newer and receiver.membership.admits(sender.id) and self.rng.random() < 0.7:
+                receiver.take_roster(sender.roster)
 
     def connect(self):
         """Return whether it is open."""
-        sender, was_open = self.sender, self.is_open
-        self.is_open = sender.up and self.receiver.up and not self.is_cut
-        if self.is_open and not was_open:
+        sender, receiver = self.sender, self.receiver
+        if not (sender.up and receiver.up and not self.is_cut and self.is_admitted()):
+            self.close()
+            return False
+        ours, theirs = sender.membership, receiver.membership
+        if self.to_partner:  # new terms end the stream and its backlog
+            ours.confirm(receiver.id, theirs.limits)
+            closed = ours.closed_to(receiver.firm), theirs.closed_to(sender.firm)
+            asked = theirs.crossing_with(sender.firm)
+            if self.terms != (terms := (ours.crossing, ours.withheld(receiver.id), closed, asked)):
+                self.close()
+                self.owed, self.terms = None, terms
+        elif unkept(ours.limits, theirs.limits):
+            return False
+        if not self.is_open:
             if self.owed is None:
                 self.owed, self.queue = OwedMessages(lambda topic: BY_ID[topic].name), {}
                 self.must_compare, self.differing = True, None
-            self.owed.moved(position := self.receiver.book.position(*self.names), sender.now_ms)
-            self.owed.report(sender.book.table.reset(marked_ms := position.cursor.marked_ms))
-            sender.book.check_own(sender.source_of(self.receiver), marked_ms, sender.now_ms)
-            self.last_table = sender.book.table
-        return self.is_open
+            self.is_open, self.last_table = True, sender.book.table
+            self.exchange(None)
+        return True
+
+    def exchange(self, mark):
+        position = self.receiver.exchange.take(self.sender.id, mark)
+        self.sender.exchange.answered(self.receiver.id, position, self.owed)
 
     def work(self, share):
         """Send about this share of what waits."""
@@ -207,7 +298,12 @@ class Link:
 
     def send(self, message, *, is_answered=True):
         receiver, copy, reason = self.receiver, self.sender.disk.copies.get(message), None
-        if message in receiver.disk.copies or (copy and self.to_partner and not copy.whole):
+        name = BY_ID[message.parent].name
+        is_unwanted = self.to_partner and not receiver.membership.shares_with(
+            self.sender.firm, name
+        )
+        is_bare = copy and self.to_partner and not copy.whole
+        if message in receiver.disk.copies or is_bare or is_unwanted:
             pass
         elif copy is None:
             reason = LossReason.DELETED
@@ -228,10 +324,12 @@ class Link:
         sender, receiver = self.sender, self.receiver
         if self.last_table is not sender.book.table:
             self.last_table = sender.book.table
-            reader = MarkReader(receiver.name, self.to_partner, self.gets)
-            mark = mark_for(reader, self.owed, sender.tables)
+            is_covered = receiver.topics <= sender.topics
+            member = receiver.firm if self.to_partner else ""
+            reader = MarkReader(receiver.name, member, self.gets, is_covered)
+            mark = sender.exchange.mark(receiver.id, reader, self.owed, sender.tables)
             named = [x for row in mark.rows.values() for x in row.held]
             named += [x.topics for spans in mark.losses.values() for x in spans]
-            assert all(map(self.gets, named)), "isolation: a partner has learnt a private topic"
-            receiver.book.take(*self.names, mark, receiver.now_ms)
-            self.owed.moved(receiver.book.position(*self.names), sender.now_ms)
+            is_secret = self.to_partner and not {PRIVATE, ADDED}.isdisjoint(named)
+            assert not is_secret, "isolation: a partner has learnt a private topic"
+            self.exchange(mark)

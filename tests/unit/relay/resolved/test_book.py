@@ -9,9 +9,10 @@ import pytest
 from luxrelay._cluster.link.wire import Entry
 from luxrelay._relay.resolved import codec
 from luxrelay._relay.resolved.answer import PeriodQuery, resolve
-from luxrelay._relay.resolved.book import KEPT_MS, RUNS_MAX, SHARINGS_MAX, ResolvedBook
+from luxrelay._relay.resolved.book import KEPT_MS, RUNS_MAX, ResolvedBook
 from luxrelay._relay.resolved.marking import MarkReader, mark_for
 from luxrelay._relay.resolved.owed import OwedMessages
+from luxrelay._relay.resolved.sharing import SHARINGS_MAX
 from luxrelay._relay.resolved.spans import SPANS_MAX, merged
 from luxrelay._relay.resolved.values import (
     ANY,
@@ -21,8 +22,11 @@ from luxrelay._relay.resolved.values import (
     Mark,
     MarkCursor,
     MarkSource,
+    Sharing,
+    SharingTerms,
     SourceRow,
     TopicCover,
+    parsed,
 )
 from luxrelay.store._routes import AcceptedBy
 
@@ -35,6 +39,8 @@ def started(*sources, own=OWN, saved=None, at_ms=NOW):
     book = ResolvedBook(own, saved, at_ms)
     book.follow(sources, {each.name: each for each in sources}, at_ms)
     book.carry([FREIGHT], at_ms)
+    for member in (each for each in sources if each.is_member):
+        book.share(member, Sharing(SharingTerms((FREIGHT.pattern,))), at_ms)
     return book
 
 
@@ -53,7 +59,7 @@ def mark(book, sender, receiver, now_ms=NOW + 10 * MINUTE):
     owed = OwedMessages(lambda _: "")
     owed.begin_comparison(), owed.end_comparison([])
     owed.moved(receiver.position(sender, sender.name), now_ms)
-    reader = MarkReader(receiver.table.own.name, sender.is_member, lambda _: True)
+    reader = MarkReader(receiver.table.own.name, "south" * sender.is_member, lambda _: True)
     sent = codec.encode_mark(mark_for(reader, owed, [table_at(book, now_ms)]))
     receiver.take(sender, sender.name, codec.decode_mark(sent), now_ms)
 
@@ -89,9 +95,15 @@ def test_a_topic_is_known_from_when_it_is_carried():
     book, later = started(), TopicCover.named("/later")
     assert state(book, NOW, topics=later) == "unknown"
     book.carry([FREIGHT, later], NOW + MINUTE)
-    for topics in later, ANY:
-        assert [state(book, NOW + x, topics=topics) for x in (0, MINUTE)] == ["unknown", "complete"]
-    assert state(book, NOW, topics=FREIGHT) == "complete"
+    assert [state(book, NOW + x, topics=later) for x in (0, MINUTE)] == ["unknown", "complete"]
+    assert {state(book, NOW, topics=each) for each in (FREIGHT, ANY)} == {"complete"}
+
+
+@pytest.mark.parametrize("pattern", ["**", "/freight/*", "/*/orders", ORDERS.name])
+def test_a_topic_keeps_its_start_when_another_pattern_carries_it(pattern):
+    (book := started()).carry([TopicCover.matching(parsed(pattern))], NOW + MINUTE)
+    other = TopicCover.named("/other/orders")
+    assert (state(book, NOW), state(book, NOW, topics=other)) == ("complete", "unknown")
 
 
 def test_a_partner_cannot_vouch_for_the_future():
@@ -108,7 +120,8 @@ def test_records_that_began_by_a_wrong_clock_begin_again():
 
 
 def test_the_table_of_a_long_life_is_bounded_and_forgets_no_loss_in_silence():
-    saved = table_at(started(NORTH), NOW)
+    (book := started(NORTH)).hear([NORTH])
+    saved = table_at(book, NOW)
     for run in range(1, 2 * RUNS_MAX):
         table = table_at(book := started(saved=saved, at_ms=NOW + run), NOW + run)
         saved = codec.decode_table(codec.encode_times(table), codec.encode_records(table))
@@ -196,7 +209,7 @@ def level(name_of=lambda _: ORDERS.name):
 
 def to_partner(book, owed, now_ms=NOW + 10 * MINUTE):
     """Return the time and the number of losses that a mark has for the orders."""
-    reader = MarkReader("south", True, lambda topics: topics.name == ORDERS.name)
+    reader = MarkReader("south", "south", lambda topics: topics.name == ORDERS.name)
     found = mark_for(reader, owed, [table_at(book, now_ms)])
     return found.rows[NORTH].at(ORDERS) - NOW, len(found.losses.get(NORTH, ()))
 
@@ -231,6 +244,36 @@ def test_what_one_relay_has_missed_is_the_firms_loss_only_if_no_other_has_delive
     assert to_partner(book, owed, NOW + 11 * MINUTE) == (9.5 * MINUTE, 1)
 
 
+def test_the_wait_before_a_relays_losses_begins_again_whenever_another_has_delivered():
+    book, owed = started(PEER), level()
+    for minute in range(1, 6):
+        dated_ms = NOW + minute * MINUTE
+        book.lose(PEER, [LostSpan(ORDERS, LossReason.PAYLOAD, dated_ms, dated_ms + 1)], dated_ms)
+        mark(started(OWN, own=PEER), PEER, book, dated_ms + 31_000)
+        owed.moved(owed.position._replace(floors={NORTH: dated_ms - 1000}), dated_ms)
+        assert to_partner(book, owed, dated_ms + 31_000) == (minute * MINUTE, 0)
+
+
+def test_a_refused_message_keeps_only_its_own_period_open():
+    book, owed, later = started(NORTH), level(), ORDER._replace(timestamp=NOW + 3 * MINUTE, seq=2)
+    theirs = started()
+
+    def states(minute):
+        table = table_at(theirs, now_ms := NOW + minute * MINUTE)
+        sent = mark_for(MarkReader("own", "south", lambda _: True), owed, [table])
+        book.take(NORTH, "north", codec.decode_mark(codec.encode_mark(sent)), now_ms)
+        return [state(book, NOW + x * MINUTE, topics=FREIGHT, now_ms=now_ms) for x in (0, 1, 3, 4)]
+
+    owed.owe([ORDER], AcceptedBy.SELF, NOW), owed.postpone(ORDER)
+    assert states(2) == ["open", "complete", "open", "open"]
+    owed.owe([later], AcceptedBy.SELF, later.timestamp), owed.postpone(later)
+    assert states(5) == ["open", "complete", "open", "complete"]
+    after = resolve(book.table, PeriodQuery({ORDERS: KEPT_MS}, NOW + MINUTE, NOW + 9 * MINUTE))
+    assert after.resolved_ms == ORDER.timestamp  # a stream's watermark must not pass the message
+    owed.settle([ORDER, later])
+    assert states(6) == ["complete"] * 4
+
+
 def test_a_member_or_its_relay_that_starts_late_makes_no_period_unknown():
     (book := started()).follow([NORTH], {"north": NORTH, "added": NORTH}, NOW + MINUTE)
     mark(theirs := started(at_ms=NOW + 3 * MINUTE), NORTH, book, NOW + 5 * MINUTE)
@@ -241,17 +284,17 @@ def test_a_member_or_its_relay_that_starts_late_makes_no_period_unknown():
     assert [state(book, x) for x in (NOW + 2 * MINUTE, added_ms - 1000)] == ["complete"] * 2
 
 
-@pytest.mark.parametrize("topics", [ORDERS, FREIGHT])
+@pytest.mark.parametrize("is_stated", [True, False])
 @pytest.mark.parametrize("how", ["share", "limit", "their share"])
-def test_a_period_is_judged_by_what_was_shared_then(topics, how):
+def test_a_period_is_judged_by_what_was_shared_then(how, is_stated):
     book, wide, narrow = started(NORTH), (FREIGHT.pattern,), ("/freight/other/**",)
 
     def share(minute, row_minute, *, whole):
         ours, theirs = (wide if whole or how != x else narrow for x in ("share", "their share"))
         closed, now_ms = (ORDERS.name,) * (how == "limit" and not whole), NOW + minute * MINUTE
-        book.share(NORTH, ours, closed, now_ms)
+        book.share(NORTH, Sharing(SharingTerms(ours, closed, theirs)), now_ms)
         row = {NORTH: SourceRow(NOW + row_minute * MINUTE)}
-        book.take(NORTH, "north", Mark(MarkCursor(), row, {}, shares=theirs), now_ms)
+        book.take(NORTH, "north", Mark(MarkCursor(), row, {}), now_ms, [NORTH] * (not is_stated))
         table_at(book, now_ms)
 
     def states(asked):
@@ -261,11 +304,15 @@ def test_a_period_is_judged_by_what_was_shared_then(topics, how):
 
     share(2, 1, whole=True), share(4, 3, whole=False), share(7, 6, whole=True)
     share(10, 9, whole=True)
-    assert states(topics) == ["complete", "lost", "unknown", "complete"]
-    assert states(TopicCover(pattern="/freight/other/*")) == ["complete"] * 4
+    # A member of 0.6.0 does not say whether it had messages left when the topic stopped crossing.
+    before = "complete" if is_stated else "lost"
+    assert states(ORDERS) == ["complete", before, "unknown", "complete"]
+    assert states(FREIGHT) == ["complete", before, "complete", "complete"]
     for turn in range(2 * SHARINGS_MAX):
         share(10, 9, whole=turn % 2)
-    assert (len(book.table.shared[NORTH]), states(topics)[1]) == (SHARINGS_MAX, "unknown")
+    assert len(book.table.shared[NORTH]) == SHARINGS_MAX
+    assert states(TopicCover(pattern="/freight/other/*"))[0::3] == ["complete"] * 2
+    assert (states(ORDERS)[2], state(book, NOW + 2 * MINUTE)) == ("unknown", before)
     assert (
         codec.decode_table(codec.encode_times(book.table), codec.encode_records(book.table))
         == book.table

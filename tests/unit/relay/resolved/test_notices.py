@@ -15,6 +15,7 @@ from luxrelay._relay.resolved.values import (
     LossReason,
     LostSpan,
     MarkSource,
+    ResolvedTable,
     SourceRow,
     TopicCover,
 )
@@ -27,6 +28,8 @@ SHIPPER = MarkSource("shipper", is_member=True)
 
 
 class Relay:
+    joined_ms = ResolvedTable.joined_ms
+
     def __init__(self):
         self.now_ms, self.losses, self.woken = 1_000_000, {}, []
         self.since_ms, self.rows, self.config = 1, {}, RelayStoreConfig()

@@ -1,6 +1,8 @@
 """How the answers follow the roster's limits, and what the store has deleted."""
 
+from contextlib import ExitStack
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from tests.unit.store.test_deletions import NOW, TTL_MS, messages, opened
@@ -8,9 +10,14 @@ from tests.unit.store.test_deletions import NOW, TTL_MS, messages, opened
 from luxrelay._model.resolution import MemberShare, Resolution
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.membership import Firm, PeerMembership
+from luxrelay._relay.resolved import codec
+from luxrelay._relay.resolved.answer import PASSING_MS
 from luxrelay._relay.resolved.keeper import spans_by_source
+from luxrelay._relay.resolved.marking import MarkReader
+from luxrelay._relay.resolved.owed import OwedMessages
 from luxrelay._relay.resolved.payloads import LackingPayloads
-from luxrelay._relay.resolved.service import ResolvedTime
+from luxrelay._relay.resolved.report import ResolvedReport
+from luxrelay._relay.resolved.service import RECORDS_KEY, TIMES_KEY, ResolvedTime
 from luxrelay._relay.resolved.spans import SPANS_MAX
 from luxrelay._relay.resolved.values import (
     ANY,
@@ -18,7 +25,9 @@ from luxrelay._relay.resolved.values import (
     LostSpan,
     Mark,
     MarkCursor,
+    MarkPosition,
     MarkSource,
+    SharingTerms,
     SourceRow,
     TopicCover,
 )
@@ -26,7 +35,9 @@ from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import EVERY_NAME, TopicPattern
 from luxrelay.gossip import peer_id_of
+from luxrelay.net.addresses import peer_text
 from luxrelay.node._deployment.can_stop import _members_behind
+from luxrelay.store import RelayStore
 from luxrelay.store._routes import Provenance
 
 FIRMS = [
@@ -42,6 +53,7 @@ class Shipper:
         (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
         self.store, self.membership = store, PeerMembership(own, cluster, share)
         self.take_roster(FIRMS)
+        self.has_strangers = False
         self.resolved = ResolvedTime(
             store,
             self.membership,
@@ -50,6 +62,7 @@ class Shipper:
             carried=lambda: [ANY],
             headers_only=(),
             is_open=lambda: False,
+            has_strangers=lambda: self.has_strangers,
             clock_ms=lambda: self.now_ms,
         )
         self.now_ms += 60_000
@@ -60,7 +73,7 @@ class Shipper:
 
     def ask(self, topic, since_ms=NOW):
         book = self.resolved.book
-        book.publish(book.seal(book.draft(self.now_ms), {}))
+        book.publish(book.seal(self.resolved.draft(), {}))
         return self.resolved.ask([TopicPattern.parse(topic)], (since_ms, since_ms + 1))
 
 
@@ -82,6 +95,7 @@ def shipper(tmp_path):
 )
 def test_only_the_members_of_a_topic_hold_it_back_or_leave_a_loss(shipper, topic, members):
     assert {each.source for each in shipper.ask(topic).holders} == members
+    shipper.resolved.book.hear(shipper.resolved.book.table.rows)
     shipper.take_roster(FIRMS[:1])
     assert {each.source for each in shipper.ask(topic).losses} == members
 
@@ -121,9 +135,9 @@ def test_only_a_relay_with_the_wider_share_speaks_for_another(shipper, shares, s
 def test_a_relay_says_which_part_of_its_firms_share_it_passes_on_and_knows_no_other(shipper):
     relay, mark = Shipper(shipper.store, [PEER], share=[ORDERS]), Mark(MarkCursor(), {}, {})
     relay.take_roster([replace(FIRMS[0], peers=FIRMS[0].peers | {PEER}), *FIRMS[1:]])
-    assert not relay.resolved.firm.is_known
+    assert not relay.resolved.exchange.terms.is_known
     say(relay, PEER, shares=(SCANS, OF_NORTH, "/of/a/later/roster"))
-    said = relay.resolved.firm.for_partner("south", mark)
+    said = relay.resolved.exchange.terms.for_partner("south", mark)
     assert (said.shares, said.passes) == ((ORDERS, SCANS), (ORDERS,))
     states = [relay.ask(each).state for each in (ORDERS, SCANS, "**", "/own")]
     assert states == ["open", "unknown", "unknown", "complete"]
@@ -156,7 +170,11 @@ def test_no_period_closes_without_a_member_that_others_had_while_this_relay_was_
 
 def test_a_member_learns_only_of_the_patterns_that_it_shares(shipper):
     patterns = [TopicCover(pattern=x) for x in ("/freight/a/*", "/freight/north/**", "/**")]
-    assert [shipper.resolved.may_tell("south", each) for each in patterns] == [True, False, False]
+    assert [shipper.resolved.exchange.may_tell("south", each) for each in patterns] == [
+        True,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(("route", "firms"), [((), {""}), (("south",), {"south"}), (("",), None)])
@@ -192,7 +210,7 @@ def test_merged_losses_concern_only_the_members_of_their_topics(shipper, prefix,
     assert all(relay.ask(each.name).losses for each in topics[::16])
     (wide,) = (each.topics for each in book.table.losses[source] if not each.topics.id)
     assert [
-        x for x in ("north", "south") if wide == ANY or relay.resolved.may_tell(x, wide)
+        x for x in ("north", "south") if wide == ANY or relay.resolved.exchange.may_tell(x, wide)
     ] == told
 
 
@@ -281,3 +299,81 @@ def test_a_member_without_marks_hides_no_loss_of_another(shipper):
     shipper.resolved.unmarked(*FIRMS[1].peers)
     found = shipper.ask(ORDERS)
     assert (found.state, [each.source for each in found.losses]) == ("unknown", ["south"])
+
+
+def mark_to(relay, firm, answered_ms):
+    """Return the relay's mark for a firm that has answered all that arrived before a time."""
+    (peer,), exchange, owed = firm.peers, relay.resolved.exchange, OwedMessages(relay.names.name_of)
+    owed.begin_comparison(), owed.end_comparison([])
+    row = MarkSource("shipper", is_member=True)
+    exchange.answered(peer, MarkPosition(MarkCursor(0, answered_ms), {row: NOW}), owed)
+    relay.ask(ORDERS)
+    reader = MarkReader(peer_text(peer), firm.name, lambda _: False)
+    return exchange.mark(peer, reader, owed, [relay.resolved.book.table])
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize(("answered_ms", "lost"), [(NOW, [ORDERS]), (NOW + 6000, [])])
+def test_a_topic_that_stops_crossing_loses_only_what_the_member_has_not_answered(
+    tmp_path, is_restarted, answered_ms, lost
+):
+    with ExitStack() as stack:
+        relay = Shipper(stack.enter_context(opened(tmp_path)))
+        relay.names.learn([ORDERS, SCANS])
+        relay.store.put_many([*messages(3), *messages(3, topic_namespace(SCANS))], NOW)
+        assert not mark_to(relay, FIRMS[2], answered_ms).losses
+        if is_restarted:
+            table = relay.resolved.book.table
+            saved = {TIMES_KEY: codec.encode_times(table), RECORDS_KEY: codec.encode_records(table)}
+            relay.store._deliveries.save(saved), stack.close()
+            store = RelayStore.open(tmp_path, relay.store.config, now_ms=NOW + 9000)
+            relay = Shipper(stack.enter_context(store), share=[SCANS])
+        else:
+            relay.membership.update(FIRMS, SHARE, limits={ORDERS: frozenset({"shipper"})})
+        spans = [x for each in mark_to(relay, FIRMS[2], NOW + 9000).losses.values() for x in each]
+        assert [each.topics.name for each in spans] == lost
+
+
+def test_a_mark_that_counts_on_a_dropped_topic_moves_no_row_and_the_answer_says_why(shipper):
+    for closed, state in ((), "open"), (("/freight/north/**",), "complete"):
+        say(shipper, *FIRMS[1].peers)
+        say(
+            shipper,
+            *FIRMS[2].peers,
+            shares=(*SHARE,),
+            terms=SharingTerms((*SHARE,), closed, (*SHARE,)),
+        )
+        found = shipper.ask(ORDERS)
+        assert (found.state, "another version of the roster" in found.reason) == (state, not closed)
+
+
+@pytest.mark.parametrize(("heard", "state"), [((), "complete"), (("south",), "lost")])
+def test_a_removed_member_owes_nothing_unless_some_relay_has_seen_it_run(shipper, heard, state):
+    say(shipper, *FIRMS[1].peers, heard=tuple(MarkSource(x, is_member=True) for x in heard))
+    shipper.take_roster(FIRMS[:2])
+    assert shipper.ask(ORDERS).state == state
+
+
+def test_an_unlisted_relay_leaves_earlier_periods_complete_and_later_ones_open_for_a_while(
+    shipper, monkeypatch
+):
+    report, later_ms = ResolvedReport(shipper.resolved), NOW + 40_000
+    shipper.has_strangers = True
+    assert [shipper.ask("/own", x).state for x in (NOW, later_ms)] == ["complete", "open"]
+    assert not [*report.problems()]
+    shipper.now_ms += PASSING_MS
+    assert [shipper.ask("/own", x).state for x in (NOW, later_ms)] == ["complete", "unknown"]
+    monkeypatch.setattr("luxrelay._relay.resolved.report.UNKNOWN_S", 0)
+    ((check, text),) = ((each.check, each.text) for each in report.problems())
+    assert (check, "not in its gossip.peers" in text) == ("periods-unknown", True)
+
+
+def test_a_stalled_member_hides_no_late_message_of_another(shipper):
+    say(shipper, *FIRMS[1].peers)
+    shipper.ask(ORDERS)
+    report, (header,) = ResolvedReport(shipper.resolved), (each.header for each in messages())
+    for firm in FIRMS[1:]:
+        routes = Provenance({header.namespace_id: (firm.name,)})
+        batch = SimpleNamespace(sources=[*firm.peers], headers=[header], provenance=routes)
+        report.committed(SimpleNamespace(stored=batch))
+    assert {name: count for name, count in report.metrics().late.items() if count} == {"north": 1}

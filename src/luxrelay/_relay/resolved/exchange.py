@@ -1,0 +1,243 @@
+"""`MarkExchange`: the marks that one relay sends and takes, as its roster has it; no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved.book import ResolvedBook
+from luxrelay._relay.resolved.marking import MarkReader, mark_for
+from luxrelay._relay.resolved.owed import OwedMessages
+from luxrelay._relay.resolved.sharing import covers, crossed, crosses
+from luxrelay._relay.resolved.terms import Arrivals, FirmTerms
+from luxrelay._relay.resolved.values import (
+    AHEAD_MS,
+    Mark,
+    MarkPosition,
+    MarkSource,
+    ResolvedTable,
+    SharingTerms,
+    SourceRow,
+    TopicCover,
+)
+from luxrelay.net.addresses import peer_text
+
+
+class MarkExchange:
+    """One thread calls it; any may read `links`, `ignored` and `crosses`."""
+
+    def __init__(
+        self,
+        book: ResolvedBook,
+        membership: PeerMembership,
+        own: bytes,
+        arrivals: Arrivals,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._book, self._membership, self._own, self._clock_ms = book, membership, own, clock_ms
+        self.terms = FirmTerms(book, membership, own, arrivals)
+        self.links: Mapping[bytes, tuple[MarkSource, str]] = {}
+        """The source and the id as text of each relay that may have a link to this one."""
+        self.ignored: frozenset[MarkSource] = frozenset()
+        """The sources whose last mark was of another roster, and so moved no row."""
+        self._former: frozenset[bytes] = frozenset()
+        """The relays that have left the cluster, and that the roster still lists."""
+        self._is_split = False
+        self._last_marks: dict[bytes, bool] = {}
+        """The peers that were sent this relay's last mark, and whether each has saved it."""
+        self.follow()
+
+    # The roster.
+
+    def follow(self) -> None:
+        """Take the present cluster and roster."""
+        known, book, now_ms = self._membership, self._book, self._clock_ms()
+        links = {peer: MarkSource(peer_text(peer)) for peer in known.cluster - {self._own}}
+        self._former = self._former_relays()
+        links |= {peer: MarkSource(x.name, is_member=True) for peer, x in known.partners.items()}
+        sources = {source for peer, source in links.items() if peer not in self._former}
+        # A relay that the roster leaves out still gets the members' messages from its cluster.
+        if known.own_firm:
+            inside = known.cluster | self._former | {self._own}
+            sources |= {
+                MarkSource(x.name, is_member=True) for x in known.members if x.peers - inside
+            }
+        own_firm = MarkSource(known.own_firm, is_member=True)
+        self._is_split = own_firm in sources
+        self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
+        by_text = {text: source for source, text in self.links.values()}
+        # The own firm is a source while the roster lists a relay that gossip.peers does not.
+        renamed = [own_firm] if book.table.cursors.keys() <= by_text.keys() else []
+        book.follow(sources, by_text, now_ms, renamed)
+        self.terms.follow(by_text, sorted(x.name for x in sources if x.is_member), now_ms)
+        self.ignored &= sources
+
+    def _former_relays(self) -> frozenset[bytes]:
+        known, book = self._membership, self._book
+        own = (peer for firm in known.members if firm.name == known.own_firm for peer in firm.peers)
+        named = ((x, MarkSource(peer_text(x))) for x in own if x not in {*known.cluster, self._own})
+        return frozenset(x for x, name in named if book.is_retired(name) or book.has_row(name))
+
+    def crosses(self, member: str, topics: TopicCover) -> bool:
+        """Return whether this relay exchanges any of some topics with a member now."""
+        known = self._membership
+        return crosses(SharingTerms(known.crossing, known.closed_to(member)), topics)
+
+    def may_tell(self, member: str, topics: TopicCover) -> bool:
+        """Return whether a pattern's loss is for a member; a wider one is of private topics."""
+        history = self._book.table.shared.get(MarkSource(member, is_member=True), ())
+        shared = [*self._membership.crossing, *(x for each in history for x in each.terms.ours)]
+        return covers(shared, [topics.pattern]) and self.crosses(member, topics)
+
+    # Marks that arrive.
+
+    def take(self, peer: bytes, mark: Mark | None) -> MarkPosition | None:
+        """Take a mark, or with None the news that marks will follow; None for a removed peer."""
+        if (link := self.links.get(peer)) is None:
+            return None
+        if mark is not None:
+            if peer not in self._former:
+                self._take(*link, mark)
+            elif mark.heard is None or not mark.is_retired:
+                self._book.resume(MarkSource(link[1]), self._clock_ms())
+            if self._former != self._former_relays():
+                self.follow()
+            if peer in self._last_marks:
+                self._last_marks[peer] = not mark.yours_ms
+        return self._book.position(*link)
+
+    def _take(self, sender: MarkSource, relay: str, mark: Mark) -> None:
+        book, now_ms = self._book, self._clock_ms()
+        listed = (MarkSource(name, is_member=True) for name in mark.members)
+        heard = (*listed, *mark.rows) if mark.heard is None else mark.heard
+        book.hear([sender, *(x for x in heard if x.is_member or not sender.is_member)])
+        if not sender.is_member:
+            self.terms.take_of_peer(relay, mark, now_ms)
+        elif sender in mark.rows:
+            self.terms.take_of_partner(relay, mark, now_ms)
+        # The sender has a member that this relay lacks, or counts on a topic that it has dropped.
+        # One of the two gets the other's roster in a moment, and no period may close meanwhile.
+        names = {each.name for each in self._membership.members}
+        lacks_member = bool(names) and not names.issuperset(mark.members)
+        if lacks_member or (sender.is_member and self.terms.is_outdated(sender.name, mark)):
+            self.ignored |= {sender}
+            return
+        self.ignored -= {sender}
+        believed = self._of_partner(sender, mark) if sender.is_member else self.terms.narrowed(mark)
+        book.take(sender, relay, believed, now_ms, self.terms.unstated(sender, mark))
+
+    def _of_partner(self, sender: MarkSource, mark: Mark) -> Mark:
+        """Return a partner's mark without what it says of topics that have not crossed with it."""
+        if (row := mark.rows.get(sender)) is None:
+            return mark
+        history = self._book.history(sender)
+        held = {k: v for k, v in row.held.items() if self.crosses(sender.name, k)}
+        losses = tuple(
+            each
+            for each in mark.losses.get(sender, ())
+            if self.crosses(sender.name, each.topics)
+            or crossed(history, each.topics, each.since_ms, each.until_ms)
+        )
+        return mark._replace(rows={sender: replace(row, held=held)}, losses={sender: losses})
+
+    def unmarked(self, peer: bytes) -> None:
+        """Note that a peer sends no marks."""
+        if (link := self.links.get(peer)) is not None:
+            self._book.unmarked(link[0])
+
+    def closed(self, peer: bytes) -> None:
+        """Note that the link from a peer has ended."""
+        if (link := self.links.get(peer)) is not None:
+            self.terms.closed(link[1], self._clock_ms())
+
+    # Marks that leave.
+
+    def answered(self, peer: bytes, position: MarkPosition, owed: OwedMessages) -> None:
+        """Take the position with which a peer has answered a mark, or the start of a stream."""
+        book, now_ms = self._book, self._clock_ms()
+        owed.moved(position, now_ms)
+        owed.divisions = book.divisions
+        if (link := self.links.get(peer)) is None:
+            return
+        (source, relay), floors = link, position.floors
+        if source.is_member:  # its own name for this firm may be any text, and is not saved
+            floors = {book.table.own: min(floors.values(), default=0)}
+            self.terms.confirmed(relay, owed.position, now_ms)
+        book.peer_floors[source] = floors
+        owed.report(book.reset(source, position.cursor.marked_ms) or ())
+        book.check_own(source, position.cursor.marked_ms, now_ms)
+
+    def mark(
+        self, peer: bytes, reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTable]
+    ) -> Mark:
+        """Return the next mark for a peer; ``tables`` are the last few, the one in force last."""
+        table, member = tables[-1], self._membership.firm_of(peer)
+        source = MarkSource(member or reader.relay, bool(member))
+        reset = self._book.reset(source, owed.position.cursor.marked_ms)
+        owed.report(reset or ())
+        heard = table.rows.keys() - table.unheard
+        mark = mark_for(reader, owed, tables)._replace(
+            members=tuple(each.name for each in self._membership.members),
+            heard=tuple(sorted(x for x in heard if x.is_member or not member)),
+            is_retired=table.is_retired(table.own),
+        )
+        if not member:
+            mark = mark._replace(shares=self._membership.crossing, cluster_terms=table.terms)
+        elif reset is None:  # the cursor must stay, as the only trace of the earlier store
+            mark = _held(self.terms.for_partner(member, mark), owed)
+            mark = mark._replace(cursor=owed.position.cursor)
+        else:
+            mark = self._for_partner(peer, member, reader, mark, owed)
+        subjects = mark.rows if member else [table.own]
+        if any(x in mark.pauses and not mark.pauses[x].until_ms for x in subjects):
+            self._last_marks.setdefault(peer, False)
+        else:
+            self._last_marks.pop(peer, None)
+        return mark
+
+    def _for_partner(
+        self, peer: bytes, member: str, reader: MarkReader, mark: Mark, owed: OwedMessages
+    ) -> Mark:
+        """Narrow a mark to what this relay passes on of its firm's messages."""
+        mark, withholds = self.terms.for_partner(member, mark), self._membership.withheld(peer)
+        # A relay of this firm outside its cluster has messages that this one cannot speak for.
+        if self._is_split or withholds or not self.terms.is_agreed(member):
+            is_unknown = self._is_split or bool(withholds and reader.is_overdue)
+            return _held(mark, owed, unknown=is_unknown)
+        if not (holds := [(x, 0) for x in reader.headers_only]) and mark.passes is None:
+            return mark
+        rows = {key: row.holding(holds) for key, row in mark.rows.items()}
+        return _held(mark, owed)._replace(rows=rows)
+
+    def successors(self) -> dict[bytes, str]:
+        """Return the other relays of the cluster that are not retired."""
+        links, table = self.links.items(), self._book.table
+        return {peer: x.name for peer, (x, _) in links if not (x.is_member or table.is_retired(x))}
+
+    def unconfirmed(self) -> list[str] | None:
+        """Return the peers that have not saved this relay's last mark; None unless it is retired.
+
+        A relay waits for its cluster. Only a firm's last relay waits for the partners.
+        """
+        table = self._book.table
+        if not table.is_retired(table.own):
+            return None
+        peers = self.successors() or dict(self._active_partners(table))
+        return sorted(name for peer, name in peers.items() if not self._last_marks.get(peer))
+
+    def _active_partners(self, table: ResolvedTable) -> Iterator[tuple[bytes, str]]:
+        """Yield the relays that have sent each member's latest marks; a roster may list others."""
+        links = [(peer, *x) for peer, x in self.links.items() if x[1] in table.cursors]
+        for peer, member, relay in links:
+            times = (table.cursors[each].marked_ms for _, source, each in links if source == member)
+            if member.is_member and table.cursors[relay].marked_ms > max(0, max(times) - AHEAD_MS):
+                yield peer, f"{relay} of {member.name}"
+
+
+def _held(mark: Mark, owed: OwedMessages, *, unknown: bool = False) -> Mark:
+    """Return a mark that moves no row."""
+    rows = {key: SourceRow(0, unknown=unknown or x.unknown) for key, x in mark.rows.items()}
+    # The peer has not answered what was left out, which this relay may have to send later.
+    cursor = mark.cursor._replace(answered_ms=owed.position.cursor.answered_ms)
+    return mark._replace(cursor=cursor, rows=rows, pauses={})

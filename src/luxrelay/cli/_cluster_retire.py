@@ -1,0 +1,103 @@
+"""cluster retire: ending a relay's responsibility before it is removed or wiped."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from luxrelay._os.files import sync_folder, write_whole
+from luxrelay._relay.resolved.retirement import RETIRED_FILE
+from luxrelay.cli._cluster_changes import print_lines, writing
+from luxrelay.cli._deadline import Deadline
+from luxrelay.cli._running_relay import status_of
+from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_path, whole_number
+from luxrelay.cli.output import print_json
+from luxrelay.errors import UsageError
+from luxrelay.node.config import NodeConfig, load_config
+from luxrelay.node.folder import STORE_FOLDER
+
+_AGAIN_S: Final = 0.5
+
+
+def register(actions: SubParsers) -> None:
+    """Add the action."""
+    parser = add_command(
+        actions,
+        "retire",
+        "have a running relay refuse publishers and hand over its messages, so that its removal or "
+        "a new disk is no possible loss; exit 1 if its peers have not confirmed that",
+        "luxrelay cluster retire --config relay.toml",
+        _retire,
+    )
+    parser.add_argument(
+        "--config", type=local_path, required=True, metavar="FILE", help="the relay's TOML file"
+    )
+    parser.add_argument(
+        "--wait-s",
+        type=whole_number(0, 7 * 86_400),
+        default=120,
+        metavar="N",
+        help="seconds to wait for its peers (default %(default)s)",
+    )
+    parser.add_argument("--undo", action="store_true", help="let it accept messages again")
+    add_timeout(parser)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _retire(arguments: argparse.Namespace) -> int:
+    config = load_config(arguments.config, os.environ)
+    order = config.data_dir / STORE_FOLDER / RETIRED_FILE
+    if arguments.undo:
+        _undo(order)
+        objections, lines = list[str](), [f"{config.name} accepts messages again"]
+    else:
+        _require_running(config)
+        with writing(order.parent):
+            write_whole(order, b"")
+        deadline = Deadline(arguments.wait_s)
+        while (objections := _objections(config, arguments.timeout_s)) and deadline.pause(_AGAIN_S):
+            pass
+        done = f"yes: {config.name} is retired; stop it, then remove it or replace its disk"
+        stays = f"{config.name} refuses publishers meanwhile. Run this again, or with --undo."
+        lines = [*(f"no: {each}" for each in objections), stays if objections else done]
+    if arguments.json:
+        print_json({"retired": not (arguments.undo or objections), "objections": objections})
+    else:
+        print_lines(lines)
+    return 1 if objections else 0
+
+
+def _undo(order: Path) -> None:
+    with writing(order.parent):
+        order.unlink(missing_ok=True)
+        sync_folder(order.parent)  # it fails on a machine that does not have the store
+
+
+def _resolved_of(config: NodeConfig) -> dict[str, Any] | None:
+    status = status_of(config.data_dir)
+    return None if status is None else status.get("resolved", {})
+
+
+def _require_running(config: NodeConfig) -> None:
+    if (resolved := _resolved_of(config)) is None:
+        hint = "run this on its machine while it runs; only then can it hand over its messages"
+        raise UsageError(f"{config.name} does not answer", where=str(config.data_dir), hint=hint)
+    if "retired" not in resolved:
+        hint = "upgrade it and the other relays of its cluster first"
+        raise UsageError(f"{config.name} is of a release before 0.7.0", hint=hint)
+
+
+def _objections(config: NodeConfig, timeout_s: float | None) -> list[str]:
+    """Return why the relay must not be removed yet."""
+    from luxrelay.node._deployment.can_stop import can_stop  # noqa: PLC0415  the other actions need no gRPC
+
+    if not (state := (_resolved_of(config) or {}).get("retired")):
+        return [f"{config.name} has not said that it refuses publishers"]
+    if waiting := state["unconfirmed"]:
+        return [f"{x} is down, lacks messages, or runs a release before 0.7.0" for x in waiting]
+    # The peers have confirmed the headers, and fetch large payloads after those.
+    if state["successors"] and config.sync_peers:
+        return list(can_stop(config, 1, timeout_s).objections)
+    return []

@@ -1,0 +1,103 @@
+"""Retiring relays and restricting topics between real firms; `make history` does much more."""
+
+import shlex
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from threading import Event
+
+import pytest
+from tests.history.relays import wait_for
+from tests.history.rights import now_ms
+from tests.interop.test_old_node import source_of
+
+from .test_resolved import ORDERS, exchange_marks, publish, reasons, resolved
+
+pytestmark = pytest.mark.slow
+
+
+def retire(relay, *words):
+    return relay.command("cluster", "retire", *words)
+
+
+def troubles(relay):
+    return {each["check"] for each in relay.health()[1]}
+
+
+def test_a_retired_relay_refuses_publishers_until_that_is_undone(firms):
+    first, second = firms.found("shipper", 2)
+    assert "does not answer" in retire(first).stderr
+    firms.start(first, second)
+    exchange_marks(first, second)
+    advice = first.command("cluster", "can-stop", "--replicas", "1", "--wait-s", "120").stdout
+    assert f"  luxrelay cluster retire --config {shlex.quote(str(first.config))}\n" in advice
+    second.end()
+    publish(first, b"only here")
+    done = retire(first, "--wait-s", "5")
+    assert (done.returncode, "--undo" in done.stdout) == (1, True), done.stderr
+    first.end(), first.launch(), firms.start(second)
+    assert retire(first).returncode == 0
+    assert second.payloads(ORDERS) == {b"only here"}
+    assert "retired" in troubles(first)
+    assert first.get("/v1/status")["impaired"]["publish"]["refused"]
+    assert retire(first, "--undo").returncode == 0
+    first.wait_ready()
+    publish(first, b"again")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("relays", [1, 2])
+def test_a_retired_relay_gets_a_new_disk_and_its_firm_leaves_without_a_loss(firms, relays):
+    (*_, wiped), (carrier,) = shippers, _ = firms.found("shipper", relays), firms.found("carrier")
+    firms.start(*shippers, carrier)
+    since = now_ms()
+    assert resolved(carrier, since, since + 1).complete
+    publish(wiped, b"small", bytes(200_000))
+    assert retire(wiped).returncode == 0
+    wiped.end(signal.SIGTERM), wiped.wipe(), firms.start(wiped)
+    publish(wiped, b"after")
+    for relay in (carrier, *shippers[:-1]):
+        found = resolved(relay, since, now_ms(), members=["shipper"])
+        assert found.complete, found
+    publish(wiped, b"last")
+    assert [retire(each).returncode for each in shippers] == [0] * relays
+    firms.steward("remove", "shipper"), firms.hand_to(carrier), firms.wait_for_version(carrier)
+    assert resolved(carrier, since, now_ms()).complete
+    assert len(carrier.payloads(ORDERS)) == 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("state", ["linked", "away", "of 0.6.0"])
+def test_a_limit_on_a_busy_topic_is_a_loss_only_where_messages_may_stay_behind(firms, state):
+    (shipper,), (south,) = firms.found("shipper"), firms.found("south")
+    south.source = source_of("e0d429f9") if state == "of 0.6.0" else None
+    firms.start(shipper, south)
+    exchange_marks(shipper, south)
+    since, stop = now_ms(), Event()
+    if state == "away":
+        shipper.end()
+
+    def keep_publishing():
+        with south.application() as client:
+            for number in count():
+                client.publish(ORDERS, b"%d" % number)
+                if stop.wait(0.1):
+                    return
+
+    with ThreadPoolExecutor() as pool:
+        publisher = pool.submit(keep_publishing)
+        try:
+            wait_for(lambda: south.payloads(ORDERS), "the first message")
+            firms.steward("limit", ORDERS, "--to", "shipper")
+            firms.hand_to(south if state == "away" else shipper), firms.wait_for_version(south)
+        finally:
+            stop.set()
+        publisher.result()
+    publish(south, b"limited")
+    if state == "away":
+        firms.start(shipper)
+    found = resolved(shipper, since, now_ms(), topic="/freight/**")
+    topic = "/freight/**" if state == "of 0.6.0" else ORDERS
+    assert reasons(found) == (set() if state == "linked" else {("south", topic, "removed")})
+    assert found.state == ("complete" if state == "linked" else "lost")
+    assert b"limited" not in shipper.payloads(ORDERS)
