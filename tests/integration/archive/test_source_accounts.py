@@ -156,6 +156,20 @@ def test_sources_that_change_places_warn(world, caplog):
     assert "have changed places" in caplog.text
 
 
+@pytest.mark.parametrize("is_refilled", [False, True])
+def test_new_stores_without_the_old_messages_are_a_missed_period(world, is_refilled):
+    stream, stopped_ms = world.begun(), world.honest.now_ms
+    world.wait(120_000)
+    for relay in world.relays:
+        relay.reopen(wiped=True)
+        relay.signed_ms = stopped_ms - 20
+    world.publish(A, *[1, 2] * is_refilled)
+
+    stream.run()
+
+    assert (stream.status.missed is None) == is_refilled
+
+
 def test_a_run_that_ends_before_a_gap_says_what_it_leaves(world, caplog):
     stream = world.begun()
     world.publish(A, 4)
@@ -197,3 +211,12 @@ def test_a_plan_that_does_not_add_up_is_refused(world, monkeypatch, fault):
 
     with pytest.raises(ArchiveError, match="does not add up"):
         stream.run()
+
+
+def test_the_unread_end_of_a_lane_shows_although_its_sender_has_begun_again(world):
+    stream = world.begun()
+    world.publish(A, 3)
+    world.wait(EXPIRED)
+    world.publish(A, 1)
+
+    assert (stream.run(), bool(stream.status.missed)) == (said(A, 1), True)

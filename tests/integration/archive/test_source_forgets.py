@@ -332,7 +332,20 @@ def unseen(relay, prefix="/fleet"):
     relay.wait(OVER)
 
 
-def test_a_stream_that_was_away_says_that_it_may_have_missed_lanes(relay, caplog):
+def test_a_stream_that_was_away_counts_the_lanes_that_came_and_went(relay):
+    stream = begun(relay, failOnDataLoss="false")
+    unseen(relay)
+
+    stream.run()
+    stream.run()
+
+    assert (stream.status.lost, stream.status.missed) == (20, None)
+
+
+def test_beside_a_relay_that_cannot_name_them_it_says_that_it_may_have_missed_lanes(
+    relay, caplog, monkeypatch
+):
+    monkeypatch.setattr(Surveyor, "recall", lambda *_: False)
     stream = begun(relay, failOnDataLoss="false")
     away_ms = relay.now_ms
     unseen(relay)
@@ -340,7 +353,7 @@ def test_a_stream_that_was_away_says_that_it_may_have_missed_lanes(relay, caplog
     stream.run()
     stream.run()
 
-    assert stream.position.missed == (away_ms, away_ms + 11)
+    assert stream.status.missed == (away_ms, away_ms + 11)
     assert caplog.text.count("may have been missed") == 1
 
 

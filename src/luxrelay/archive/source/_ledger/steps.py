@@ -135,8 +135,10 @@ class Ledger:
             end = self._with_claims(end, claims, cases)
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
-        if any(each.verdict is Verdict.MISSED for each in entries):
-            end = with_missed(end, min([facts.now_ms, *facts.seen_ms.values()]), facts.now_ms)
+        for lane in {x.span.namespace.hex() for x in entries if x.verdict is Verdict.MISSED}:
+            # Relays would have taken such a message for one retention after its date.
+            date_ms, retention_ms = cases.date_ms(lane), facts.now_ms - facts.horizon_ms(lane)
+            end = with_missed(end, max(0, date_ms - retention_ms), date_ms + SKEW_MS)
         disputed = self._disputed([*entries, *claims], is_whole=not beside(start.owed, judged))
         status = replace(end.status, disputed=disputed)
         return Step(

@@ -64,13 +64,16 @@ def facts_of(
         for head in filter(head_seq, own.values()):
             if (head.earliest_seq or head.contiguous_seq) < MAX_I64 and is_current(start, head):
                 heads.setdefault(head.namespace_id.hex(), {})[relay] = head
+        # Of a lane that has begun again, no head shows whether its earlier end was read.
+        hidden = (x for x in forgotten if not _continues(own[NamespaceId(x.namespace_id)], x))
+        hidden_ms = max((each.arrived_ms for each in hidden), default=0)
         served = (bytes.fromhex(x) for x, y in start.status.servers.items() if relay in y)
         said = RelayFacts({x.parent_id for x in own.values() if head_seq(x)}, {*served})
         relays[relay] = (
             said._replace(
                 horizon_ms=horizon.horizon_ms,
                 horizons=horizon.topics,
-                forgotten_ms=horizon.forgotten_ms,
+                forgotten_ms=max(horizon.forgotten_ms, hidden_ms),
                 unread_ms=horizon.unread_ms,
                 store_since_ms=horizon.store_since_ms,
             )
@@ -98,6 +101,12 @@ def _concerns(lane: ForgottenLane, start: Position, survey: Survey, seen_ms: int
     """Return whether a forgotten lane is being read, or may have come after the last survey."""
     name = lane.namespace_id.hex()
     return name in start.lasts or name in survey.reach or 0 < seen_ms < lane.arrived_ms + SKEW_MS
+
+
+def _continues(head: PeerHead, lane: ForgottenLane) -> bool:
+    """Return whether a head reports all the messages of a forgotten lane as deleted."""
+    deleted_ms = head.floor_ms if head.earliest_seq else head.newest_ms
+    return deleted_upto(head) >= lane.last_seq and deleted_ms >= lane.newest_timestamp
 
 
 def _head_of(lane: ForgottenLane) -> PeerHead:

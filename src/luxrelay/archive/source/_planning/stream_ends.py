@@ -341,7 +341,7 @@ class EndPlanner:
         if self._options.deliver == "tasks":  # `ingest` knows which contents it has
             return end
         began = self._view.monotonic()
-        self._view.contests.poll(survey.heads)
+        self._view.contests.poll(survey.heads, survey.versions)
         self._view.rest(self._view.contests.faults, began)
         return with_contests(
             start,

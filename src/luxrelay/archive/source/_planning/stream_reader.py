@@ -35,6 +35,7 @@ from luxrelay.archive.source._pyspark import (
     SupportsTriggerAvailableNow,
     has_pyspark,
 )
+from luxrelay.archive.source._relays.pacing import IdlePace
 from luxrelay.archive.source._tasks.columns import offered_columns
 from luxrelay.archive.source._tasks.partitions import (
     read_partition,
@@ -75,6 +76,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._rests_at: Position | None = None  # where the last planning found nothing to read
         self._unserved = Outage(options.outage_ms)
         self._has_planned = self._has_read = self._has_failed = False
+        self._pace = IdlePace()
         self._notices = 0  # the batches that only had a new status
         # An older Spark does not say when its first batch is the only one.
         self._may_be_only = not has_pyspark(READ_LIMITS)
@@ -126,7 +128,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             if end is begin or is_only:
                 self._warn_of_rest(end)
         else:
+            if pause_s := self._pace.pause_s(_monotonic()):
+                time.sleep(pause_s)
             end = self._next_of_stream(begin, limit)
+            has_rows = end is not begin and end.has_rows_since(begin)
+            self._pace.planned(_monotonic(), has_rows=has_rows)
         self._may_be_only = False
         if end is logged:
             return start
