@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from luxrelay.archive._times import period_text
-from luxrelay.archive.source._ledger.facts import Facts, Reader
-from luxrelay.archive.source._ledger.rules import Entry, Verdict
+from luxrelay.archive.source._ledger.facts import Facts, ReadKind
+from luxrelay.archive.source._ledger.rules import RangeEntry, RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source.offsets import Span, beside, described, joined, lane_text, overlap
 from luxrelay.archive.source.options import SourceOptions
@@ -17,12 +17,12 @@ from luxrelay.errors import ArchiveError, SyncUnreachableError
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _LATE: Final = "going on without %s; what comes before it expires is read late"
 _WARNINGS: Final = {
-    Verdict.OWED: _LATE,
-    Verdict.OPEN: _LATE,
-    Verdict.GIVEN_UP: "no longer waiting for %s; they count as lost",
-    Verdict.MISSED: "no longer waiting for %s; they may never have been sent",
-    Verdict.ERASED: "erased before they were read: %s",
-    Verdict.WAIVED: "no relay has the message of %s",
+    RangeVerdict.OWED: _LATE,
+    RangeVerdict.OPEN: _LATE,
+    RangeVerdict.GIVEN_UP: "no longer waiting for %s; they count as lost",
+    RangeVerdict.MISSED: "no longer waiting for %s; they may never have been sent",
+    RangeVerdict.ERASED: "erased before they were read: %s",
+    RangeVerdict.WAIVED: "no relay has the message of %s",
 }
 
 
@@ -34,9 +34,9 @@ def refuse_loss(options: SourceOptions, step: Step, facts: Facts) -> None:
         SyncUnreachableError: the read waits for absent relays, and one may have the messages.
 
     """
-    if not (options.fail_on_data_loss and (lost := step.spans(Verdict.LOST))):
+    if not (options.fail_on_data_loss and (lost := step.spans(RangeVerdict.LOST))):
         return
-    cases = [x.case for x in step.entries if x.verdict is Verdict.LOST and x.case]
+    cases = [x.case for x in step.entries if x.verdict is RangeVerdict.LOST and x.case]
     silent = sorted({relay for case in cases for relay in case.silent})
     if silent and (options.outage_ms or not any(case.deleted for case in cases)):
         raise held_back(lost, silent)
@@ -49,11 +49,11 @@ def warn_of(step: Step, facts: Facts) -> None:
     """Log what a step goes without."""
     found = {
         f"{cause} before they were read: %s": spans
-        for cause, spans in _causes(step.spans(Verdict.LOST), facts).items()
+        for cause, spans in _causes(step.spans(RangeVerdict.LOST), facts).items()
     }
     for entry in filter(_is_news, (*step.entries, *step.claims)):
         # The archive has its table of gaps.
-        if entry.verdict is not Verdict.WAIVED or facts.reader is not Reader.ARCHIVE:
+        if entry.verdict is not RangeVerdict.WAIVED or facts.reader is not ReadKind.ARCHIVE:
             found.setdefault(_WARNINGS[entry.verdict], []).append(entry.span)
     for text, spans in found.items():
         if spans:
@@ -62,7 +62,7 @@ def warn_of(step: Step, facts: Facts) -> None:
             )
 
 
-def _is_news(entry: Entry) -> bool:
+def _is_news(entry: RangeEntry) -> bool:
     was_expected = entry.is_kept and entry.case is not None and entry.case.was is not None
     return entry.verdict in _WARNINGS and not was_expected
 

@@ -10,8 +10,8 @@ from itertools import chain
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, Findings
-from luxrelay.archive.source._ledger.rules import Case, Verdict
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings
+from luxrelay.archive.source._ledger.rules import RangeCase, RangeVerdict
 from luxrelay.archive.source.offsets import Span, deleted_upto, head_seq, joined
 from luxrelay.bus.answers import Head
 from luxrelay.bus.seq_ranges import inside
@@ -31,7 +31,7 @@ class Cases:
     """
 
     def __init__(
-        self, start: Position, facts: Facts, findings: Findings, *, is_end_given: bool = False
+        self, start: Position, facts: Facts, findings: PageFindings, *, is_end_given: bool = False
     ) -> None:
         self._start, self._facts, self._findings = start, facts, findings
         self._is_end_given, self._grace_ms = is_end_given, facts.grace_ms
@@ -40,7 +40,7 @@ class Cases:
         self._deleted = {relay: _by_lane(spans) for relay, spans in findings.deleted.items()}
         self._edges: dict[str, list[int]] = {}
 
-    def of(self, span: Span) -> Iterator[Case]:
+    def of(self, span: Span) -> Iterator[RangeCase]:
         """Yield the cases of a range, in order."""
         lane, first = span.namespace.hex(), span.first
         if (edges := self._edges.get(lane)) is None:
@@ -68,7 +68,7 @@ class Cases:
         if reach := facts.reach.get(lane):
             yield from (reach.earliest - 1, reach.last)
 
-    def _case(self, lane: str, span: Span) -> Case:
+    def _case(self, lane: str, span: Span) -> RangeCase:
         facts, seq, was = self._facts, span.first, self._state(lane, span.first)
         heads, date_ms = facts.heads.get(lane, {}), self.date_ms(lane)
         is_bare = inside(self._bare.get(lane, ()), seq)
@@ -86,7 +86,7 @@ class Cases:
             lacking = bystanders = set()
         is_over = date_ms <= facts.horizon_ms(lane) and not is_bare
         may_come = bool(silent or lacking) and not is_over
-        case = Case(
+        case = RangeCase(
             span,
             facts.reader,
             was,
@@ -103,7 +103,7 @@ class Cases:
         )
         return self._with_excuses(lane, case, deleted)
 
-    def _with_excuses(self, lane: str, case: Case, deleted: Mapping[str, Head]) -> Case:
+    def _with_excuses(self, lane: str, case: RangeCase, deleted: Mapping[str, Head]) -> RangeCase:
         start, facts, (_, first, last) = self._start, self._facts, case.span
         heads, topic = facts.heads.get(lane, {}), facts.topics.get(lane, lane)
         is_erased = any(inside(head.erased, first) for head in heads.values())
@@ -134,12 +134,12 @@ class Cases:
     def _date_after(self, lane: str, deleted_ms: int) -> int:
         return min(deleted_ms, self._findings.dates.get(lane, MAX_I64))
 
-    def _state(self, lane: str, seq: int) -> Verdict | None:
+    def _state(self, lane: str, seq: int) -> RangeVerdict | None:
         if not inside(self._owed.get(lane, ()), seq):
             return None
         if seq <= self._start.began.get(lane, 0):
-            return Verdict.ACCOUNTED
-        return Verdict.OPEN if inside(self._open.get(lane, ()), seq) else Verdict.OWED
+            return RangeVerdict.ACCOUNTED
+        return RangeVerdict.OPEN if inside(self._open.get(lane, ()), seq) else RangeVerdict.OWED
 
     def _has_deleted(self, relay: str, lane: str, head: Head, seq: int) -> bool:
         return seq <= deleted_upto(head) or inside(self._deleted.get(relay, {}).get(lane, ()), seq)
@@ -160,13 +160,13 @@ class Cases:
         seen = (topic for x, topic in facts.topics.items() if x in facts.reach or lasts.get(x))
         return {*facts.scope, *seen}
 
-    def _settled_ms(self, lane: str, case: Case) -> int:
+    def _settled_ms(self, lane: str, case: RangeCase) -> int:
         """Return the date up to which a deleted range was read before its lane was dropped."""
         start = self._start
         horizon_ms = start.horizon_of(self._facts.topics.get(lane, lane))
         if lane not in start.lasts:
             return horizon_ms
-        if case.was is Verdict.OWED and case.span.first == 1 and not case.lacking:
+        if case.was is RangeVerdict.OWED and case.span.first == 1 and not case.lacking:
             return horizon_ms  # a relay has learnt of the lane's past since
         # A lane that waits for its first batch has the horizon of its entry as its date.
         is_unread = not start.lasts[lane] and not (

@@ -15,7 +15,7 @@ SKEW_MS: Final = 60_000
 """How far the clock of a sender or a relay may be ahead of this machine's."""
 
 
-class Reader(Enum):
+class ReadKind(Enum):
     """What a read can do about a message that no relay has yet."""
 
     STREAM = auto()
@@ -60,7 +60,7 @@ class RelayFacts(NamedTuple):
 class Facts:
     """The heads of one survey; lanes and topics are keyed by their ids as hex."""
 
-    reader: Reader
+    reader: ReadKind
     listed: Sequence[str]
     relays: Mapping[str, RelayFacts]
     """The listed relays that answer."""
@@ -131,7 +131,7 @@ class Facts:
 
 
 @dataclass(slots=True)
-class Findings:
+class PageFindings:
     """What pages have shown of the ranges that a batch passes, or was owed."""
 
     read: list[Span] = field(default_factory=list)

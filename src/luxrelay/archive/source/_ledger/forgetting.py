@@ -19,8 +19,8 @@ from typing import Final
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import ALL, Position
-from luxrelay.archive.source._ledger.facts import Facts, Reader
-from luxrelay.archive.source._ledger.rules import Entry, Verdict
+from luxrelay.archive.source._ledger.facts import Facts, ReadKind
+from luxrelay.archive.source._ledger.rules import RangeEntry, RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source.offsets import NAMESPACES_MAX, end_offsets, spans_between
 
@@ -62,7 +62,7 @@ def blind_relays(start: Position, known_ms: int, facts: Facts, *, holds: bool) -
         return {}
     is_new = any(each.store_since_ms > known_ms > 0 for each in facts.relays.values())
     # The archive notices a lost store by its own records.
-    if is_new and facts.reader is not Reader.ARCHIVE and not _has_old_messages(start, facts):
+    if is_new and facts.reader is not ReadKind.ARCHIVE and not _has_old_messages(start, facts):
         times = {x: max(times[x], y.store_since_ms) for x, y in facts.relays.items()}
     return {
         relay: min(time_ms, facts.now_ms)
@@ -132,7 +132,7 @@ def with_lanes_dropped(start: Position, step: Step, facts: Facts, given: Abstrac
     claims = [
         each for each in step.claims if each.span.namespace.hex() not in over or not each.case
     ]
-    claims += (Entry(span, Verdict.GIVEN_UP) for span in lost)
+    claims += (RangeEntry(span, RangeVerdict.GIVEN_UP) for span in lost)
     end = replace(end, lost=min(end.lost + sum(span.size for span in lost), MAX_I64))
     return Step(end.without(over) if over else end, step.entries, claims)
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.facts import Facts
-from luxrelay.archive.source._ledger.rules import EXPECTED, Verdict
+from luxrelay.archive.source._ledger.rules import EXPECTED, RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step, with_missed
 from luxrelay.archive.source.offsets import Span, beside, deleted_upto, joined, lost_spans, overlap
 
@@ -33,7 +33,7 @@ def corrected(start: Position, end: Position, again: Step) -> Position:
             joined([*end.owed, *accounted, *(x.span for x in kept if x.verdict in EXPECTED)])
         ),
         unconfirmed=tuple(
-            joined([*end.unconfirmed, *(x.span for x in kept if x.verdict is Verdict.OPEN)])
+            joined([*end.unconfirmed, *(x.span for x in kept if x.verdict is RangeVerdict.OPEN)])
         ),
         began=began,
         lost=max(end.lost, again.end.lost),

@@ -11,7 +11,7 @@ Each listed relay has one vote on it:
 - *silent*: it does not answer.
 - A relay abstains if it does not carry the topic, or cannot know any more.
 
-Only `Verdict.LOST` fails a strict read. It needs a deletion that no relay contradicts, of a range
+Only `LOST` fails a strict read. It needs a deletion that no relay contradicts, of a range
 that no relay has ever lacked. A sender can make a hole and a relay can claim a deletion, so those
 only show in the status.
 *Does not know* how votes are collected (`cases`), or what a position looks like (`steps`).
@@ -24,11 +24,11 @@ from collections.abc import Set as AbstractSet
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from luxrelay.archive.source._ledger.facts import Reader
+from luxrelay.archive.source._ledger.facts import ReadKind
 from luxrelay.archive.source.offsets import Span
 
 
-class Verdict(Enum):
+class RangeVerdict(Enum):
     """What becomes of a range."""
 
     READ = auto()
@@ -61,16 +61,16 @@ class Verdict(Enum):
     """Excused or counted by an earlier batch."""
 
 
-EXPECTED: Final = frozenset({Verdict.OWED, Verdict.OPEN, Verdict.CLAIMED})
-COUNTED: Final = frozenset({Verdict.LOST, Verdict.GIVEN_UP})
+EXPECTED: Final = frozenset({RangeVerdict.OWED, RangeVerdict.OPEN, RangeVerdict.CLAIMED})
+COUNTED: Final = frozenset({RangeVerdict.LOST, RangeVerdict.GIVEN_UP})
 
 
-class Case(NamedTuple):
+class RangeCase(NamedTuple):
     """A range, of which all sequences have the same facts."""
 
     span: Span
-    reader: Reader
-    was: Verdict | None
+    reader: ReadKind
+    was: RangeVerdict | None
     """Its state in the position: owed, open or accounted; None if the read passes it now."""
     deleted: AbstractSet[str]
     lacking: AbstractSet[str]
@@ -94,68 +94,72 @@ class Case(NamedTuple):
     """All relays agree, or its topic is known from more than one relay's word."""
 
 
-class Entry(NamedTuple):
+class RangeEntry(NamedTuple):
     """The ledger's word on a range."""
 
     span: Span
-    verdict: Verdict
+    verdict: RangeVerdict
     is_kept: bool = False
     """The position owes it, and so reads it if it comes."""
-    case: Case | None = None
+    case: RangeCase | None = None
 
 
-def _has_no_later_chance(case: Case) -> bool:
+def _has_no_later_chance(case: RangeCase) -> bool:
     """Return whether only silent relays could have a deleted range, and the read cannot wait."""
-    cannot_wait = case.reader in {Reader.LATEST, Reader.BATCH}
+    cannot_wait = case.reader in {ReadKind.LATEST, ReadKind.BATCH}
     return cannot_wait and bool(case.deleted or case.is_planned) and not case.lacking
 
 
-def _is_unused(case: Case) -> bool:
+def _is_unused(case: RangeCase) -> bool:
     is_lacking = bool(case.lacking) and not (case.deleted or case.silent or case.is_bare)
     return case.span.first == 1 and is_lacking and case.is_overdue
 
 
-def _is_lost(case: Case) -> bool:
+def _is_lost(case: RangeCase) -> bool:
     is_deleted = bool(case.deleted) and not case.lacking and case.is_attested
-    return case.is_planned or (is_deleted and case.was is not Verdict.OWED)
+    return case.is_planned or (is_deleted and case.was is not RangeVerdict.OWED)
 
 
-def _is_missed(case: Case) -> bool:
-    return case.span.first == 1 and case.was is Verdict.OWED and not (case.deleted and case.lacking)
+def _is_missed(case: RangeCase) -> bool:
+    return (
+        case.span.first == 1
+        and case.was is RangeVerdict.OWED
+        and not (case.deleted and case.lacking)
+    )
 
 
-RULES: Final[Mapping[str, tuple[Callable[[Case], object], Verdict]]] = {
-    "accounted": (lambda x: x.was is Verdict.ACCOUNTED, Verdict.ACCOUNTED),
-    "deferred": (lambda x: x.is_held, Verdict.OPEN),
-    "before start": (lambda x: x.is_before_start, Verdict.BEFORE_START),
+RULES: Final[Mapping[str, tuple[Callable[[RangeCase], object], RangeVerdict]]] = {
+    "accounted": (lambda x: x.was is RangeVerdict.ACCOUNTED, RangeVerdict.ACCOUNTED),
+    "deferred": (lambda x: x.is_held, RangeVerdict.OPEN),
+    "before start": (lambda x: x.is_before_start, RangeVerdict.BEFORE_START),
     # The archive must list a settled range as a gap while a relay may still serve it.
     "settled": (
-        lambda x: x.is_settled and not (x.may_come and x.reader is Reader.ARCHIVE),
-        Verdict.SETTLED,
+        lambda x: x.is_settled and not (x.may_come and x.reader is ReadKind.ARCHIVE),
+        RangeVerdict.SETTLED,
     ),
     "erased": (
         lambda x: x.is_erased and (not x.may_come or _has_no_later_chance(x)),
-        Verdict.ERASED,
+        RangeVerdict.ERASED,
     ),
-    "no later chance": (_has_no_later_chance, Verdict.LOST),
+    "no later chance": (_has_no_later_chance, RangeVerdict.LOST),
     "waived": (
-        lambda x: x.reader is not Reader.STREAM and (x.may_come or not _is_lost(x)),
-        Verdict.WAIVED,
+        lambda x: x.reader is not ReadKind.STREAM and (x.may_come or not _is_lost(x)),
+        RangeVerdict.WAIVED,
     ),
-    "unused": (_is_unused, Verdict.UNUSED),
-    "hole": (lambda x: x.may_come and (x.lacking or x.was is Verdict.OWED), Verdict.OWED),
-    "unconfirmed": (lambda x: x.may_come, Verdict.OPEN),
-    "lost": (_is_lost, Verdict.LOST),
-    "unseen start": (_is_missed, Verdict.MISSED),
+    "unused": (_is_unused, RangeVerdict.UNUSED),
+    "hole": (lambda x: x.may_come and (x.lacking or x.was is RangeVerdict.OWED), RangeVerdict.OWED),
+    "unconfirmed": (lambda x: x.may_come, RangeVerdict.OPEN),
+    "lost": (_is_lost, RangeVerdict.LOST),
+    "unseen start": (_is_missed, RangeVerdict.MISSED),
 }
 
 
-def judge(case: Case) -> Entry:
+def judge(case: RangeCase) -> RangeEntry:
     """Return the entry of a range that is not read."""
-    verdict = next((then for when, then in RULES.values() if when(case)), Verdict.GIVEN_UP)
+    verdict = next((then for when, then in RULES.values() if when(case)), RangeVerdict.GIVEN_UP)
     # A relay's word never hides a message that another relay serves later.
-    if verdict in {Verdict.LOST, Verdict.ACCOUNTED}:
+    if verdict in {RangeVerdict.LOST, RangeVerdict.ACCOUNTED}:
         is_kept = case.may_return or case.is_held
     else:
         is_kept = case.may_come or case.is_held
-    return Entry(case.span, verdict, is_kept and case.reader is Reader.STREAM, case)
+    return RangeEntry(case.span, verdict, is_kept and case.reader is ReadKind.STREAM, case)

@@ -1,11 +1,11 @@
-"""`Ledger`: turns a planner's proposal into the next position, with an entry for each range. Pure.
+"""Turns a planner's proposal into the next position, with an entry for each range. Pure.
 
 Theory of operation
 -------------------
 *Decides* nothing by itself: `rules` judges each range that is not read, and this module builds the
 position from those entries. No other code makes a position pass a sequence or count a loss.
-A planner first asks which ranges need no waiting (`Ledger.skips`). It then proposes how far each
-lane goes, and says what pages have shown (`Ledger.settle`). `balance` checks the result.
+A planner first asks which ranges need no waiting (`skips`). It then proposes how far each
+lane goes, and says what pages have shown (`settle`). `balance` checks the result.
 *Does not know* limits, Spark, clocks.
 *Bounds*: ``OWED_MAX`` owed ranges for each lane; the oldest beyond that are given up.
 """
@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import OWED_MAX, Position, Restart
 from luxrelay.archive.source._ledger.cases import Cases
-from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, Findings, Reader
-from luxrelay.archive.source._ledger.rules import COUNTED, EXPECTED, Entry, Verdict, judge
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
+from luxrelay.archive.source._ledger.rules import COUNTED, EXPECTED, RangeEntry, RangeVerdict, judge
 from luxrelay.archive.source.offsets import (
     Offsets,
     Span,
@@ -35,24 +35,24 @@ from luxrelay.archive.source.offsets import (
     spans_between,
 )
 
-_PAST: Final = frozenset({Verdict.SETTLED, Verdict.BEFORE_START})
+_PAST: Final = frozenset({RangeVerdict.SETTLED, RangeVerdict.BEFORE_START})
 
 
 class Step(NamedTuple):
     """The end of a batch, and how it differs from the start."""
 
     end: Position
-    entries: Sequence[Entry] = ()
+    entries: Sequence[RangeEntry] = ()
     """One for each sequence that the batch passes, and each owed one that it has looked at."""
-    claims: Sequence[Entry] = ()
+    claims: Sequence[RangeEntry] = ()
     """Of what lies above the lanes' last sequences."""
 
-    def spans(self, *verdicts: Verdict) -> list[Span]:
+    def spans(self, *verdicts: RangeVerdict) -> list[Span]:
         """Return the ranges with these verdicts."""
         return joined(x.span for x in (*self.entries, *self.claims) if x.verdict in verdicts)
 
 
-class Ledger:
+class SourceLedger:
     """The ledger of one step.
 
     Args:
@@ -73,7 +73,7 @@ class Ledger:
     def skips(self) -> Offsets:
         """Return how far lanes go at once, past ranges that are lost or excused."""
         facts, found = self._facts, Offsets()
-        cases = Cases(self.start, facts, Findings())
+        cases = Cases(self.start, facts, PageFindings())
         for span in self._unserved_starts():
             lane = span.namespace.hex()
             for case in cases.of(span):
@@ -95,21 +95,21 @@ class Ledger:
                 spans = joined([*unheld, Span(name, last + 1, repeated)])
                 yield from (span for span in spans if span.first == last + 1)
 
-    def _may_skip(self, lane: str, entry: Entry) -> bool:
+    def _may_skip(self, lane: str, entry: RangeEntry) -> bool:
         assert entry.case is not None
         facts, verdict = self._facts, entry.verdict
         if entry.span.last <= self._proven(lane):
-            return verdict in {*_PAST, *COUNTED, Verdict.ERASED}
+            return verdict in {*_PAST, *COUNTED, RangeVerdict.ERASED}
         # No signed message follows, so the lane moves only if the range could not be judged later.
         if entry.case.may_come:
-            return verdict is Verdict.LOST and facts.reader is Reader.BATCH
+            return verdict is RangeVerdict.LOST and facts.reader is ReadKind.BATCH
         is_read = bool(self.start.lasts.get(lane))
-        return verdict in {*COUNTED, Verdict.ERASED} or (verdict in _PAST and is_read)
+        return verdict in {*COUNTED, RangeVerdict.ERASED} or (verdict in _PAST and is_read)
 
     def _proven(self, lane: str) -> int:
         return self._facts.reach[lane].last if lane in self._facts.reach else 0
 
-    def settle(self, lasts: Offsets, findings: Findings, examined: Sequence[Span] = ()) -> Step:
+    def settle(self, lasts: Offsets, findings: PageFindings, examined: Sequence[Span] = ()) -> Step:
         """Return the step to some last sequences.
 
         Args:
@@ -122,20 +122,20 @@ class Ledger:
         cases = Cases(start, facts, findings, is_end_given=self._is_end_given)
         judged = joined([*spans_between(start.lasts, lasts), *examined])
         read = overlap(findings.read, judged)
-        entries = [Entry(span, Verdict.READ) for span in read]
+        entries = [RangeEntry(span, RangeVerdict.READ) for span in read]
         entries += [judge(case) for span in beside(judged, read) for case in cases.of(span)]
         entries = _within_bounds(entries, beside(start.owed, judged), start)
         end = _with_owed(replace(start, lasts=lasts), entries, judged, cases)
         # A sender that has begun again will not send what its earlier sequence lacks.
         void = beside(self._saved.owed, [*start.owed, *self._saved.accounted()])
         void += spans_between(self._saved.lasts, _only_in(self._saved.gone, start.gone))
-        claims = [Entry(span, Verdict.GIVEN_UP) for span in void]
+        claims = [RangeEntry(span, RangeVerdict.GIVEN_UP) for span in void]
         if not self._is_end_given:
-            claims += self._claims(lasts, cases) if facts.reader is not Reader.ARCHIVE else ()
+            claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
-        for lane in {x.span.namespace.hex() for x in entries if x.verdict is Verdict.MISSED}:
+        for lane in {x.span.namespace.hex() for x in entries if x.verdict is RangeVerdict.MISSED}:
             # Relays would have taken such a message for one retention after its date.
             date_ms, retention_ms = cases.date_ms(lane), facts.now_ms - facts.horizon_ms(lane)
             end = with_missed(end, max(0, date_ms - retention_ms), date_ms + SKEW_MS)
@@ -145,7 +145,7 @@ class Ledger:
             replace(end, lost=min(end.lost + count, MAX_I64), status=status), entries, claims
         )
 
-    def _claims(self, lasts: Offsets, cases: Cases) -> Iterator[Entry]:
+    def _claims(self, lasts: Offsets, cases: Cases) -> Iterator[RangeEntry]:
         """Yield what relays call deleted above both a lane's position and its signed messages."""
         facts, start = self._facts, self.start
         tops = {x: max(map(deleted_upto, heads.values())) for x, heads in facts.heads.items()}
@@ -153,8 +153,8 @@ class Ledger:
         for lane, top in tops.items():
             if top > (last := max(lasts.get(lane, 0), self._proven(lane))):
                 for case in cases.of(Span(bytes.fromhex(lane), last + 1, top)):
-                    if judge(case).verdict not in {*_PAST, Verdict.ERASED}:
-                        yield Entry(case.span, Verdict.CLAIMED, case=case)
+                    if judge(case).verdict not in {*_PAST, RangeVerdict.ERASED}:
+                        yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
 
     def _stands(self, lane: str) -> bool:
         """Return whether a claim that no relay repeats was forgotten, and not withdrawn."""
@@ -162,9 +162,11 @@ class Ledger:
         others = (y for x, y in facts.relays.items() if x not in facts.heads.get(lane, ()))
         return bool(facts.silent) or any(x.blind_ms > max(0, date_ms - SKEW_MS) for x in others)
 
-    def _with_claims(self, end: Position, claims: Iterable[Entry], cases: Cases) -> Position:
+    def _with_claims(self, end: Position, claims: Iterable[RangeEntry], cases: Cases) -> Position:
         """Return a position that remembers the claims, since their relays may forget the lanes."""
-        gone = {x.span.namespace.hex(): x.span.last for x in claims if x.verdict is Verdict.CLAIMED}
+        gone = {
+            x.span.namespace.hex(): x.span.last for x in claims if x.verdict is RangeVerdict.CLAIMED
+        }
         if not (gone or end.gone):
             return end
         passed = {
@@ -181,7 +183,7 @@ class Ledger:
         dates = (head.newest_ms for head in self._facts.heads.get(lane, {}).values())
         return min(max(dates, default=0), self._facts.now_ms + SKEW_MS)
 
-    def _with_settled_starts(self, end: Position, entries: Iterable[Entry]) -> Position:
+    def _with_settled_starts(self, end: Position, entries: Iterable[RangeEntry]) -> Position:
         """Return a position that says where returning lanes begin, for a repeated batch."""
         starts: Offsets = {}
         for (name, first, last), verdict, *_ in sorted(entries, key=lambda each: each.span):
@@ -192,7 +194,7 @@ class Ledger:
         restarts = {x: end.restarts.get(x, Restart(0))._replace(after=y) for x, y in starts.items()}
         return replace(end, restarts={**end.restarts, **restarts})
 
-    def _with_dates(self, end: Position, entries: Iterable[Entry]) -> Position:
+    def _with_dates(self, end: Position, entries: Iterable[RangeEntry]) -> Position:
         """Return a position with the dates of the heads that it has moved by or reached."""
         start, facts, dates = self.start, self._facts, dict(end.dates)
         for lane, reach in facts.reach.items():
@@ -213,13 +215,15 @@ class Ledger:
                 dates[lane] = max(dates.get(lane, 0), self._stated_ms(lane))
         return end if dates == end.dates else replace(end, dates=dates)
 
-    def _disputed(self, entries: Iterable[Entry], *, is_whole: bool) -> Mapping[str, int]:
+    def _disputed(self, entries: Iterable[RangeEntry], *, is_whole: bool) -> Mapping[str, int]:
         """Return how many sequences each relay calls deleted against another relay's word."""
         found, before = Counter[str](), self._saved.status.disputed
         for span, verdict, _, case in entries:
-            if case and case.lacking and verdict in {*EXPECTED, Verdict.WAIVED}:
+            if case and case.lacking and verdict in {*EXPECTED, RangeVerdict.WAIVED}:
                 # Relays stop expecting a hole at different times, which is no dispute.
-                relays = case.deleted & before.keys() if case.was is Verdict.OWED else case.deleted
+                relays = (
+                    case.deleted & before.keys() if case.was is RangeVerdict.OWED else case.deleted
+                )
                 found.update(dict.fromkeys(relays, span.size))
         counts = {relay: min(count, MAX_I64) for relay, count in found.items()}
         return counts if is_whole and not self._facts.silent else {**counts, **before}
@@ -249,7 +253,9 @@ def _with_deleted_restarts(start: Position, facts: Facts) -> Position:
     return start.restarted(found)
 
 
-def _within_bounds(entries: list[Entry], unexamined: list[Span], start: Position) -> list[Entry]:
+def _within_bounds(
+    entries: list[RangeEntry], unexamined: list[Span], start: Position
+) -> list[RangeEntry]:
     """Return entries that a position can keep; it gives up a lane's oldest ranges."""
     if not any(each.is_kept for each in entries):
         return entries
@@ -267,7 +273,9 @@ def _within_bounds(entries: list[Entry], unexamined: list[Span], start: Position
     lanes = ((name, list(spans)) for name, spans in groupby(owed, lambda span: span.namespace))
     limits = {name: spans[-OWED_MAX - 1].last for name, spans in lanes if len(spans) > OWED_MAX}
     return [
-        x._replace(is_kept=False, verdict=Verdict.GIVEN_UP if x.verdict in EXPECTED else x.verdict)
+        x._replace(
+            is_kept=False, verdict=RangeVerdict.GIVEN_UP if x.verdict in EXPECTED else x.verdict
+        )
         if x.is_kept and x.span.last <= limits.get(x.span.namespace, 0)
         else x
         for x in entries
@@ -275,7 +283,7 @@ def _within_bounds(entries: list[Entry], unexamined: list[Span], start: Position
 
 
 def _with_owed(
-    position: Position, entries: Sequence[Entry], judged: Sequence[Span], cases: Cases
+    position: Position, entries: Sequence[RangeEntry], judged: Sequence[Span], cases: Cases
 ) -> Position:
     """Return a position that owes the kept entries, in place of the ranges that were judged."""
     kept = [each for each in entries if each.is_kept]
@@ -284,7 +292,7 @@ def _with_owed(
     accounted = [x.span for x in kept if x.verdict not in EXPECTED]
     accounted = joined([*accounted, *beside(position.accounted(), judged)])
     owed = joined([*beside(position.owed, judged), *(each.span for each in kept)])
-    unconfirmed = (each.span for each in kept if each.verdict is Verdict.OPEN)
+    unconfirmed = (each.span for each in kept if each.verdict is RangeVerdict.OPEN)
     dates = {span.namespace.hex(): cases.date_ms(span.namespace.hex()) for span in owed}
     return replace(
         position,

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import Findings
+from luxrelay.archive.source._ledger.facts import PageFindings
 from luxrelay.archive.source._planning.batch_size import candidates, cut_to_bytes
 from luxrelay.archive.source._planning.evidence import findings_of
 from luxrelay.archive.source._planning.time_order import RelayTimes, advance_in_time
@@ -25,10 +25,10 @@ from luxrelay.bus.constants import MAX_U64
 
 
 class Proposal(NamedTuple):
-    """The arguments of `Ledger.settle`."""
+    """The arguments of `SourceLedger.settle`."""
 
     lasts: Offsets
-    findings: Findings
+    findings: PageFindings
     examined: list[Span]
 
 

@@ -21,9 +21,9 @@ from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._ledger.balance import check_balance
-from luxrelay.archive.source._ledger.facts import Reader
-from luxrelay.archive.source._ledger.rules import Verdict
-from luxrelay.archive.source._ledger.steps import Ledger, Step
+from luxrelay.archive.source._ledger.facts import ReadKind
+from luxrelay.archive.source._ledger.rules import RangeVerdict
+from luxrelay.archive.source._ledger.steps import SourceLedger, Step
 from luxrelay.archive.source._losses import refuse_loss, warn_of
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import last_offsets, require_known
@@ -109,7 +109,7 @@ class RelayBatchReader(DataSourceReader):
                 _LOG.warning("source luxrelay: %s", warning)
             if options.heads == "contiguous":
                 await_payloads(options, survey.heads, spans, self._clock)
-        read, contests = step.spans(Verdict.READ), Contests(options)
+        read, contests = step.spans(RangeVerdict.READ), Contests(options)
         tasks = partitions_of(options, survey, read, added, windows=windows_of(begin))
         if options.deliver == "rows":
             contests.poll(survey.heads)
@@ -127,9 +127,9 @@ class RelayBatchReader(DataSourceReader):
         self, surveyor: Surveyor, survey: Survey, start: Position, end: Offsets
     ) -> tuple[Step, set[str]]:
         """Return the read as one step of the ledger, and the lanes that begin where relays do."""
-        options, facts = self._options, facts_of(surveyor, survey, start, Reader.BATCH)
+        options, facts = self._options, facts_of(surveyor, survey, start, ReadKind.BATCH)
         facts = replace(facts, added=(added := added_at_first(options, start, facts.topics)))
-        ledger = Ledger(start, start, facts, is_end_given=True)
+        ledger = SourceLedger(start, start, facts, is_end_given=True)
         findings = by_heads(survey, spans_between(start.lasts, end))
         if not isinstance(options.starting, str) and options.ending is None:
             # What was deleted above a given offset is a loss, also if nothing follows it.

@@ -9,7 +9,7 @@ from typing import Final
 from pyspark.sql.datasource import InputPartition
 
 from luxrelay.archive.source._checkpoint.position import Content
-from luxrelay.archive.source._ledger.rules import Verdict
+from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source._planning.batch_size import average_bytes
 from luxrelay.archive.source._relays.contests import Offer
@@ -77,7 +77,7 @@ def with_plan(
     """Return the tasks of ``ingest``; the first also enters the passed spans into the account."""
     # An added lane begins at the first message that a task finds.
     passed = (x._replace(first=x.last + 1) if x.namespace.hex() in added else x for x in spans)
-    lost = sum(span.size for span in step.spans(Verdict.LOST))
+    lost = sum(span.size for span in step.spans(RangeVerdict.LOST))
     planned = more._replace(spans=tuple(passed), lost=lost)
     if planned.spans or planned.unseen:
         tasks = tasks or [RelayPartition(())]

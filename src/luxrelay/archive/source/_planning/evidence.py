@@ -1,4 +1,4 @@
-"""Collects what the ledger judges: `Facts` from a survey, and `Findings` from pages."""
+"""Collects what the ledger judges: `Facts` from a survey, and `PageFindings` from pages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import chain
 from luxrelay._proto.relay_sync_pb2 import ForgottenLane
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, Findings, Reader, RelayFacts
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind, RelayFacts
 from luxrelay.archive.source._planning.bounds import firsts_at_relays
 from luxrelay.archive.source._planning.selection import added_relays
 from luxrelay.archive.source._relays.arrivals import Arrivals
@@ -35,15 +35,15 @@ from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 
-def stream_reader(options: SourceOptions) -> Reader:
+def stream_reader(options: SourceOptions) -> ReadKind:
     """Return what kind of stream has these options."""
     if options.deliver == "tasks":
-        return Reader.ARCHIVE
-    return Reader.LATEST if options.heads == "latest" else Reader.STREAM
+        return ReadKind.ARCHIVE
+    return ReadKind.LATEST if options.heads == "latest" else ReadKind.STREAM
 
 
 def facts_of(
-    surveyor: Surveyor, survey: Survey, start: Position, reader: Reader, known_ms: int = 0
+    surveyor: Surveyor, survey: Survey, start: Position, reader: ReadKind, known_ms: int = 0
 ) -> Facts:
     """Return the facts of a survey, for a position that is complete up to ``known_ms``."""
     options, names = surveyor.options, dict[bytes, str]()
@@ -195,11 +195,11 @@ def findings_of(
     passed: Sequence[Span],
     late: Sequence[Span],
     found: Iterable[Arrivals],
-) -> Findings:
+) -> PageFindings:
     """Return what pages have shown, for a stream's batch that passes and takes late some spans."""
-    if stream_reader(options) is not Reader.STREAM:
+    if stream_reader(options) is not ReadKind.STREAM:
         return by_heads(survey, passed)
-    whole, bare, findings = list[Span](), list[Span](), Findings()
+    whole, bare, findings = list[Span](), list[Span](), PageFindings()
     ends = {span.namespace: span.last for span in passed}
     for each in found:
         name, first, last = each.span
@@ -228,6 +228,6 @@ def findings_of(
     return findings
 
 
-def by_heads(survey: Survey, passed: Sequence[Span]) -> Findings:
+def by_heads(survey: Survey, passed: Sequence[Span]) -> PageFindings:
     """Return the findings of a read that leaves holes to its tasks."""
-    return Findings(read=beside(passed, lost_spans(passed, survey.reach)))
+    return PageFindings(read=beside(passed, lost_spans(passed, survey.reach)))

@@ -9,7 +9,7 @@ from dataclasses import replace
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import ALL, Position
 from luxrelay.archive.source._ledger.facts import Facts
-from luxrelay.archive.source._ledger.rules import Verdict
+from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source.offsets import described
 from luxrelay.archive.source.options import SourceOptions
@@ -122,7 +122,9 @@ def warning_of_repeats(start: Position, step: Step, facts: Facts) -> str:
     """Return the warning of stored messages from before the horizon, which were probably read."""
     new = facts.reach.keys() - start.lasts.keys()
     old = {x for x in new if facts.dates.get(x, MAX_I64) <= start.horizon_of(facts.topics[x])}
-    if not old or not (spans := [x for x in step.spans(Verdict.READ) if x.namespace.hex() in old]):
+    if not old or not (
+        spans := [x for x in step.spans(RangeVerdict.READ) if x.namespace.hex() in old]
+    ):
         return ""
     return (
         f"reading {described(spans, facts.names_of(spans))}, from before the checkpoint's horizon."

@@ -17,7 +17,7 @@ from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
 from luxrelay.archive.source._ledger.balance import check_balance
-from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, Findings, Reader
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
 from luxrelay.archive.source._ledger.forgetting import (
     blind_relays,
     complete_ms,
@@ -26,8 +26,8 @@ from luxrelay.archive.source._ledger.forgetting import (
     with_lanes_dropped,
 )
 from luxrelay.archive.source._ledger.replay import deleted_since, stored_count
-from luxrelay.archive.source._ledger.rules import Verdict
-from luxrelay.archive.source._ledger.steps import Ledger, Step, with_missed
+from luxrelay.archive.source._ledger.rules import RangeVerdict
+from luxrelay.archive.source._ledger.steps import SourceLedger, Step, with_missed
 from luxrelay.archive.source._losses import missed_text, refuse_loss, warn_of
 from luxrelay.archive.source._planning.batch_end import BatchEnd
 from luxrelay.archive.source._planning.bounds import require_known
@@ -39,7 +39,7 @@ from luxrelay.archive.source._planning.selection import (
     with_selection,
 )
 from luxrelay.archive.source._planning.starts import first_position, holes_at_time, unseen_starts
-from luxrelay.archive.source._planning.stream_tasks import Batch
+from luxrelay.archive.source._planning.stream_tasks import JudgedBatch
 from luxrelay.archive.source._planning.stream_view import REST_TIMES, StreamView
 from luxrelay.archive.source._pyspark import ReadLimit, ReadMaxRows
 from luxrelay.archive.source._relays.restarts import current, view_of
@@ -88,7 +88,7 @@ class EndPlanner:
         """Whether owed messages are left for a later batch."""
 
         # What the last planning has found.
-        self.batch: Batch | None = None
+        self.batch: JudgedBatch | None = None
         self.available: Offsets | None = None
         self.behind = self.first_size = 0
         self.left_out: list[str] = []
@@ -101,7 +101,9 @@ class EndPlanner:
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
         self._recalled_ms = MAX_I64
-        self._ran: Batch | None = None  # the batch whose tasks have run since the last planning
+        self._ran: JudgedBatch | None = (
+            None  # the batch whose tasks have run since the last planning
+        )
         self._ran_at = 0.0
 
     def first_position(self) -> Position:
@@ -127,7 +129,7 @@ class EndPlanner:
         survey, surveyor = current(Position(), survey), self._view.surveyor
         lasts = end_offsets(survey.reach)
         newest = Position(lasts, dates={x: y for x, y in survey.dates.items() if x in lasts})
-        facts = facts_of(surveyor, survey, newest, Reader.STREAM)
+        facts = facts_of(surveyor, survey, newest, ReadKind.STREAM)
         newest = with_selection(self._options, newest, facts, is_first=True)
         if horizon := surveyor.horizon:  # what relays have deleted by now is not a loss
             newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
@@ -138,7 +140,7 @@ class EndPlanner:
         """End this run at the current heads."""
         self.fixed = self._view.resolved_survey()
 
-    def note_run(self, batch: Batch) -> None:
+    def note_run(self, batch: JudgedBatch) -> None:
         """Note that the tasks of a batch run now."""
         if self._ran is None:
             self._ran_at = self._view.monotonic()
@@ -207,12 +209,12 @@ class EndPlanner:
         proven = {x.namespace_id.hex() for x in heads if x.parent_id != x.namespace_id}
         return replace(end, lanes=(end.lanes | proven).intersection(end.lasts))
 
-    def _plan(self, start: Position, listed: Survey, limit: ReadLimit | None) -> Batch:
+    def _plan(self, start: Position, listed: Survey, limit: ReadLimit | None) -> JudgedBatch:
         """Return the next batch; its end is ``start`` itself if there is none."""
         options, view, began = self._options, self._view, self._view.monotonic()
         begin, survey = view_of(options, start, view.survey() if self.fixed else listed)
         begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start))
-        ledger = Ledger(start, begin, facts)
+        ledger = SourceLedger(start, begin, facts)
         begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
         if self.fixed:  # what came later, or is only at a relay that is down, waits for a later run
             fixed = self.fixed.reach
@@ -243,7 +245,7 @@ class EndPlanner:
         retention_ms = facts.now_ms - facts.latest_horizon_ms
         idle = _Idle(start, listed, survey, self._news(start), retention_ms)
         self._idle = idle if is_idle and survey.down == listed.down else None
-        return Batch(step, facts, survey, finder.copies, {})
+        return JudgedBatch(step, facts, survey, finder.copies, {})
 
     def _measure(self, start: Position, end: Position, facts: Facts, target: Offsets) -> None:
         """Set the figures of the status."""
@@ -292,7 +294,7 @@ class EndPlanner:
             x._replace(first=x.first + CHUNK_SEQUENCES)
             if x.namespace.hex() in ran.facts.added
             else x
-            for x in ran.step.spans(Verdict.READ)
+            for x in ran.step.spans(RangeVerdict.READ)
         ]
         shown = without_hidden(options, survey, {span.namespace.hex() for span in read})
         if shown is not survey:
@@ -368,9 +370,9 @@ class EndPlanner:
         return replace(after, restarts={**after.restarts, **found})
 
 
-def _heads_will_show(step: Step, findings: Findings) -> bool:
+def _heads_will_show(step: Step, findings: PageFindings) -> bool:
     """Return whether no owed range can change its verdict before some relay's heads change."""
-    starts = (x.case for x in step.entries if x.verdict is Verdict.OWED and x.span.first == 1)
+    starts = (x.case for x in step.entries if x.verdict is RangeVerdict.OWED and x.span.first == 1)
     is_young = any(case and not case.is_overdue for case in starts)
     return not (is_young or findings.bare or findings.deferred or findings.failed)
 

@@ -25,7 +25,7 @@ from luxrelay.archive.source._planning.bounds import LATEST
 from luxrelay.archive.source._planning.corrections import Corrections
 from luxrelay.archive.source._planning.reporting import backlog
 from luxrelay.archive.source._planning.stream_ends import EndPlanner
-from luxrelay.archive.source._planning.stream_tasks import Batch, TaskPlanner
+from luxrelay.archive.source._planning.stream_tasks import JudgedBatch, TaskPlanner
 from luxrelay.archive.source._planning.stream_view import StreamView
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
@@ -72,7 +72,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._initial: dict[str, int] | None = None
         self._parsed: tuple[dict[str, int], Position] = {}, Position()
         self._proposed = self._parsed
-        self._batch: Batch | None = None  # that of the proposed end
+        self._batch: JudgedBatch | None = None  # that of the proposed end
         self._rests_at: Position | None = None  # where the last planning found nothing to read
         self._unserved = Outage(options.outage_ms)
         self._has_planned = self._has_read = self._has_failed = False
@@ -258,7 +258,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _again(
         self, start: Position, offset: dict[str, int], logged: Position, *, is_first: bool
-    ) -> tuple[Position, Batch]:
+    ) -> tuple[Position, JudgedBatch]:
         """Return the start of a batch that an earlier run has planned, and the batch."""
         # A sink may have kept the rows of an earlier attempt, so its correction stays.
         end = self._corrections.of(offset) or logged

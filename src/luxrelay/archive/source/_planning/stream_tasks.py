@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 from pyspark.sql.datasource import InputPartition
 
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import Facts, Reader
+from luxrelay.archive.source._ledger.facts import Facts, ReadKind
 from luxrelay.archive.source._ledger.replay import corrected, stored_count, with_lost_start
-from luxrelay.archive.source._ledger.rules import Verdict
-from luxrelay.archive.source._ledger.steps import Ledger, Step
+from luxrelay.archive.source._ledger.rules import RangeVerdict
+from luxrelay.archive.source._ledger.steps import SourceLedger, Step
 from luxrelay.archive.source._losses import held_back, refuse_loss, warn_of
 from luxrelay.archive.source._planning.division import (
     partitions_of,
@@ -56,7 +56,7 @@ from luxrelay.errors import ArchiveError
 _LOG: Final = logging.getLogger("luxrelay.archive")
 
 
-class Batch(NamedTuple):
+class JudgedBatch(NamedTuple):
     """A micro-batch as the ledger has judged it."""
 
     step: Step
@@ -78,7 +78,7 @@ class TaskPlanner:
         """Return whether a batch has anything to read, or to enter into an archive's account."""
         return end.has_rows_since(start) or bool(self._unseen_at_first(start))
 
-    def first_again(self, end: Position) -> tuple[Position, Batch]:
+    def first_again(self, end: Position) -> tuple[Position, JudgedBatch]:
         """Return the start of an interrupted first batch, which is not saved, and `again`."""
         self._view.resting.clear()
         options, survey = self._options, self._view.survey()
@@ -94,7 +94,7 @@ class TaskPlanner:
         return start, batch._replace(step=batch.step._replace(end=replace(right, status=status)))
 
     def _awaited_start(
-        self, start: Position, end: Position, batch: Batch, count: int
+        self, start: Position, end: Position, batch: JudgedBatch, count: int
     ) -> list[Span]:
         """Fail or warn for messages that a first batch has lost; return where they may yet come."""
         options, survey = self._options, batch.survey
@@ -113,7 +113,7 @@ class TaskPlanner:
         below = unseen_starts(options, survey, start.lasts) + spans_between({}, unlisted)
         return overlap(below, spans_between({}, end.lasts)) if options.heads == "contiguous" else []
 
-    def again(self, start: Position, end: Position) -> Batch:
+    def again(self, start: Position, end: Position) -> JudgedBatch:
         """Return a batch whose end an earlier run has planned; its step has the corrected end."""
         options, view, begin = self._options, self._view, start.restarted(end.restarts)
         new, late = end.new_since(begin), end.late_since(begin)
@@ -121,30 +121,30 @@ class TaskPlanner:
         survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
         begin, survey, facts = view.facts(start, begin, survey, start.complete_ms)
         finder, spans = view.finder(survey), [*new, *late]
-        found = finder.arrivals(sorted(spans)) if facts.reader is Reader.STREAM else ()
+        found = finder.arrivals(sorted(spans)) if facts.reader is ReadKind.STREAM else ()
         findings = findings_of(options, survey, spans, (), found)
         findings.failed = finder.faults.keys()
-        step = Ledger(begin, begin, facts, is_end_given=True).settle(
+        step = SourceLedger(begin, begin, facts, is_end_given=True).settle(
             dict(begin.lasts), findings, spans
         )
         refuse_loss(options, step, facts)
         warn_of(step, facts)
         step = step._replace(end=corrected(begin, end, step))
-        return Batch(step, facts, survey, finder.copies, until_ms)
+        return JudgedBatch(step, facts, survey, finder.copies, until_ms)
 
-    def tasks(self, start: Position, batch: Batch) -> list[InputPartition]:
+    def tasks(self, start: Position, batch: JudgedBatch) -> list[InputPartition]:
         """Return the tasks of a batch."""
         options, (step, facts, survey, copies, until_ms) = self._options, batch
         end, begin = step.end, start.restarted(step.end.restarts)
         windows = windows_of(begin)
         for lane, date_ms in until_ms.items():
             windows[lane] = windows.get(lane, Window())._replace(until_ms=date_ms)
-        read, exact = step.spans(Verdict.READ), facts.reader is Reader.STREAM
+        read, exact = step.spans(RangeVerdict.READ), facts.reader is ReadKind.STREAM
         tasks_of = partial(
             partitions_of, options, survey, exact=exact, windows=windows, copies=copies
         )
         tasks = tasks_of(beside(read, begin.owed), facts.added)
-        if facts.reader is Reader.ARCHIVE:
+        if facts.reader is ReadKind.ARCHIVE:
             spans = end.new_since(begin)
             lanes = (span.namespace.hex() for span in spans)
             dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)

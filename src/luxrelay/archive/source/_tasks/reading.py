@@ -39,7 +39,7 @@ from luxrelay.archive.source._tasks.groups import groups, whole_groups
 from luxrelay.archive.source._tasks.large_payloads import LargePayloads
 from luxrelay.archive.source._tasks.other_copies import Ranges, lanes_of, list_headers
 from luxrelay.archive.source._tasks.raw_rows import BATCH_BYTES, RawRows
-from luxrelay.archive.source._tasks.shortfall import Holders, Shortfall
+from luxrelay.archive.source._tasks.shortfall import Holders, TaskShortfall
 from luxrelay.archive.source.offsets import (
     Span,
     described,
@@ -503,7 +503,7 @@ class _Readers:
         ):
             raise error  # no relay is left for the rest: `read` waits
 
-    def _shortfall(self, answer: _ChunkResult) -> Shortfall | None:
+    def _shortfall(self, answer: _ChunkResult) -> TaskShortfall | None:
         """Return what a chunk lacks of its plan, if anything."""
         name, needs_payloads = answer.chunk.namespace, self._exact and self._options.rows != "raw"
         missing = answer.lacking() if needs_payloads else answer.holes()
@@ -517,7 +517,7 @@ class _Readers:
             planned = {x: y for x, y in holders.get(name, {}).items() if x in self._trusted}
         is_start = name in self._lanes.lenient and name not in self._begun
         whole = answer.had | (answer.seen - answer.bare.keys())
-        return Shortfall(
+        return TaskShortfall(
             self._options,
             name,
             lacking,
@@ -530,7 +530,7 @@ class _Readers:
             earlier=of_seqs(answer.earlier),
         )
 
-    def _require_relays(self, shortfall: Shortfall) -> None:
+    def _require_relays(self, shortfall: TaskShortfall) -> None:
         """Raise `SyncUnreachableError` if a relay that is away may have what a chunk lacks."""
         absent = shortfall.absent()
         for relay in absent & self._clients.keys():
@@ -543,7 +543,7 @@ class _Readers:
         if self._down and self._options.outage_ms and (lost := shortfall.lost()):
             raise held_back(lost, [*self._down])
 
-    def _refuse(self, shortfall: Shortfall) -> None:
+    def _refuse(self, shortfall: TaskShortfall) -> None:
         """Raise unless the options let the task go on without what a chunk lacks."""
         if lost := shortfall.lost():
             raise data_loss(lost, [*self._down], self._lanes.topics)

@@ -24,7 +24,7 @@ _Ranges = list[tuple[int, int]]
 
 
 @dataclass(frozen=True, slots=True)
-class Shortfall:
+class TaskShortfall:
     """The sequences that a task lacks of one range."""
 
     options: SourceOptions
