@@ -152,10 +152,20 @@ class Law:
             if not record.delivered and (status.missing or record.gone_ms):
                 relays = (x for x in self.job.relays if x not in record.had)
                 record.is_contradicted |= any(relay.offers(message.topic) for relay in relays)
-        for _, record in self.gone():
+        for message, record in self.gone():
+            record.is_contradicted |= self._is_unconfirmed(message)
             record.accepted |= not (job.strict and self.job.strict)
             record.disputed |= any(relay.address in disputed for relay in record.had)
         self._is_in_batch = False
+
+    def _is_unconfirmed(self, message):
+        """Return whether a deletion in a topic that is not named is only some relays' word."""
+        is_known = all(message.lane.id in x.lanes_of(message.topic) for x in self.job.relays)
+        return (
+            self.job.selection[0] != "subscribe"
+            and (self.was_impaired or not is_known)
+            and (len(self.job.relays) > 1)
+        )
 
     def has_no_lag(self):
         for message, record in self.records.items():
@@ -307,6 +317,10 @@ class Law:
     def _has_older_part(self):
         return bool(self.old_checkpoint) or any(x.setting.release for x in self._ever_listed)
 
+    def _has_no_horizon(self):
+        """Return whether a listed relay is too old to say when a message can no longer come."""
+        return any("" < relay.setting.release < "0.3" for relay in self.job.relays)
+
     def _has_liar(self):
         return any(relay.setting.lying for relay in self._ever_listed)
 
@@ -352,8 +366,8 @@ class Law:
 
     def check_size(self, offset, lanes):
         """Check an offset that was written while all relays answered honestly."""
-        if any("" < relay.setting.release < "0.3" for relay in self.job.relays):
-            return  # it states no horizon
+        if self._has_no_horizon():
+            return
         text, now_ms = json.dumps(offset), self._world.now_ms
         for lane in lanes:
             if lane.id.hex() not in text or lane in self._first_job.starting_seqs:
@@ -372,7 +386,7 @@ class Law:
     def check_end(self, status):
         """Check the account once all faults are over and everything has expired."""
         self.gone()
-        self._check_conservation()
+        self._check_conservation(status)
         self._check_count()
         unread = [x for x in self.records.values() if x.concerns_query and not x.delivered]
         was_gone = any(x.gone_ms and x.concerns_query for x in self.records.values())
@@ -395,7 +409,7 @@ class Law:
     def _periods(self):
         return [tuple((x - START_MS) / 1000 for x in period) for period in self._missed]
 
-    def _check_conservation(self):
+    def _check_conservation(self, status):
         uncounted, quiet = [], []
         for message, record in self.records.items():
             is_excused = record.erased and self.job.passes_erasures
@@ -413,7 +427,9 @@ class Law:
             may_be_quiet = record.is_contradicted or (is_missed and self._has_older_part())
             if not (record.accepted or may_be_quiet):
                 quiet.append(message)
-        if len(uncounted) > self.lost:
+        # A liar can date the start of a deleted range back, but not its end.
+        least = len({message.lane for message in uncounted} if self._has_liar() else uncounted)
+        if least > self.lost + status.missing * self._has_no_horizon():
             shown = f"lost is {self.lost}, and missed {self._periods()}"
             raise Violation("silent loss", f"{shown}, of {self._described(uncounted)}")
         if quiet:
