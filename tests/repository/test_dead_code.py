@@ -39,7 +39,6 @@ REASONS = {
     "bus/structure.py:validate_structure": "public: a header as its sender checks it",
     "bus/semantics.py:are_plain": "public in a release",
     "bus/structure_batch.py:decode_buffer": "headers of one buffer, measured by the benchmarks",
-    "channel/encryption.py:SealedBoxEncryption": "public: an application hands it to a channel",
     "client/_blocks.py:subscribe_blocks_async": "public: `subscribe_blocks` on asyncio or trio",
     "client/log_handler.py:LogHandler": "public: docs/how-to/audit-log.md",
     "client/requester.py:Requester": "public: docs/how-to/request-and-reply.md",

@@ -12,8 +12,10 @@ def install_command(requirement: str) -> str:
     from importlib import metadata  # noqa: PLC0415  slow, and needed only for an error
 
     try:
-        pin = f"fastecdsa=={metadata.version('fastecdsa')}"
-        is_overridden = not any(each.startswith(pin) for each in metadata.requires("libp2p") or ())
+        exact = f"fastecdsa=={metadata.version('fastecdsa')}"
+        is_overridden = not any(
+            each.startswith(exact) for each in metadata.requires("libp2p") or ()
+        )
     except metadata.PackageNotFoundError:
         is_overridden = False
     return f"{'in the clone: uv ' * is_overridden}pip install '{requirement}'"
