@@ -1,5 +1,6 @@
 """Retiring relays and restricting topics between real firms; `make history` does much more."""
 
+import re
 import shlex
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -7,6 +8,9 @@ from itertools import count
 from threading import Event
 
 import pytest
+from forked import run_command
+from ports import held_ports
+from tests.history.firms import FirmRelay
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
 from tests.interop.test_old_node import source_of
@@ -101,3 +105,26 @@ def test_a_limit_on_a_busy_topic_is_a_loss_only_where_messages_may_stay_behind(f
     assert reasons(found) == (set() if state == "linked" else {("south", topic, "removed")})
     assert found.state == ("complete" if state == "linked" else "lost")
     assert b"limited" not in shipper.payloads(ORDERS)
+
+
+@pytest.mark.long
+def test_a_relay_is_added_in_the_printed_order_without_waiting_for_the_steward(firms):
+    shippers, (carrier,) = firms.found("shipper", 2), firms.found("carrier")
+    firms.start(*shippers, carrier)
+    exchange_marks(*shippers, carrier)
+    since, ports, home = now_ms(), held_ports(5), firms.folder / "shipper"
+    advice = run_command("cluster", "add", "--dir", home, "--port", ports[3]).stdout
+    start, *checks, signing = map(shlex.split, re.findall(r"(?m)^  luxrelay (.*)$", advice))
+    assert (start[:2], signing[:2]) == (["node", "run"], ["consortium", "add"])
+    firms.relays.append(new := FirmRelay(home / "relay-3", ports, firms.token))
+    new.launch()
+    for relay, words in zip(shippers, checks, strict=True):
+        done = run_command(*words, "--wait-s", 120, timeout=180)
+        assert done.returncode == 0, done.stdout
+        relay.end(signal.SIGTERM), relay.launch(), relay.wait_ready()
+    new.wait_ready()
+    publish(new, b"order")
+    until = now_ms()
+    for relay in carrier, shippers[0]:
+        found = resolved(relay, since, until)
+        assert (found.state, relay.payloads(ORDERS)) == ("complete", {b"order"}), found
