@@ -15,10 +15,11 @@ UPSERT = f"WHEN MATCHED THEN UPDATE SET name = s.name WHEN NOT MATCHED THEN {ins
 def check_isolation(spark, folder):
     """Append twice in the midst of a merge; then let the application have its own identifier."""
     out, theirs, execute = folder / "shared", str(folder / "theirs"), commits.execute
+    spark.range(1).count()  # Delta adds settings of its own at the first query
     settings = spark.conf.getAll
 
     def beside_appends(*arguments, **frames):
-        assert spark.conf.getAll == settings
+        assert not (changed := spark.conf.getAll.items() ^ settings.items()), changed
         for _ in range(2):
             spark.range(1).write.format("delta").save(theirs, mode="append")
         execute(*arguments, **frames)

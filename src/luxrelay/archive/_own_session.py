@@ -12,7 +12,7 @@ import re
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from luxrelay.archive._settings import TXN
@@ -21,6 +21,8 @@ from luxrelay.archive.session import register_source
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+_SET_BY_DELTA: Final = {f"spark.sql.parquet.fieldId.{use}.enabled" for use in ("read", "write")}
+"""Delta sets these at a session's first query, which the application's may not have had."""
 _idle: WeakKeyDictionary[SparkSession, list[SparkSession]] = WeakKeyDictionary()
 """Copies for later commands: in a new session, Spark compiles code and starts Python again."""
 
@@ -32,7 +34,7 @@ def own_session(spark: SparkSession) -> Iterator[SparkSession]:
         # The application's own identifier would make Delta skip the archive's commits.
         wanted = {name: value for name, value in spark.conf.getAll.items() if name not in TXN}
         current = own.conf.getAll
-        for name in current.keys() - wanted.keys():
+        for name in current.keys() - wanted.keys() - _SET_BY_DELTA:
             own.conf.unset(name)
         for name, value in wanted.items() - current.items():
             own.conf.set(name, value)
