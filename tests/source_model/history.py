@@ -319,7 +319,7 @@ class History:
         self._is_calm = was_calm
         is_sound = not any(x.lies or x.is_impaired for x in self.job.relays)
         if is_sound and not self.world.last_event_ms and self.query.committed != before:
-            self.law.check_size(self.query.committed, self.lanes)
+            self.law.check_size(self.query.committed, self.query.status, self.lanes)
 
     def stop(self):
         if self.query.reader:
@@ -355,6 +355,8 @@ class History:
         release = self.rng.choice(CHECKPOINTS)
         if release < "0.6" and self.query.status.missing:
             return  # that release would have judged these ranges in its own way
+        if any(re.match("horizon:[^*]", key) for key in self.query.committed):
+            return  # that release would have kept this topic's lanes for longer
         lanes = (lane for lane in self.lanes if lane.topic in self.job.topics)
         if release < "0.3" and any(x.id.hex() not in self.query.committed for x in lanes):
             return  # that release kept every lane
@@ -535,6 +537,7 @@ class History:
         for relay in (each for each in self.world.relays if each.setting.lying):
             count = self.rng.choice([0, 1, 1, 2, 3])
             relay.lies = self.rng.sample(sorted(ALL_LIES), count) if lies is None else lies
+            self.law.last_lie_ms = self.world.now_ms
             relay.seed = self.rng.random()
             self.tell(f"{relay} lies: {', '.join(relay.lies) or 'no more'}")
 
@@ -581,7 +584,7 @@ class History:
     def _note_faults(self):
         self.law.was_impaired = any(x.is_impaired for x in self.job.relays if not x.setting.lying)
 
-    def trigger(self):
+    def trigger(self, batches=0):
         """Let Spark plan and run one micro-batch; return whether there may be more to do."""
         query = self.query
         if query.reader is None or not self._available_now:
@@ -604,7 +607,9 @@ class History:
         if not self._available_now:
             return has_batch
         if has_batch and not query.is_older:
-            return self.trigger()
+            if batches == _BATCHES_MAX:
+                raise Violation("stall", "a run with availableNow does not end")
+            return self.trigger(batches + 1)
         self.tell("the run ends")
         query.reader = None
         return True

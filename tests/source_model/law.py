@@ -80,7 +80,7 @@ class Law:
         self.was_impaired = False
         """A listed honest relay has had a fault during the current step."""
         self._was_wiped = self._is_in_batch = False
-        self.old_checkpoint = ""
+        self.old_checkpoint, self.last_lie_ms = "", 0
         self._size = None
         """A violation that waits until the end, so that it does not hide a worse one."""
         self.seen = Counter()
@@ -183,7 +183,7 @@ class Law:
             self.seen["failures for a loss"] += 1
             for record in gone:
                 record.accepted = True
-        elif self.job.strict and self.is_uncontradicted(error, self.job):
+        elif self.job.strict and (self.is_uncontradicted(error, self.job) or self._needs_liar()):
             self.seen["failures by a liar"] += 1
         elif is_loss:
             raise Violation("needless failure", "it fails for a loss, and nothing is gone unread")
@@ -298,6 +298,15 @@ class Law:
             for topic in job.topics
         )
 
+    def _needs_liar(self):
+        """Return whether a logged batch may have a message that only the liar can serve."""
+        return self._is_in_batch and any(
+            record.concerns_query
+            and not (record.delivered or record.had & {*self.job.relays})
+            and any(relay.setting.lying for relay in record.had_header & self._ever_listed)
+            for record in self.records.values()
+        )
+
     def _looks_lost(self):
         """Return whether a header has gone before the query could see that it had no payload."""
         return any(
@@ -364,7 +373,7 @@ class Law:
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
 
-    def check_size(self, offset, lanes):
+    def check_size(self, offset, status, lanes):
         """Check an offset that was written while all relays answered honestly."""
         if self._has_no_horizon():
             return
@@ -375,7 +384,10 @@ class Law:
             if lane.topic not in self.job.topics:
                 continue  # no listing shows when it ends
             ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
-            age_ms = now_ms - lane.messages[-1].header.timestamp
+            if status.missing or self.last_lie_ms > lane.messages[0].sent_ms:
+                # A relay that does not know a topic would keep it for its longest retention.
+                ttl_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
+            age_ms = now_ms - max(lane.messages[-1].header.timestamp, self.last_lie_ms)
             is_stored = any(relay.store.head(lane.id).messages for relay in self.job.relays)
             if not is_stored and age_ms > ttl_ms + min(ttl_ms // 2, _MARGIN_MAX_MS) + 2 * _SLACK_MS:
                 text = f"{lane} is {age_ms // 1000} s old, with a retention of {ttl_ms // 1000} s"
