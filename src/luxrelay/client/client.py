@@ -42,13 +42,13 @@ from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, checked_timeout
 from luxrelay.client._core.requests.envelopes import Reply, Request
-from luxrelay.client._core.resolved import resolved_call, until_closed
+from luxrelay.client._core.resolved import is_unknown, judged, resolved_call, until_closed
 from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.credentials import TokenCallback
-from luxrelay.client._io.failover import call_first_firm
+from luxrelay.client._io.failover import ask_first_firm
 from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
@@ -412,8 +412,8 @@ class AsyncClient(_OpensOnUse):
         """Return whether the relay has every message that is dated in a period.
 
         A period closes about 35 seconds after its end, once all relays of the cluster and of the
-        consortium have reported. The answer is the word of the relay in use, which it names. If
-        relays of several firms are listed, only those of the first one's firm are asked.
+        consortium have reported. The answer is the word of the relay that it names: the one in
+        use, or another if that one cannot tell. Only relays of the first one's firm are asked.
 
         Args:
             topic: A name, or a pattern such as ``/freight/**``.
@@ -431,12 +431,13 @@ class AsyncClient(_OpensOnUse):
         self._require_open()
         core, wait_s = self._core, 0 if timeout_s == 0 else checked_timeout(timeout_s)
         end = core.runtime.wall_ms() + 1 if until is None else until
-        call = partial(call_first_firm, core.client, resolved_call(topic, since, end, members))
+        call, question = resolved_call(topic, since, end, members)
+        answers = partial(ask_first_firm, core.client, call, is_unknown)
 
         async def ask() -> Resolution:
             self._require_open()
             await leave_if_impaired(core.relays, core.relays.current)
-            return await patiently(core.runtime, call)
+            return judged(topic, question, await patiently(core.runtime, answers))
 
         return await until_closed(core.runtime, ask, wait_s)
 

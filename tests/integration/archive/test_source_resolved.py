@@ -12,7 +12,12 @@ from planned_stream import PlannedStream, batch, rows
 from luxrelay._model.resolution import NOT_CARRIED, Holder, PossibleLoss, Resolution
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._client import SourceClient
-from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
+from luxrelay.errors import (
+    ArchiveArgumentError,
+    ArchiveError,
+    SyncRemoteError,
+    SyncUnreachableError,
+)
 
 from .test_source_absent_relays import LENIENT, available_now, clock  # noqa: F401  a fixture
 from .test_source_beside_liar import TTL_MS, A, B, said, world  # noqa: F401  a fixture
@@ -123,6 +128,22 @@ def test_a_period_needs_each_listed_cluster(world, state, day, caplog):
 
     state(until_ms, cluster=("liar", "honest", world.honest.address))
     assert batch(options) == said(A, 2, 3, 5)
+
+
+def test_a_relay_that_denies_the_question_is_named(world, state, day, monkeypatch, caplog):
+    options, until_ms = day
+    state(until_ms)
+    answer = SourceClient.resolved
+
+    def resolved(client, *selection, **question):
+        if client.address == world.liar.address:
+            raise SyncRemoteError("the token allows no topic")
+        return answer(client, *selection, **question)
+
+    monkeypatch.setattr(SourceClient, "resolved", resolved)
+    monkeypatch.setattr("luxrelay.archive.source._relays.resolved.is_denied", bool)
+    assert batch(options) == said(A, 2, 3, 5)
+    assert caplog.text.count(f"does not allow at relay {world.liar.address}") == 1
 
 
 def test_a_period_has_its_rows_below_which_the_sender_has_begun_again(world, state):

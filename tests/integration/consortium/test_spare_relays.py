@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 from forked import run_command
 from partner_lies import now_ms
+from tests.history.relays import wait_for
 
 from luxrelay import Client, connect
 from luxrelay.bus import SigningKey, topic_namespace
@@ -54,6 +55,21 @@ def test_a_limited_topic_waits_for_a_relay_within_the_limit(firms, rivals):
     assert b"of South" not in seen
     assert shipper.payloads(ORDERS) >= {b"past the first relay", b"before", b"meanwhile"}
     assert (south.payloads(ORDERS), south.payloads(NEWS)) == ({b"of South"}, {b"for all"})
+
+
+def test_a_relay_that_began_later_leaves_the_answer_to_another_of_its_cluster(firms):
+    old, new = firms.found("shipper", 2)
+    firms.hand_to(old)
+    old.launch()
+    wait_for(old.roster_version, "the first relay")
+    since_ms = now_ms() + 1
+    firms.start(new)
+    old.wait_ready()
+    period = NEWS, since_ms, since_ms + 3_600_000
+    with new.application() as alone, Client([new.url, old.url], firms.token) as client:
+        assert alone.resolved(*period).state == "unknown"
+        found = client.resolved(*period)
+    assert (found.state, found.relay) == ("open", old.peer_id)
 
 
 def test_the_steward_is_told_that_a_limit_leaves_out_the_bare_name(firms):

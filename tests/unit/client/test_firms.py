@@ -87,7 +87,8 @@ def test_a_new_limit_counts_within_seconds_and_one_firm_is_asked_nothing():
     [
         ((SOUTH_1, SHIPPER, SOUTH_2), [0, 2]),
         ((DOWN, SOUTH), []),
-        ((DOWN, relay(None, "old")), []),
+        ((DOWN, relay(None, "old")), [1]),
+        ((SHIPPER, relay(None, "old")), [0]),
         ((DOWN, relay("", "without a roster", limits=())), [1]),
     ],
 )

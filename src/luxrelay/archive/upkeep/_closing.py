@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -22,7 +23,7 @@ from luxrelay.archive.rows._days import (
 from luxrelay.archive.rows.schema import DAYS, Row
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._relays.asking import no_relay_answers
-from luxrelay.archive.source._relays.resolved import ResolvedQuestions
+from luxrelay.archive.source._relays.resolved import ResolvedQuestions, printable
 from luxrelay.archive.source._relays.restarts import as_planned, current
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import end_offsets
@@ -59,7 +60,7 @@ class DayCloser:
         # A relay that refuses the question may be readable all the same.
         self._questions = ResolvedQuestions(asked, tolerant=True)
         self._statement: _Statement | None = None
-        self._reads_all = False
+        self._reads_all, self._warned = False, ""
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self._surveyor, self._members)
@@ -89,9 +90,16 @@ class DayCloser:
             verdicts = self._verdicts(first, today)
             # An archive of an open network gets no rows; one with a misspelt member has the reason.
             is_timed = any(each.resolved_ms is not None for each in verdicts.values())
+            self._warn_of_members(verdicts[today].untimed)
             is_wanted = rows or is_timed or self._members is not None
             if is_wanted and not (survey := self._surveyor.survey()).down:
                 self._statement = _Statement(first, verdicts, survey, run.now_ms)
+
+    def _warn_of_members(self, untimed: str) -> None:
+        if self._members and untimed and untimed != self._warned:
+            what = "no day closes for the named members, each of which must share each named topic"
+            logging.getLogger("luxrelay.archive").warning("%s", printable(what, [untimed]))
+        self._warned = untimed
 
     def save(self, run: Run, position: Position) -> None:
         """Save the statement, if ``position`` and the account have reached its heads."""

@@ -26,6 +26,7 @@ from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 FRESH_S: Final = 5.0
 """So long, a relay's statement serves all calls; a new limit counts from then on."""
+_OWN: Final = "if all are your own, give them one token"
 _Refresh = Callable[[], Awaitable[None]]
 
 
@@ -113,7 +114,7 @@ class ListedFirms:
         if not all(self._are_of_one_firm(index, each) for each in self._indexes):
             whose = f"the relay is of {clean(firm, 80)}" if firm else "the relay names no firm"
             what = f"{whose}, and the roster limits {clean(barred, 200)} to other members"
-            raise self._refusal(index, what, "list only relays of the limit's members")
+            raise self._refusal(index, what, f"list only relays of the limit's members; {_OWN}")
 
     async def require_first_firm(self, index: int) -> None:
         """Raise `ClientRefusedError` unless a relay is of the same firm as the first one."""
@@ -121,10 +122,11 @@ class ListedFirms:
             return
         await self._refresh(index)
         await self._learn([0])
-        is_alone = self._said[0] is None and self._firm(index) == ""  # it has no partners
+        # It has no partners, or is of a release that cannot say so and is believed as before.
+        is_alone = self._said[0] is None and not self._firm(index)
         if not (is_alone or self._are_of_one_firm(0, index)):
             what = "the relay may be of another firm than the first one, and speaks for its own"
-            raise self._refusal(index, what, "list first the relay whose store you read")
+            raise self._refusal(index, what, f"list first the relay whose store you read; {_OWN}")
 
     def _is_due(self, index: int) -> bool:
         return self._clock() - self._asked_at[index] >= FRESH_S

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from datetime import datetime
-from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
@@ -32,8 +31,8 @@ _SECONDS_MAX: Final = 10**11
 
 def resolved_call(
     topic: str, since: datetime | int, until: datetime | int, members: Iterable[str] | None
-) -> Call[Resolution]:
-    """Return the call for a period; raises `ClientArgumentError`."""
+) -> tuple[Call[Resolution], PeriodQuestion]:
+    """Return the call for a period, and its question; raises `ClientArgumentError`."""
     try:
         topic_or_pattern(topic)
     except BusArgumentError as error:
@@ -44,17 +43,24 @@ def resolved_call(
     fields = {"topic": topic, "since_ms": since_ms, "until_ms": until_ms}
     if (names := None if members is None else _names(members)) is not None:
         fields["members"] = ",".join(names)
-    read = partial(_judged, topic, PeriodQuestion(since_ms, until_ms, names))
-    return Call(target=f"/v1/resolved?{urlencode(fields)}", read=read, taken=frozenset({200, 404}))
+    target = f"/v1/resolved?{urlencode(fields)}"
+    call = Call(target=target, read=_read, taken=frozenset({200, 404}))
+    return call, PeriodQuestion(since_ms, until_ms, names)
 
 
-def _judged(topic: str, question: PeriodQuestion, answer: GatewayResponse) -> Resolution:
-    """Return a relay's answer with the verdict on it; release 0.6.0 does not repeat the period."""
-    found = _read(answer)
-    verdict = judge(question, {topic: {"": found}})
+def is_unknown(answer: Resolution) -> bool:
+    """Return whether another relay may know more, as beside one that was added today."""
+    return answer.state == "unknown"
+
+
+def judged(topic: str, question: PeriodQuestion, answers: Mapping[str, Resolution]) -> Resolution:
+    """Return the answer that has decided the verdict; release 0.6.0 does not repeat the period."""
+    verdict = judge(question, {topic: answers})
+    found = min(answers.values(), key=lambda each: each.state != verdict.state)
     return replace(
         found,
         state=verdict.state,
+        losses=verdict.losses,
         reason=found.reason or verdict.reason,
         since_ms=question.since_ms,
         until_ms=question.until_ms,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
 from luxrelay._model.fitness import Service
@@ -215,15 +216,26 @@ async def described_limits(
     return client.call(call) if isinstance(client, RelayClient) else await client.call(call)
 
 
-async def call_first_firm(client: AsyncRelayClient, call: Call[Result]) -> Result:
-    """Return the answer of the first relay, or of another one of its firm."""
+async def ask_first_firm(
+    client: AsyncRelayClient, call: Call[Result], is_lacking: Callable[[Result], bool]
+) -> dict[str, Result]:
+    """Return by address the answer of a relay of the first one's firm.
 
-    async def ask(relay: AsyncRelayClient) -> Result:
+    If that ``is_lacking``, the answers of the firm's other relays follow, as far as they give one.
+    """
+    relays, answers = relays_of(client), dict[str, Result]()
+
+    async def ask(relay: AsyncRelayClient) -> AsyncRelayClient:
         if (listed := relay._listed) is not None:  # noqa: SLF001
             await listed[0].require_first_firm(listed[1])
-        return await relay.call(call)
+        answers[relays.place(relay)] = await relay.call(call)
+        return relay
 
-    return await Round(relays_of(client)).first_answer(ask)
+    first = await Round(relays).first_answer(ask)
+    for other in relays.responsive_others(first) if any(map(is_lacking, answers.values())) else ():
+        with suppress(*FAULTS):
+            await ask(other)
+    return answers
 
 
 def relays_of(client: Client) -> RelayChoice[Client]:

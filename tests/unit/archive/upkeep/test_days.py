@@ -1,5 +1,6 @@
 """A day is complete only if every relay has resolved it and the archive has read all of it."""
 
+import gc
 from dataclasses import replace
 from datetime import timedelta
 
@@ -183,6 +184,16 @@ def test_a_day_waits_only_for_the_named_members_and_says_so(archive):
     assert archive.ingest(2.5) == "uoo"
     assert archive.ingest(2.6, members=["carrier"]) == "uco"
     assert archive.days()[1].reason.endswith("covers only: carrier")
+
+
+def test_members_for_which_no_day_can_close_are_warned_of_once(archive, monkeypatch, caplog):
+    unshared = Resolution(state="unknown", reason="/own was not shared with carrier then")
+    monkeypatch.setattr(archive, "resolved", lambda *_, **__: unshared)
+    assert archive.ingest(1.5, members=["carrier"]) == ".u"
+    archive.closer.ask(archive.run)
+    assert sum(unshared.reason in each for each in caplog.messages) == 1
+    del archive.closer  # it keeps its connections from the second survey on
+    gc.collect()
 
 
 def test_a_gap_counts_for_the_days_on_which_it_may_lie(archive):

@@ -18,6 +18,7 @@ from luxrelay.archive.source._planning.bounds import firsts_at_relays
 from luxrelay.archive.source._relays.asking import Faults
 from luxrelay.archive.source._relays.headers import First
 from luxrelay.archive.source._relays.resolved import (
+    STRAY_HINT,
     ResolvedQuestions,
     Said,
     loss_text,
@@ -105,6 +106,7 @@ class ResolvedBound:
         what = f"rows have waited for half of their time to live; {waiting_text(found)}"
         if is_strict:
             hint = "leave that member out with the option members, or give failOnDataLoss=false"
+            hint = STRAY_HINT if found.strays else hint
             raise ArchiveError(what, where="waitForResolved", hint=hint, code="archive.data_loss")
         _LOG.warning("source luxrelay: %s. They are delivered, and older rows may follow", what)
         return target, None

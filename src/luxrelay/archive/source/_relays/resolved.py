@@ -6,6 +6,7 @@ A time is a relay's word about its own store, so it is taken before that relay's
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -22,6 +23,8 @@ from luxrelay.sync.rpc.faults import is_denied
 
 _TOPICS_MAX: Final = 256
 """Topics that a relay takes in one question."""
+STRAY_HINT: Final = "start that relay, take it out of relays, or list it as sync.peers spells it"
+_LOG: Final = logging.getLogger("luxrelay.archive")
 _Selection = tuple[list[bytes], list[str]]
 
 
@@ -49,7 +52,7 @@ class Said(NamedTuple):
         return SyncUnreachableError(
             printable(what, [reason, *(each.what for each in self.faults.values())]),
             where=", ".join(self.faults or self.peers),
-            hint="`luxrelay resolved` shows what one relay knows",
+            hint=STRAY_HINT if self.faults else "`luxrelay resolved` shows what one relay knows",
         )
 
 
@@ -63,6 +66,7 @@ class ResolvedQuestions:
         self._options, self._tolerant = options, tolerant
         self._subjects = _subjects(options)
         self._peers = dict.fromkeys(options.relays, "")
+        self._denying: set[str] = set()
 
     def ask(self, relays: Collection[str], *periods: tuple[int, int]) -> list[Said]:
         """Return the answers for each period; an end of 0 is the present.
@@ -104,6 +108,7 @@ class ResolvedQuestions:
                 )
             except SyncRemoteError as error:
                 if is_denied(error):  # nothing of it is read there, as if it were not carried
+                    self._warn_of_denial(relay, error)
                     return Resolution(state="unknown", reason=error.what, relay=relay)
                 if self._tolerant:
                     return Resolution(state="unknown", reason=error.what)
@@ -115,6 +120,12 @@ class ResolvedQuestions:
         if len(subjects) == 1 or not (whole.resolved_ms is None or is_doubtful):
             return dict.fromkeys(subjects, whole)
         return {subject: about([selection]) for subject, selection in subjects.items()}
+
+    def _warn_of_denial(self, relay: str, error: SyncRemoteError) -> None:
+        if relay not in self._denying:
+            self._denying.add(relay)
+            what = f"periods leave out the topics that the token does not allow at relay {relay}"
+            _LOG.warning("source luxrelay: %s", printable(what, [error.what]))
 
 
 def _subjects(options: SourceOptions) -> dict[str, _Selection]:
