@@ -198,6 +198,8 @@ def _remove(arguments: argparse.Namespace) -> int:
         store / RETIRED_FILE
     ).exists():
         first += ["It was not retired, so the others will report a possible loss."]
+    else:
+        first += ["Unless `cluster retire` has said yes, the others will report a possible loss."]
     last = _for_the_steward(gone, f"remove MEMBER {gone.peer_id}", "Now or later, ask")
     _report(arguments, gone, others, others, (first, last))
     return 0

@@ -51,11 +51,14 @@ def _retire(arguments: argparse.Namespace) -> int:
     order = config.data_dir / STORE_FOLDER / RETIRED_FILE
     if arguments.undo:
         _undo(order)
-        objections, lines = list[str](), [f"{config.name} accepts messages again"]
+        objections, lines = list[str](), [f"{config.name} resumes once its cluster has heard"]
     else:
         _require_running(config)
         with writing(order.parent):
             write_whole(order, b"")
+            # A relay does not start with a file of another user, such as root, in its folder.
+            if (owner := order.parent.stat()).st_uid != order.lstat().st_uid:
+                os.chown(order, owner.st_uid, owner.st_gid, follow_symlinks=False)
         deadline = Deadline(arguments.wait_s)
         while (objections := _objections(config, arguments.timeout_s)) and deadline.pause(_AGAIN_S):
             pass

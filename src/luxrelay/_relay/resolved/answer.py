@@ -166,13 +166,13 @@ def _has(topics: TopicCover, part: str) -> bool:
 
 
 def _carried(table: ResolvedTable, topics: TopicCover, question: PeriodQuery) -> Iterator[str]:
-    """Yield the parts of some topics that the relay carries; of a pattern, those of the period."""
+    """Yield the parts of some topics that the relay has carried since the period began."""
     if topics.id:
         if known_since(table.carried, topics) is not None:
             yield _text(topics)
         return
     parts = {each: ms for each, ms in table.carried.items() if topics.overlaps(each)}
-    for each in [x for x, ms in parts.items() if ms < question.until_ms] or parts:
+    for each in [x for x, ms in parts.items() if ms <= question.since_ms] or parts:
         common = each.pattern and parsed(each.pattern).common(parsed(topics.pattern))
         yield common.text if common else _text(each)
 
@@ -260,6 +260,8 @@ def _silence(
     """
     until_ms = table.rows[table.own].time_ms - max(question.ttls_ms[topics], SILENCE_MIN_MS)
     since_ms = table.rows[source].reached(topics, question.since_ms)
+    if table.is_retired(source) or source in table.unheard:  # it has no messages that could expire
+        until_ms = 0
     return LostSpan(topics, LossReason.SILENT, since_ms, until_ms)
 
 

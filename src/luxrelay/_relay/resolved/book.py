@@ -99,7 +99,7 @@ class ResolvedBook:
 
     def restored(self, now_ms: int) -> None:
         """Note that the store is a copy, whose original may have run on."""
-        if not (self._is_new or self.table.is_retired(self.table.own)):
+        if not self._is_new:
             self._record(self.table.own, [reset_between(self.table.taken_ms, now_ms)], now_ms)
 
     def revert(self) -> None:
@@ -145,13 +145,13 @@ class ResolvedBook:
         """Return the time at which a new source's row begins.
 
         Other relays may have known the source for longer than this one. Their marks have moved no
-        row here since then, so the oldest row is early enough.
+        row here since then. One member's marks suffice to show that this relay was not cut off.
         """
-        rows = (each for each in self.table.rows.items() if each[0] != self.table.own)
-        known = (
-            x for source, x in rows if not source.is_member or (new.is_member and not x.unknown)
-        )
-        return min([now_ms, *(max(each.time_ms, self._since_ms) for each in known)])
+        rows = [each for each in self.table.rows.items() if each[0] != self.table.own]
+        times = [row.time_ms for source, row in rows if not source.is_member]
+        members = [row.time_ms for source, row in rows if source.is_member and not row.unknown]
+        times += [max(members)] if new.is_member and members else []
+        return min([now_ms, *(max(each, self._since_ms) for each in times)])
 
     def share(self, member: MarkSource, sharing: Sharing, now_ms: int) -> None:
         """Take what crosses with a member from now on."""

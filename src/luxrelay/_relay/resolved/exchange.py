@@ -47,6 +47,8 @@ class MarkExchange:
         self._last_marks: dict[bytes, bool] = {}
         """The peers that were sent this relay's last mark, and whether each has saved it."""
         self.follow()
+        self._believers = frozenset(self.successors() if book.is_retired(book.table.own) else ())
+        """The peers of the cluster that may count on this relay being retired."""
 
     # The roster.
 
@@ -105,6 +107,9 @@ class MarkExchange:
                 self.follow()
             if peer in self._last_marks:
                 self._last_marks[peer] = not mark.yours_ms
+            pause = self._book.pauses.get(self._book.table.own)
+            if pause is not None and 0 < pause.until_ms <= mark.yours_ms:
+                self._believers -= {peer}
         return self._book.position(*link)
 
     def _take(self, sender: MarkSource, relay: str, mark: Mark) -> None:
@@ -192,6 +197,7 @@ class MarkExchange:
         subjects = mark.rows if member else [table.own]
         if any(x in mark.pauses and not mark.pauses[x].until_ms for x in subjects):
             self._last_marks.setdefault(peer, False)
+            self._believers |= set() if member else {peer}
         else:
             self._last_marks.pop(peer, None)
         return mark
@@ -214,6 +220,10 @@ class MarkExchange:
         """Return the other relays of the cluster that are not retired."""
         links, table = self.links.items(), self._book.table
         return {peer: x.name for peer, (x, _) in links if not (x.is_member or table.is_retired(x))}
+
+    def is_believed_retired(self) -> bool:
+        """Return whether a peer of the cluster would report no loss if this relay vanished."""
+        return bool(self._believers) and not self._believers.isdisjoint(self.successors())
 
     def unconfirmed(self) -> list[str] | None:
         """Return the peers that have not saved this relay's last mark; None unless it is retired.

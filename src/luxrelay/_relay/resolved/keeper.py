@@ -94,7 +94,8 @@ class ResolvedKeeper:
     ) -> None:
         self.time, self._book, self._store = resolved, resolved.book, store
         self._ingest = ingest
-        self.retirement = RetirementOrder(store._folder.path)  # noqa: SLF001  no user needs it
+        folder = store._folder.path  # noqa: SLF001  no user needs it
+        self.retirement = RetirementOrder(folder, resolved.exchange.is_believed_retired)
         self._payloads = LackingPayloads(
             store, ingest.wanted, self._counts, resolved.topic, time.monotonic
         )

@@ -102,6 +102,7 @@ class LossNotices:
         if (
             (row := table.rows.get(member)) is None
             or row.unknown
+            or table.is_retired(member)
             or not marked_ms(table, member, ANY)
         ):
             self._moved.pop(member, None)

@@ -15,7 +15,7 @@ from luxrelay._relay.commit.batch import Commit
 from luxrelay._relay.fitness.assessment import Problem
 from luxrelay._relay.fitness.rules import UNKNOWN
 from luxrelay._relay.resolved.answer import no_marks
-from luxrelay._relay.resolved.service import OTHER_ROSTER, STRANGERS, ResolvedTime, log
+from luxrelay._relay.resolved.service import OTHER_ROSTER, OTHER_SHARE, STRANGERS, ResolvedTime, log
 from luxrelay._relay.resolved.values import LostSpan, MarkSource
 
 LOSSES_SHOWN: Final = 8
@@ -80,12 +80,13 @@ class ResolvedReport:
                 self._late[link[0]] += header.timestamp < passed_ms
 
     def _obstacles(self) -> list[str]:
-        """Return why no recent period can close, apart from sources that are away."""
+        """Return why recent periods cannot close, apart from sources that are away."""
         resolved = self._resolved
         if resolved.is_open:  # the operator has chosen that
             return []
         found = [no_marks(x) for x, row in sorted(resolved.book.table.rows.items()) if row.unknown]
         found += (OTHER_ROSTER.format(x.name) for x in sorted(resolved.exchange.ignored))
+        found += (f"{each}: {OTHER_SHARE}" for each in resolved.exchange.terms.further)
         return found + [STRANGERS] * resolved.has_strangers
 
     def problems(self) -> Iterator[Problem]:
@@ -94,8 +95,8 @@ class ResolvedReport:
         since = self._unknown_since = {each: earlier.get(each, now) for each in self._obstacles()}
         if lasting := [each for each, began in since.items() if now - began >= UNKNOWN_S]:
             more = f", and {len(lasting) - 1} more" * (len(lasting) > 1)
-            remedy = "list the same relays in each gossip.peers, upgrade, and pass the roster on"
-            text = f"no period can be closed: {lasting[0]}{more}"
+            remedy = "give all relays of a cluster the same peers, share, roster and release"
+            text = f"periods cannot be closed: {lasting[0]}{more}"
             yield Problem(UNKNOWN, text, remedy, failing=False)
 
     def _losses(self) -> dict[MarkSource, list[LostSpan]]:

@@ -6,7 +6,7 @@ with the store when the disk is replaced.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,9 +18,10 @@ RETIRED_FILE: Final = "luxrelay-retired"
 
 
 class RetirementOrder:
-    """Any thread may call it."""
+    """Any thread may call it. The refusal outlasts the order while it ``is_believed`` by a peer."""
 
-    def __init__(self, store_folder: Path) -> None:
+    def __init__(self, store_folder: Path, is_believed: Callable[[], bool]) -> None:
+        self._is_believed = is_believed
         self._path, self.is_ordered = store_folder / RETIRED_FILE, False
         self.look()
 
@@ -34,3 +35,6 @@ class RetirementOrder:
         if self.is_ordered:
             remedy = "remove it or replace its disk, or run `luxrelay cluster retire --undo`"
             yield Problem(RETIRED, "this relay is retired, and accepts no messages", remedy)
+        elif self._is_believed():
+            text = "this relay accepts no messages until its cluster has heard that it resumes"
+            yield Problem(RETIRED, text, "start the other relays, or remove those that are lost")

@@ -58,6 +58,7 @@ log = field_log(logging.getLogger("luxrelay.node.resolved"))
 TIMES_KEY: Final = b"times"
 RECORDS_KEY: Final = b"records"
 STRANGERS: Final = "this relay is connected to a relay that is not in its gossip.peers"
+OTHER_SHARE: Final = "only another relay of this cluster has the topic in its consortium.share"
 OTHER_ROSTER: Final = "{} has another version of the roster than this relay"
 _RECENT_TABLES: Final = 16
 _STALLED_MS: Final = LIVE_TOLERANCE_MS + 10_000
@@ -281,15 +282,17 @@ class ResolvedTime:
         if self.has_strangers and question.until_ms > self._strangers_ms - LIVE_TOLERANCE_MS:
             return STRANGERS, self._strangers_ms
         if crosses_elsewhere(table, question):
-            reason = "only another relay of this cluster has the topic in its consortium.share"
-            return reason, self.exchange.terms.reshared_ms
+            return OTHER_SHARE, self.exchange.terms.reshared_ms
         return "", 0
 
     def _unlinked(self, found: Resolution, now_ms: int) -> str:
         """Return why the marks of some holders do not move their rows; or an empty text."""
         stalled = {x.source for x in found.holders if x.resolved_ms < now_ms - _STALLED_MS}
         stalled |= {x.source for x in found.losses if x.reason == LossReason.SILENT}
-        members = (x for x in self.book.table.rows if x.is_member and x.name in stalled)
+        table = self.book.table
+        if gone := sorted(x.name for x in table.rows if x.name in stalled and table.is_retired(x)):
+            return f"{', '.join(gone)} has retired; periods close when it is removed or returns"
+        members = (x for x in table.rows if x.is_member and x.name in stalled)
         if ignored := sorted(x.name for x in self.exchange.ignored if x.name in stalled):
             return OTHER_ROSTER.format(", ".join(ignored))
         if not (names := sorted(x.name for x in members if not self.links_through(x))):

@@ -83,6 +83,10 @@ class FirmTerms:
         self._deliveries = {k: v for k, v in self._deliveries.items() if k in links}
         self._stated = {k: v for k, v in self._stated.items() if k in links}
         self._searched_ms = {}
+        for name in self._terms:
+            history = self._book.history(MarkSource(name, is_member=True))
+            if history and history[-1].terms.ours != self._membership.crossing:
+                self.reshared_ms = now_ms
         self._terms = {name: self._terms.get(name) or self._first_terms(name) for name in members}
         self._update(now_ms)
 

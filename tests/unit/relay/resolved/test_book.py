@@ -97,6 +97,9 @@ def test_a_topic_is_known_from_when_it_is_carried():
     book.carry([FREIGHT, later], NOW + MINUTE)
     assert [state(book, NOW + x, topics=later) for x in (0, MINUTE)] == ["unknown", "complete"]
     assert {state(book, NOW, topics=each) for each in (FREIGHT, ANY)} == {"complete"}
+    for since_ms, covered in (NOW, (FREIGHT.pattern,)), (NOW + MINUTE, (FREIGHT.pattern, "/later")):
+        question = PeriodQuery({ANY: KEPT_MS}, since_ms, NOW + 2 * MINUTE)
+        assert resolve(book.table, question).topics == covered
 
 
 @pytest.mark.parametrize("pattern", ["**", "/freight/*", "/*/orders", ORDERS.name])

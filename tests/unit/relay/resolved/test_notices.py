@@ -28,7 +28,7 @@ SHIPPER = MarkSource("shipper", is_member=True)
 
 
 class Relay:
-    joined_ms = ResolvedTable.joined_ms
+    joined_ms, is_retired, pauses = ResolvedTable.joined_ms, ResolvedTable.is_retired, ()
 
     def __init__(self):
         self.now_ms, self.losses, self.woken = 1_000_000, {}, []

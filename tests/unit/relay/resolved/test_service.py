@@ -27,6 +27,7 @@ from luxrelay._relay.resolved.values import (
     MarkCursor,
     MarkPosition,
     MarkSource,
+    Pause,
     SharingTerms,
     SourceRow,
     TopicCover,
@@ -377,3 +378,37 @@ def test_a_stalled_member_hides_no_late_message_of_another(shipper):
         batch = SimpleNamespace(sources=[*firm.peers], headers=[header], provenance=routes)
         report.committed(SimpleNamespace(stored=batch))
     assert {name: count for name, count in report.metrics().late.items() if count} == {"north": 1}
+
+
+@pytest.mark.parametrize(
+    ("north", "state"), [("away", "lost"), ("retired", "open"), ("new", "open")]
+)
+def test_only_a_member_that_may_have_messages_is_lost_by_its_silence(shipper, north, state):
+    shipper.take_roster(FIRMS[:2])
+    pauses = {MarkSource("north", is_member=True): Pause(NOW)} if north == "retired" else {}
+    if north != "new":
+        say(shipper, *FIRMS[1].peers, heard=(), pauses=pauses)
+    shipper.now_ms += 2 * TTL_MS
+    found = shipper.ask(ORDERS, NOW + 10)
+    assert (found.state, "has retired" in found.reason) == (state, north == "retired")
+
+
+def test_a_new_member_reopens_no_period_although_another_has_long_been_away(shipper):
+    say(shipper, *FIRMS[1].peers, heard=())
+    assert shipper.ask(OF_NORTH).complete
+    limits = {"/freight/north/**": frozenset({"shipper", "north", "late"})}
+    shipper.membership.update([*FIRMS, Firm("late", (), frozenset({PEER}))], SHARE, limits=limits)
+    assert shipper.ask(OF_NORTH).complete
+
+
+def test_a_relay_counts_as_retired_until_its_peer_has_saved_a_later_mark(shipper):
+    relay = Shipper(shipper.store, [PEER])
+    book, exchange, owed = relay.resolved.book, relay.resolved.exchange, OwedMessages(str)
+    owed.begin_comparison(), owed.end_comparison([])
+    exchange.answered(PEER, MarkPosition(MarkCursor(), {book.table.own: NOW}), owed)
+    book.retire(NOW), relay.ask(ORDERS)
+    exchange.mark(PEER, MarkReader(peer_text(PEER), "", lambda _: True), owed, [book.table])
+    book.resume(book.table.own, relay.now_ms), relay.ask(ORDERS)
+    for yours_ms, is_believed in (0, True), (relay.now_ms, False):
+        say(relay, PEER, yours_ms=yours_ms)
+        assert exchange.is_believed_retired() == is_believed
