@@ -91,7 +91,7 @@ class Changing(Workload):
         self._readers |= dict.fromkeys((ORDERS, QUOTES), FIRMS - {"south"})
         for firm in "shipper", "north":
             self._begin(firm)
-        time.sleep(5)
+        wait_for(lambda: len(self.messages) > 10, "the first messages", 60)
         (south,) = self.clusters["south"]
         self._sign("add", "south", south.address)
         self.firms.start(south)
@@ -126,7 +126,9 @@ class Changing(Workload):
         before, size = self._readers[topic], rng.choices((20, 70_000), (19, 1))[0]
         payload, dated_ms = f"{word} ".encode() + bytes(size), now_ms() + rng.randint(-9000, 9000)
         header = signed(topic, payload, new_sender(), timestamp=dated_ms).header
-        sent = Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(topic))
+        sent = Outgoing(
+            header=header.encode(), blob=payload, parent=topic_namespace(topic), topic=topic
+        )
         if topic == SCANS and firm not in before:
             return  # its relay does not carry the topic
         with relay.client() as client:
