@@ -88,6 +88,9 @@ class Changing(Workload):
 
     def start(self) -> None:
         wait_for(lambda: self.clusters["north"][0].link_to(self.shippers[0]) == "live", "a link")
+        with self.shippers[0].application() as client:
+            for topic in self._readers:  # a bare header can follow only a message with the name
+                client.publish(topic, b"first")
         self._readers |= dict.fromkeys((ORDERS, QUOTES), FIRMS - {"south"})
         for firm in "shipper", "north":
             self._begin(firm)
@@ -126,9 +129,7 @@ class Changing(Workload):
         before, size = self._readers[topic], rng.choices((20, 70_000), (19, 1))[0]
         payload, dated_ms = f"{word} ".encode() + bytes(size), now_ms() + rng.randint(-9000, 9000)
         header = signed(topic, payload, new_sender(), timestamp=dated_ms).header
-        sent = Outgoing(
-            header=header.encode(), blob=payload, parent=topic_namespace(topic), topic=topic
-        )
+        sent = Outgoing(header=header.encode(), blob=payload, parent=topic_namespace(topic))
         if topic == SCANS and firm not in before:
             return  # its relay does not carry the topic
         with relay.client() as client:
