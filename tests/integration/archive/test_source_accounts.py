@@ -220,3 +220,46 @@ def test_the_unread_end_of_a_lane_shows_although_its_sender_has_begun_again(worl
     world.publish(A, 1)
 
     assert (stream.run(), bool(stream.status.missed)) == (said(A, 1), True)
+
+
+def test_a_new_pattern_excuses_no_loss_in_a_topic_that_was_read_before(world):
+    stream = world.begun(topicPattern="/fleet/*")
+    world.wait(120_000)
+    for relay in world.relays:
+        publish_as_new_sender(relay, 1)
+    world.wait(EXPIRED)
+    stream.options["topicPattern"] = "/**"
+
+    with pytest.raises(ArchiveError, match="sequences 1 to 1"):
+        stream.run()
+
+
+def test_a_relay_that_deletes_later_does_not_make_a_loss_a_repeat(world):
+    stream = world.begun()
+    for seq in (1, 2, 3):
+        for relay in world.relays:
+            publish_as_new_sender(relay, seq)
+        world.wait(TTL_MS // 2 - 1_000)
+    world.honest.wait(60_000)
+
+    with pytest.raises(ArchiveError, match="sequences 1 to 1"):
+        stream.run()
+
+
+def test_a_claim_from_the_future_makes_one_batch(world):
+    stream = world.begun()
+    world.lie("all expired")
+    stream.run()
+    world.wait(1_000)
+
+    assert stream.plan() == stream.offset
+
+
+def test_a_topic_that_is_removed_during_a_batch_is_counted_and_fails_nothing(world):
+    stream = world.begun(topics=f"{A},{B}")
+    for topic in (A, B):
+        world.publish(topic, 3)
+    end = stream.plan()
+    stream.options["topics"] = A
+
+    assert (stream.replay(end), stream.status.lost) == (said(A, 3), 1)

@@ -38,6 +38,7 @@ class World:
         self.honest, self.behind = self.relays
         self.liar = stack.enter_context(LyingSyncPort(self.behind.address))
         now = SimpleNamespace(time_ns=lambda: self.honest.now_ms * 10**6, monotonic=lambda: 0.0)
+        now.sleep = lambda _: None
         monkeypatch.setattr(stream_reader, "time", now)
         monkeypatch.setattr(survey, "time", now)
 

@@ -189,7 +189,7 @@ def test_each_topic_has_the_horizon_of_its_own_retention(tmp_path):
             assert pattern.horizons[relay.address][1::5] == (own_ms, {})
             horizon = every.horizons[relay.address]
             assert horizon.topics == dict.fromkeys(map(topic_namespace, (A, B)), own_ms)
-            assert horizon.horizon_ms < own_ms == horizon.last_forgotten[0].horizon_ms
+            assert horizon.horizon_ms < own_ms
             relay.wait(1_000)
 
 

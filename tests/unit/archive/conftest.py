@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date
 from pathlib import Path
@@ -214,6 +215,8 @@ def memory_relays(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRelays]:
     relays = MemoryRelays()
     monkeypatch.setattr("luxrelay.archive.source.relays.SourceClient", relays.client)
     yield relays
+    if relays.open_clients:
+        gc.collect()  # a stream's reader keeps its connections for as long as it exists
     assert relays.open_clients == 0
 
 

@@ -83,7 +83,7 @@ def missed_text(missed: tuple[int, int]) -> str:
     """Return the warning for a period in which messages may have been lost uncounted."""
     return (
         f"messages that arrived {period_text(*missed)} may have been missed:"
-        " the relays have deleted them and no longer list their lanes"
+        " the relays have deleted messages of that time, and cannot show that they were read"
     )
 
 

@@ -7,8 +7,8 @@ holds any more, and which task reads what.
 *Does not know* relays' addresses, Spark, clocks.
 An offset names, for each namespace, the last sequence that has been read; the next read begins
 one above. The end of a read is the union over the relays: the newest message that any of them
-reports. `_batch_end` decides where a stream waits before that.
-*Relays that lie*: `_agreement` has cut the heads back to what exists. But a sender may sign any
+reports. The planner decides where a stream waits before that.
+*Relays that lie*: The survey has cut the heads back to what exists. But a sender may sign any
 sequence, and a single relay is believed. So a message more than ``LEAP_MAX`` above a relay's
 contiguous head, or its first message, is not read until the older ones have expired. Neither is a
 range that far above what another relay reports for the same namespace near the offset.
@@ -50,7 +50,7 @@ _OF_POSITION: Final = re.compile(
     r"|behind|resolved|planned|(away|refused|disputed|relay|served:[0-9a-f]{40}):\S+"
     r"|token:\S+ (?s:.+)"
 )
-"""The other keys of a stream's offset (`_position`), which users copy into options."""
+"""The other keys of a stream's offset, which users copy into options."""
 
 
 class HeadView(Protocol):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from luxrelay.errors import SyncRemoteError
 from luxrelay.store._horizons import horizon_lag_ms
@@ -15,6 +16,9 @@ from luxrelay.sync.rpc._changed_heads_calls import (
 )
 from luxrelay.sync.rpc._recalled_lanes import RecalledLanes
 from luxrelay.sync.rpc.client import RelaySyncClient
+
+_SINGLY_MAX: Final = 16
+"""Up to this many topics are listed one by one, which reads no other topic's heads."""
 
 
 class HeadMirror:
@@ -144,7 +148,7 @@ class HeadMirror:
         if self._namespaces:
             self._replace(map(client.get_head, self._namespaces))
         else:
-            self._replace(head for x in self._query.parents for head in client.list_heads(x))
+            self._replace(self._of_parents(client, can_select=bool(first and first.selected)))
         if not (first and first.selected and first.horizon):
             return first
         # A lane that was forgotten since the first answer is neither there nor among the heads.
@@ -153,6 +157,17 @@ class HeadMirror:
         if second and second.horizon and not self._cursor:  # its changes are unknown
             return second._replace(horizon=second.horizon._replace(now_ms=first.horizon.now_ms))
         return second
+
+    def _of_parents(self, client: RelaySyncClient, *, can_select: bool) -> Iterator[PeerHead]:
+        """Yield the heads of the named topics; of many, in one list where the relay can select."""
+        parents, listed = frozenset(self._query.parents), set[bytes]()
+        if can_select and len(parents) > _SINGLY_MAX:
+            for page in client._changed_heads(self._query._replace(without_heads=False)):  # noqa: SLF001
+                heads = [head for head in page.heads if head.parent_id in parents]
+                listed.update(head.parent_id for head in heads)
+                yield from heads
+        for parent in self._query.parents:  # only this call tells a denied topic from an empty one
+            yield from () if parent in listed else client.list_heads(parent)
 
     def _replace(self, heads: Iterable[PeerHead]) -> None:
         listed = [*heads]  # first, because it may fail
@@ -181,7 +196,7 @@ class HeadMirror:
         lags_ms = {**self._recalled.lags_ms(), **self._lags_ms} if horizon.horizon_ms else {}
         most_ms = horizon.now_ms - horizon.horizon_ms
         topics = {x: horizon.now_ms - y for x, y in lags_ms.items() if y < most_ms}
-        lanes = self._recalled.lanes(horizon.horizon_ms, topics)
+        lanes = self._recalled.lanes()
         if self._namespaces:
             lanes = [lane for lane in lanes if lane.namespace_id in self.heads]
         return last._replace(

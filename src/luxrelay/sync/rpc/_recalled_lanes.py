@@ -35,13 +35,13 @@ class RecalledLanes:
         """Set the time; return whether it is earlier than it was, or the first."""
         if is_earlier := self.since_ms is None or since_ms < self.since_ms:
             self._cursor = b""
+        elif since_ms != self.since_ms:
+            self._lanes = {x: y for x, y in self._lanes.items() if y.arrived_ms > since_ms}
         self.since_ms = since_ms
         return is_earlier
 
     def asking(self, query: ChangedHeadsQuery) -> ChangedHeadsQuery:
         """Return a query that also asks for the next lanes, if there is room for them."""
-        if self.since_ms is not None:
-            self._lanes = {x: y for x, y in self._lanes.items() if y.arrived_ms > self.since_ms}
         if len(self._lanes) >= RECALLED_MAX and self._cursor:
             return query
         return query._replace(recall_since_ms=self.since_ms, recall_cursor=self._cursor)
@@ -81,11 +81,6 @@ class RecalledLanes:
         self._lags_ms = {x: y for x, y in self._lags_ms.items() if x in parents}
         return self._lags_ms
 
-    def lanes(self, horizon_ms: int, later_ms: Mapping[bytes, int]) -> list[pb.ForgottenLane]:
-        """Return copies of the lanes, each with its topic's horizon: a later one, or this."""
-        found = []
-        for lane in self._lanes.values():
-            found.append(copy := pb.ForgottenLane())
-            copy.CopyFrom(lane)
-            copy.horizon_ms = later_ms.get(lane.parent_id, horizon_ms)
-        return found
+    def lanes(self) -> list[pb.ForgottenLane]:
+        """Return the lanes in the order of their arrival here."""
+        return [*self._lanes.values()]

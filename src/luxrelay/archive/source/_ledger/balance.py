@@ -1,7 +1,7 @@
 """Checks that a step's entries add up to the difference of its two positions. Pure.
 
 It shares no code with `steps` and `forgetting` beyond the arithmetic of ranges, and runs before
-every micro-batch. So a fault in those stops the query instead of losing rows.
+Spark saves the end of a batch. So a fault in those stops the query instead of losing rows.
 """
 
 from __future__ import annotations

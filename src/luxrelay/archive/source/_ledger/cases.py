@@ -77,13 +77,15 @@ class Cases:
         )
         deleted = {x: head for x, head in heads.items() if self._has_deleted(x, lane, head, seq)}
         silent = {*facts.silent, *(self._findings.failed & heads.keys() - deleted.keys())}
+        silent |= facts.denying - heads.keys()
         lacking, bystanders = heads.keys() - deleted.keys() - silent, set[str]()
-        for relay in facts.relays.keys() - heads.keys():
+        for relay in facts.relays.keys() - heads.keys() - silent:
             if len(facts.listed) > 1 and not self._is_blind(relay, date_ms):
                 has_topic = not heads or facts.relays[relay].carries(heads.values())
                 (lacking if has_topic else bystanders).add(relay)
         if is_planned:  # a relay that is behind the saved end has lost its store, or has lied
             lacking = bystanders = set()
+            is_planned = bool(heads) or not facts.is_narrowed
         is_over = date_ms <= facts.horizon_ms(lane) and not is_bare
         may_come = bool(silent or lacking) and not is_over
         case = RangeCase(
@@ -119,9 +121,10 @@ class Cases:
         else:
             is_before_start = lane not in start.lasts and deleted_ms <= since_ms
             # An erasure has no date. One of an old message was most likely before the start.
-            is_before_start |= (
-                is_erased and not case.may_come and self._date_after(lane, deleted_ms) <= since_ms
-            )
+            if is_erased and not (case.may_come or case.was):
+                is_before_start |= (
+                    min(deleted_ms, self._findings.dates.get(lane, MAX_I64)) <= since_ms
+                )
         is_repeat = bool(deleted) and last <= facts.repeats.get(lane, 0)
         if is_repeat:  # the relays that do not report it as deleted still have it
             case = case._replace(lacking=frozenset(), may_come=False, may_return=False)
@@ -130,9 +133,6 @@ class Cases:
             is_before_start=is_before_start,
             is_erased=is_erased and facts.pass_erasures,
         )
-
-    def _date_after(self, lane: str, deleted_ms: int) -> int:
-        return min(deleted_ms, self._findings.dates.get(lane, MAX_I64))
 
     def _state(self, lane: str, seq: int) -> RangeVerdict | None:
         if not inside(self._owed.get(lane, ()), seq):
@@ -169,10 +169,10 @@ class Cases:
         if case.was is RangeVerdict.OWED and case.span.first == 1 and not case.lacking:
             return horizon_ms  # a relay has learnt of the lane's past since
         # A lane that waits for its first batch has the horizon of its entry as its date.
-        is_unread = not start.lasts[lane] and not (
-            lane in start.restarts and start.restarts[lane][2]
+        has_restarted = lane in start.restarts and start.restarts[lane].since_ms > 0
+        return (
+            0 if start.lasts[lane] or has_restarted else min(horizon_ms, start.dates.get(lane, 0))
         )
-        return min(horizon_ms, start.dates.get(lane, 0)) if is_unread else 0
 
 
 def _deleted_ms(heads: Iterable[Head], last: int) -> int:

@@ -85,6 +85,10 @@ class Facts:
     """By topic, the date before which it was not selected."""
     repeats: Mapping[str, int] = field(default_factory=dict)
     """By lane, up to which sequence stored messages are no newer than the position's horizon."""
+    denying: AbstractSet[str] = frozenset()
+    """The relays whose token hides a topic that they have served."""
+    is_narrowed: bool = False
+    """The options may no longer select a lane of the batch that Spark repeats."""
     pass_erasures: bool = False
 
     @property
@@ -98,7 +102,8 @@ class Facts:
         With ``of_carriers``, a relay that has no lane of the topic does not count.
         """
         relays = [*self.relays.values()]
-        if len(relays) < len(self.listed) or not all(each.horizon_ms for each in relays):
+        is_partial = len(relays) < len(self.listed) or bool(self.denying)
+        if is_partial or not all(each.horizon_ms for each in relays):
             return 0
         dates = [
             each.horizons.get(topic, each.horizon_ms)

@@ -17,10 +17,9 @@ from luxrelay.archive.source.offsets import Span, beside, deleted_upto, joined, 
 
 def corrected(start: Position, end: Position, again: Step) -> Position:
     """Return the saved end of a batch as it should have been, given the step of its repetition."""
-    has_counted = end.lost > start.lost  # then what relays have deleted is probably that loss
-    kept = [
-        x for x in again.entries if x.is_kept and x.case and not (has_counted and x.case.deleted)
-    ]
+    kept = [each for each in again.entries if each.is_kept]
+    if end.lost > start.lost:  # what was deleted, owed or never there is probably that loss
+        kept = [x for x in kept if x.case and x.case.silent and not (x.case.deleted or x.case.was)]
     # A range that was excused or counted stays so only if no plain owed range lies below it.
     plain = {span.namespace for span in beside(end.owed, end.accounted())}
     accounted = [

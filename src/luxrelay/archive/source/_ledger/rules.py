@@ -82,10 +82,13 @@ class RangeCase(NamedTuple):
     is_held: bool = False
     """A relay has it whole, but the batch has no room."""
     is_bare: bool = False
+    """A relay has its header, and none its payload."""
     is_planned: bool = False
     """A saved or given end includes it, and no relay knows of it any more."""
     is_settled: bool = False
+    """It is dated at or before the horizon at which the position dropped its lane."""
     is_before_start: bool = False
+    """It was gone, or had not come, when its topic or its relay was added."""
     is_erased: bool = False
     """A relay has erased it, and the options accept that."""
     is_overdue: bool = False

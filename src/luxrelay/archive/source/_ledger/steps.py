@@ -3,7 +3,7 @@
 Theory of operation
 -------------------
 *Decides* nothing by itself: `rules` judges each range that is not read, and this module builds the
-position from those entries. No other code makes a position pass a sequence or count a loss.
+position from those entries. No code outside this package passes a sequence or counts a loss.
 A planner first asks which ranges need no waiting (`skips`). It then proposes how far each
 lane goes, and says what pages have shown (`settle`). `balance` checks the result.
 *Does not know* limits, Spark, clocks.
@@ -169,9 +169,12 @@ class SourceLedger:
         }
         if not (gone or end.gone):
             return end
-        passed = {
-            x: max(self._stated_ms(x), end.passed.get(x, 0)) or cases.date_ms(x) for x in gone
-        }
+        # A date changes only with its claim, or one in the future would make a batch each time.
+        passed = {x: end.passed[x] for x in gone if x in end.passed and gone[x] == end.gone.get(x)}
+        for lane in gone.keys() - passed.keys():
+            passed[lane] = max(self._stated_ms(lane), end.passed.get(lane, 0)) or cases.date_ms(
+                lane
+            )
         withdrawn = end.gone.keys() - gone.keys()
         owing = {span.namespace.hex() for span in end.owed}
         passed = {x: y for x, y in end.passed.items() if x in owing} | passed
@@ -293,7 +296,9 @@ def _with_owed(
     accounted = joined([*accounted, *beside(position.accounted(), judged)])
     owed = joined([*beside(position.owed, judged), *(each.span for each in kept)])
     unconfirmed = (each.span for each in kept if each.verdict is RangeVerdict.OPEN)
-    dates = {span.namespace.hex(): cases.date_ms(span.namespace.hex()) for span in owed}
+    new = {x.span.namespace.hex() for x in kept if x.case and not x.case.was}
+    lanes = {span.namespace.hex() for span in owed}
+    dates = {x: (x not in new and position.passed.get(x)) or cases.date_ms(x) for x in lanes}
     return replace(
         position,
         owed=tuple(owed),

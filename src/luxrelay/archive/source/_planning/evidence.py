@@ -55,7 +55,7 @@ def facts_of(
             each
             for each in (horizon.last_forgotten if horizon else ())
             if len(each.parent_id) == NAMESPACE_BYTES
-            and _concerns(each, start, survey, seen_ms[relay])
+            and _concerns(each, start, survey, recalled_ms(start, relay, known_ms))
         ]
         names |= {each.parent_id: each.topic for each in forgotten if each.topic}
         own = {x.namespace_id: x for x in (*map(_head_of, forgotten), *survey.stated[relay])}
@@ -95,6 +95,14 @@ def facts_of(
         scope=options.scope,
         pass_erasures=options.pass_erasures,
     )
+
+
+def recalled_ms(start: Position, relay: str, known_ms: int) -> int:
+    """Return after which arrival a lane that a relay has forgotten may be new to a position."""
+    if relay not in start.status.away:
+        return known_ms
+    # The relay may have been away long before the stream noticed. The horizon has waited for it.
+    return min(known_ms, start.horizon_ms or start.relays.get(relay) or start.status.away[relay])
 
 
 def _concerns(lane: ForgottenLane, start: Position, survey: Survey, seen_ms: int) -> bool:
@@ -163,7 +171,9 @@ def repeats_of(
                 mixed.setdefault(horizon_ms, set()).add(lane)
     for horizon_ms, lanes in mixed.items():
         firsts, faults = firsts_at_relays(options, survey.heads, lanes, horizon_ms + 1)
-        found |= {x: min(y.seq for y in each) - 1 for x, each in firsts.items() if not faults}
+        olds = {x: min(y.seq for y in each) - 1 for x, each in firsts.items() if not faults}
+        # Only a stored message shows by its date that the deleted ones below it are old too.
+        found |= {x: last for x, last in olds.items() if last >= facts.reach[x].earliest}
     return {} if facts.silent else found
 
 

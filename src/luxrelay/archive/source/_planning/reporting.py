@@ -68,15 +68,21 @@ class Reporter:
             hint="renew the token, or narrow subscribePattern; or failOnDataLoss=false",
         )
 
+    def denying(self, before: Status) -> set[str]:
+        """Return the relays that answer, but deny a topic that they have served."""
+        servers = before.servers if self._servers is None else self._servers
+        # A partner's token need not allow the reader's own topics, which that relay never served.
+        return {*self._denying} | {
+            relay
+            for relay, topics in self._surveyor.denied.items()
+            if any(relay in servers.get(topic.hex(), {relay}) for topic in topics)
+        }
+
     def status(self, before: Status, down: Collection[str], now_ms: int) -> Status:
         """Return the next status, with the relays that are away now."""
         servers = before.servers if self._servers is None else self._servers
         refused = {x for x, fault in self._surveyor.causes(down).items() if is_refusal(fault)}
-        refused.update(self._denying)
-        # A partner's token need not allow the reader's own topics, which that relay never served.
-        for relay, topics in self._surveyor.denied.items():
-            if any(relay in servers.get(topic.hex(), {relay}) for topic in topics):
-                refused.add(relay)
+        refused.update(self.denying(before))
         away = {relay: before.away.get(relay, now_ms) for relay in {*down, *refused}}
         names = before.token_topics if self._token_topics is None else self._token_topics
         status = replace(before, servers=servers, token_topics=names, planned=0)

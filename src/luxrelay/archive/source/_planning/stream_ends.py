@@ -31,7 +31,12 @@ from luxrelay.archive.source._ledger.steps import SourceLedger, Step, with_misse
 from luxrelay.archive.source._losses import missed_text, refuse_loss, warn_of
 from luxrelay.archive.source._planning.batch_end import BatchEnd
 from luxrelay.archive.source._planning.bounds import require_known
-from luxrelay.archive.source._planning.evidence import facts_of, oldest_recalled_ms, without_hidden
+from luxrelay.archive.source._planning.evidence import (
+    facts_of,
+    oldest_recalled_ms,
+    recalled_ms,
+    without_hidden,
+)
 from luxrelay.archive.source._planning.reporting import backlog
 from luxrelay.archive.source._planning.selection import (
     warning_of_changes,
@@ -155,7 +160,8 @@ class EndPlanner:
         if not (idle and idle.listed is listed):
             horizon_ms = view.surveyor.horizon.horizon_ms if view.surveyor.horizon else 0
             self._recalled_ms = oldest_recalled_ms(self._options, start, listed, horizon_ms)
-        since_ms = min([known_ms or MAX_I64, self._recalled_ms, *start.status.away.values()])
+        times = (recalled_ms(start, relay, known_ms) for relay in listed.heads if known_ms)
+        since_ms = min([self._recalled_ms, *times])
         if (
             since_ms < MAX_I64
             and view.surveyor.recall(max(0, since_ms - SKEW_MS))
@@ -269,6 +275,7 @@ class EndPlanner:
         end, now_ms = self._with_unseen_lanes(begin, end, facts)
         has_news = end != start or end.status.disputed != start.status.disputed
         if not (has_news or self._is_stale(start, now_ms, facts.now_ms - facts.latest_horizon_ms)):
+            self._complete_ms = now_ms if start.complete_ms else 0
             return step._replace(end=start)
         given = frozenset(() if isinstance(options.starting, str) else options.starting)
         step = with_lanes_dropped(
@@ -304,7 +311,8 @@ class EndPlanner:
         _LOG.warning(
             "source luxrelay: deleted while their batch ran, or soon after: %s", described(gone)
         )
-        return with_missed(end, ran.facts.horizon_ms(), ran.facts.now_ms + SKEW_MS)
+        since_ms = min(each.horizon_ms for each in ran.facts.relays.values())
+        return with_missed(end, since_ms, ran.facts.now_ms + SKEW_MS)
 
     def _with_unseen_lanes(
         self, start: Position, end: Position, facts: Facts
@@ -324,8 +332,6 @@ class EndPlanner:
             self._view.warn_once("forgotten", _FORGOTTEN_BY_SOME)
             if blind.keys() == facts.relays.keys():  # that time is judged when all relays answer
                 return end, known_ms
-        if start.complete_ms:
-            self._complete_ms = now_ms
         return end, now_ms
 
     def _allowed(

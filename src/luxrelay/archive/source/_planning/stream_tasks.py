@@ -120,6 +120,9 @@ class TaskPlanner:
         # Lanes may have begun again since.
         survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
         begin, survey, facts = view.facts(start, begin, survey, start.complete_ms)
+        is_narrowed = not (end.scope <= options.scope and end.patterns <= options.pattern_texts)
+        is_narrowed |= bool(options.scope or options.patterns) and not (end.scope or end.patterns)
+        facts = replace(facts, is_narrowed=is_narrowed)
         finder, spans = view.finder(survey), [*new, *late]
         found = finder.arrivals(sorted(spans)) if facts.reader is ReadKind.STREAM else ()
         findings = findings_of(options, survey, spans, (), found)

@@ -138,10 +138,12 @@ class StreamView:
             added = of_added_topics(options, start, facts) | of_added_relays(options, start, facts)
         if (shown := without_hidden(options, survey, added)) is not survey:
             survey, facts = shown, facts_of(self.surveyor, shown, begin, reader, known_ms)
-        facts = replace(facts, added=added)
+        self.reporter.unserved(start, survey)
+        denying = self.reporter.denying(start.status)
+        facts = replace(facts, added=added, denying=denying)
         begin = with_selection(options, begin, facts, is_first=self.first is not None)
         repeats = repeats_of(options, start, survey, facts) if options.deliver == "rows" else {}
-        return begin, survey, replace(facts, since=since_by_topic(begin, facts), repeats=repeats)
+        return begin, survey, replace(facts, since=since_by_topic(start, facts), repeats=repeats)
 
     def finder(self, survey: Survey) -> ArrivalFinder:
         """Return the finder for one batch."""
