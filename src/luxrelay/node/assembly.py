@@ -390,4 +390,5 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(dialling_problems, base.config, base.gossip),
     )
     if base.config.peering.role == NodeRole.DA_OPERATOR:
-        parts.health.add(MissingPayloads(parts.blobs.wanted).problems)
+        relists = parts.store.config.blob_bound() is None
+        parts.health.add(MissingPayloads(parts.blobs.wanted, relists=relists).problems)

@@ -7,6 +7,7 @@ keeps `BRIEF` for less time than its longest cut lasts, and must say what that h
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Sequence
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -76,7 +77,7 @@ class NodeTypes(Mesh):
 
     def faults(self):
         def then_level(fault):
-            return lambda run: (fault(), run.wait_for_progress())
+            return lambda run: (fault(), self._wait_for_payloads(), run.wait_for_progress())
 
         faults = {
             "kill-relay": lambda: self._kill(RELAY),
@@ -89,6 +90,14 @@ class NodeTypes(Mesh):
             "burst-then-kill": lambda: (self._burst(1), self._kill(LIGHT)),
         }
         return {name: then_level(fault) for name, fault in faults.items()}
+
+    def _wait_for_payloads(self) -> None:
+        """Wait without reading the history, which takes the interpreter from the links' threads."""
+        deadline = time.monotonic() + self.bound_s
+        while time.monotonic() < deadline:
+            time.sleep(2)
+            if all(x.metrics().get("luxrelay_blobs_wanted", 0) < 10 for x in self.relays):
+                return
 
     def stop(self) -> None:
         writers = [*self.publishers, self._brief_writer]

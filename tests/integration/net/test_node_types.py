@@ -56,7 +56,8 @@ class Node:
             client.flush()
 
     def saved(self):
-        return json.loads((self.process.folder / "data" / "only-copies.json").read_text())
+        state = json.loads((self.process.folder / "data" / "only-copies.json").read_text())
+        return state | {"held": sum(row[0] for row in state["topics"].values())}
 
 
 def pair(new_node, eventually, source=None, **light_sections):
@@ -150,6 +151,23 @@ def test_a_cut_off_node_warns_and_reports_its_loss_after_a_kill(new_node, eventu
     light.start()
     text = eventually(lambda: problems(light.at).get("only-copy-lost"))
     assert f"them: 3 (in '{TOPIC}')" in text
+
+
+@pytest.mark.long
+def test_a_relay_that_has_only_a_light_node_left_is_cut_off(new_node, eventually, caplog):
+    seed = Node(new_node, "seed").start()
+    relay = Node(new_node, "relay", seed=seed, store={"ttl_ms": 8_000}).start()
+    light = Node(new_node, "light", "light", relay).start()
+    seed.process.kill()
+    eventually(lambda: [x.get("role") for x in relay.status()["peers"].values()] == ["light"])
+    time.sleep(1)
+
+    with caplog.at_level(logging.WARNING, "luxrelay"):
+        relay.send(2, 10)
+
+    assert any("cut off" in each for each in caplog.messages)
+    eventually(lambda: metric(light.at, STORED_BYTES) == 20)
+    assert "them: 2 " in eventually(lambda: problems(relay.at).get("only-copy-lost"), 60)
 
 
 @pytest.mark.long

@@ -46,7 +46,7 @@ def test_a_full_table_counts_what_its_largest_topic_gives_up():
     table.add(OTHER, [entry(11), entry(12)], 7)
 
     assert [len(table.topics[each]) for each in (TOPIC, OTHER)] == [3, 2]
-    assert table.losses(7) == ({None: 1}, 7)
+    assert (table.unfollowed, table.losses(7)[0]) == (1, {})
 
 
 def test_a_message_that_later_ones_have_overtaken_is_no_backlog():
@@ -102,10 +102,36 @@ def test_only_a_chosen_subscriber_can_slow_a_topic():
     assert confirmers([b"stranger", b"dialled"]).expects(TOPIC)
 
 
+def test_a_topic_stays_expected_when_its_chosen_subscriber_has_left():
+    chooser = confirmers([], [b"dialled"])
+    assert not chooser.expects(TOPIC)
+
+    chooser.confirmed(b"dialled", TOPIC)
+
+    assert chooser.expects(TOPIC)
+
+
+def test_a_restart_follows_each_topics_own_period_and_what_came_after_the_file():
+    state = saved.SavedCopies(9, topics={TOPIC: saved.Unconfirmed(1, 2, 4)})
+    rows = [(topic, entry(number)) for number in range(1, 10) for topic in (TOPIC, OTHER)]
+
+    taken, vanished = saved.recover(state, rows, lambda each: each.seq > 3)
+
+    assert [(x, y.seq) for x, y in taken] == [(TOPIC, 2), (TOPIC, 4), (TOPIC, 9), (OTHER, 9)]
+    assert vanished == 0
+
+
+def test_other_messages_do_not_hide_those_that_vanished_during_a_stop():
+    state = saved.SavedCopies(99, topics={TOPIC: saved.Unconfirmed(3, 1, 3)})
+    rows = [(topic, entry(number)) for number in range(4, 10) for topic in (TOPIC, OTHER)]
+
+    assert saved.recover(state, rows, bool) == ([], 3)
+
+
 def test_a_damaged_file_puts_every_message_in_doubt(tmp_path):
     path = tmp_path / saved.ONLY_COPIES_FILE
     assert saved.load(path) is None
-    saved.save(path, state := saved.SavedCopies(5, 4, 3, 2))
+    saved.save(path, state := saved.SavedCopies(5, 4, 3, {TOPIC: saved.Unconfirmed(2, 1, 4)}))
     assert saved.load(path) == state
 
     path.write_text("[")

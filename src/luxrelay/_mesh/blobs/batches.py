@@ -13,14 +13,14 @@ requests grow while it answers within `QUICK_S`, and shrink otherwise. On a narr
 exceeds them is fetched singly, because only that can resume. A peer gets no batches for a while
 after a failure that has brought nothing, and for longer after a wrong blob.
 
-*Bounds*: `QUEUED_MAX` blobs, each for `QUEUED_S`; `PEERS_MAX` requests at once.
+*Bounds*: `QUEUED_MAX` blobs for each peer, each for `QUEUED_S`; `PEERS_MAX` requests at once.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -45,7 +45,7 @@ SINGLES_PER_S: Final = 5.0
 _SINGLES_BURST: Final = 8.0
 REQUEST_INTERVAL_S: Final = 0.08
 """Together with the single requests, that stays below a peer's default rate."""
-QUEUED_MAX: Final = 2_048
+QUEUED_MAX: Final = 1_024
 QUEUED_S: Final = 10.0
 PEERS_MAX: Final = 8
 TIMEOUT_S: Final = 8.0
@@ -161,6 +161,11 @@ class BatchFetcher:
             return peer if header.blob_len <= narrow.get(peer, BLOB_BYTES_MAX) else None
 
         return route
+
+    def queue_lengths(self) -> Counter[PeerId]:
+        """Return how many blobs wait for each peer."""
+        with self._lock:
+            return Counter({peer: len(each.waiting) for peer, each in self._queues.items()})
 
     def singles(self, due: Sequence[WantedBlob]) -> list[WantedBlob]:
         """Return those to fetch singly after all: a few, or some that batches have not found."""

@@ -159,7 +159,15 @@ class MissingBlobs:
                 peers[wanted.commitment] = route(wanted)
             return peers[wanted.commitment] is not None
 
-        due = self._wanted.take(QUEUED_MAX - self._batches.queued, now_ms, is_batched)
+        queued = self._batches.queue_lengths()
+
+        def has_room(wanted: WantedBlob) -> bool:
+            if not is_batched(wanted) or (peer := peers[wanted.commitment]) is None:
+                return False
+            queued[peer] += 1
+            return queued[peer] <= QUEUED_MAX
+
+        due = self._wanted.take(len(self._wanted), now_ms, has_room)
         rest = self._wanted.take(left, now_ms, lambda each: not is_batched(each))
         if left > len(rest):
             peers |= dict.fromkeys(each.commitment for each in self._batches.singles(due))

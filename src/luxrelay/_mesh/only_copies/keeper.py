@@ -21,7 +21,6 @@ import math
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -78,6 +77,7 @@ class NodeStanding:
     """Whether it is part of an open network now, and so expects peers to take its messages."""
     is_cut_off: Callable[[], bool]
     is_light: bool
+    names_peers: bool
     confirms: Callable[[PeerId], bool]
     """Whether a peer has the protocol of `PeerConfirmations`."""
 
@@ -113,7 +113,7 @@ class OnlyCopyKeeper:
         self._saved = self._earlier = saved.load(self._path)
         self._started_ms = self._received_ms = clock_ms()
         self._lock = threading.Lock()
-        self._table = OnlyCopies(*(self._earlier or saved.SavedCopies(0))[2:])
+        self._table = OnlyCopies(*(self._earlier or saved.SavedCopies(0))[1:3])
         self._waiting_ms: dict[NamespaceId, int] = {}
         """`TopicCopies.waiting_ms` as of the last review or confirmation."""
         self._added, self._confirmed = LoopWakeup(), trio.Event()
@@ -137,12 +137,13 @@ class OnlyCopyKeeper:
 
     def warning(self, topic: NamespaceId) -> str:
         """Return what a publisher is told with a receipt, if anything; any thread."""
-        if topic not in self._table.topics:
+        if topic not in self._table.topics or not self._standing.is_open():
             return ""
         if self._standing.is_cut_off():
             return CUT_OFF
         overdue = self._waiting_ms.get(topic, 0) > OVERDUE_MS
-        return UNCONFIRMED if overdue and self._should_leave(topic) else ""
+        is_wanted = overdue and (self._should_leave(topic) or self._confirmers.is_followed(topic))
+        return UNCONFIRMED if is_wanted else ""
 
     def delay_s(self, topics: Collection[NamespaceId], size_bytes: int) -> float:
         """Return for how long at most the answer to a request waits for peers."""
@@ -169,7 +170,11 @@ class OnlyCopyKeeper:
 
     def _should_leave(self, topic: NamespaceId) -> bool:
         standing = self._standing
-        return standing.is_light or standing.is_cut_off() or self._confirmers.expects(topic)
+        # Anybody can visit a relay that names no peer, and leave again.
+        is_cut_off = standing.names_peers and standing.is_cut_off()
+        return standing.is_open() and (
+            standing.is_light or is_cut_off or self._confirmers.expects(topic)
+        )
 
     def _room(self, topic: NamespaceId) -> int:
         config = self._store.config
@@ -203,6 +208,11 @@ class OnlyCopyKeeper:
         if overdue:
             text = f"messages that no peer has confirmed for up to {longest_s:,} s"
             yield Problem("only-copy", self._text(overdue, text), remedy, failing=False)
+        elif count := self._table.unfollowed:
+            text = (
+                f"unconfirmed messages that were too many to follow; peers may have them: {count:,}"
+            )
+            yield Problem("only-copy", text, "compare the topics with a peer's", failing=False)
 
     def _text(self, counts: Mapping[NamespaceId | None, int], what: str) -> str:
         text = f"{what}: {sum(counts.values()):,}"
@@ -243,7 +253,8 @@ class OnlyCopyKeeper:
         confirmers.keep_only([topic for topic, _ in topics])
         self._rng.shuffle(topics)  # not all may fit into one question
         for topic, copies in topics:
-            hurried = len(copies.held) > IDS_MAX // 2 or self._is_backed_up(topic, 2 * _PART)
+            is_long = len(copies.held) > IDS_MAX // 2 and self._should_leave(topic)
+            hurried = is_long or self._is_backed_up(topic, 2 * _PART)
             if not copies or (peer := confirmers.next_peer(topic, now, hurried=hurried)) is None:
                 continue
             question = questions.setdefault(peer, {})
@@ -267,21 +278,26 @@ class OnlyCopyKeeper:
         ids = [each.content_id for entries in topics.values() for each in entries]
         try:
             if self._standing.confirms(peer):
-                self._confirm(topics, await direct.ask(peer, ids[:IDS_MAX]) if ids else set())
+                self._confirm(peer, topics, await direct.ask(peer, ids[:IDS_MAX]) if ids else set())
                 return
             for topic, entries in topics.items():
                 follows = self._confirmers.follows(peer, topic)
-                self._confirm(topics, await derived.ask(peer, topic, entries, follows=follows))
+                self._confirm(
+                    peer, topics, await derived.ask(peer, topic, entries, follows=follows)
+                )
             await trio.sleep(_REVIEW_S)  # a listing takes one of that relay's few streams
         finally:
             self._confirmers.busy.discard(peer)
 
     def _confirm(
-        self, topics: Mapping[NamespaceId, Sequence[OnlyCopy]], confirmed: set[ContentId]
+        self,
+        peer: PeerId,
+        topics: Mapping[NamespaceId, Sequence[OnlyCopy]],
+        confirmed: set[ContentId],
     ) -> None:
         for topic, entries in topics.items():
             if own := [each.content_id for each in entries if each.content_id in confirmed]:
-                self._confirmers.confirmed(topic)
+                self._confirmers.confirmed(peer, topic)
                 with self._lock:
                     self._table.confirm(topic, own)
                     if (copies := self._table.topics.get(topic)) is not None:
@@ -322,32 +338,34 @@ class OnlyCopyKeeper:
         """Take over what an earlier run has left unconfirmed; blocks."""
         if (earlier := self._earlier) is None:
             return
-        found = 0
         if self._standing.is_open():
-            rows = saved.received_since(self._store, earlier.since_ms, self._started_ms)
-            while page := list(islice(rows, IDS_MAX)):
-                found += len(page)
-                for topic, entry in page:
-                    if not self._hosted.by_pattern(topic):
-                        with self._lock:
-                            self._table.add(topic, [entry], self._started_ms)
+            now_ms = self._started_ms
+            from_ms = min([earlier.since_ms, *(x.first_ms for x in earlier.topics.values())])
+            rows, vanished = saved.recover(
+                earlier,
+                saved.received_since(self._store, from_ms, now_ms),
+                lambda entry: self._presence(entry, now_ms) is Presence.STORED,
+            )
+            for topic, entry in rows:
+                if not self._hosted.by_pattern(topic):
+                    with self._lock:
+                        self._table.add(topic, [entry], now_ms)
             with self._lock:
-                self._table.write_off(earlier.held - found, self._started_ms)
+                self._table.write_off(vanished, now_ms)
         self._earlier = None
 
     def _save(self) -> None:
         if self._earlier is not None or not (self._saved or self._standing.is_open()):
             return
         with self._lock:
-            held = [each.held for each in self._table.topics.values() if each.held]
-            oldest = (min(x.received_ms for x in each.values()) for each in held)
+            times = {
+                topic: [each.received_ms for each in copies.held.values()]
+                for topic, copies in self._table.topics.items()
+            }
             losses, lost_ms = self._table.losses(self._clock_ms())
-            state = saved.SavedCopies(
-                min(oldest, default=self._received_ms + 1),
-                sum(map(len, held)),
-                sum(losses.values()),
-                lost_ms,
-            )
+            since_ms = self._received_ms + 1
+        topics = {x: saved.Unconfirmed(len(y), min(y), max(y)) for x, y in times.items() if y}
+        state = saved.SavedCopies(since_ms, sum(losses.values()), lost_ms, topics)
         if state != self._saved:
             self._saved = state
             try:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+import time
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -14,6 +17,8 @@ from luxrelay.pause import doubled
 INTERVAL_S: Final = 1.0
 HURRIED_S: Final = 0.1
 """Between two questions about a topic: usually, and while its publishers may have to wait."""
+EXPECTED_S: Final = 3600.0
+_TOPICS_MAX: Final = 4_096
 _PAUSE_MAX_S: Final = 8.0
 _HURRIED_PAUSE_MAX_S: Final = 1.0
 _OTHERS_EVERY: Final = 4
@@ -31,12 +36,14 @@ class _Turns:
 class Confirmers:
     """A topic's subscribers take turns, so that a slow one never hides a fast one.
 
-    `expects` and `follows` are for any thread, the other methods for the loop.
+    `expects`, `follows` and `is_followed` are for any thread, the other methods for the loop.
 
     Args:
         gossip: Has the connected peers.
         subscribers: Returns the connected peers that follow a topic.
         was_dialled: Returns whether this node has chosen a peer.
+        is_cut_off: Returns whether the node has lost the network. A light node, which forwards
+            nothing, then confirms nothing.
 
     """
 
@@ -45,7 +52,11 @@ class Confirmers:
         gossip: GossipState,
         subscribers: Callable[[NamespaceId], Sequence[PeerId]],
         was_dialled: Callable[[PeerId], bool],
+        is_cut_off: Callable[[], bool] = bool,
     ) -> None:
+        self._is_cut_off = is_cut_off
+        self._taken_at: OrderedDict[NamespaceId, float] = OrderedDict()
+        """When a chosen relay has last confirmed a message of each topic."""
         self._gossip, self._subscribers, self._was_dialled = gossip, subscribers, was_dialled
         self._turns: dict[NamespaceId, _Turns] = {}
         self.busy: set[PeerId] = set()
@@ -55,13 +66,21 @@ class Confirmers:
         """Return whether a peer subscribes to a topic."""
         return peer in self._subscribers(topic)
 
+    def is_followed(self, topic: NamespaceId) -> bool:
+        """Return whether any peer that could confirm subscribes to a topic."""
+        return any(map(self._gossip.hello_of, self._subscribers(topic)))
+
     def expects(self, topic: NamespaceId) -> bool:
-        """Return whether a relay that this node has chosen should be getting a topic's messages.
+        """Return whether a relay that this node has chosen gets a topic's messages, or lately did.
 
         Any other peer could subscribe to a local topic only to slow its publishers.
         """
-        hellos = ((x, self._gossip.hello_of(x)) for x in self._subscribers(topic))
-        return any(x and x.role != NodeRole.LIGHT and self._was_dialled(p) for p, x in hellos)
+        lately = time.monotonic() - self._taken_at.get(topic, -math.inf) < EXPECTED_S
+        return lately or any(map(self._is_chosen, self._subscribers(topic)))
+
+    def _is_chosen(self, peer: PeerId) -> bool:
+        hello = self._gossip.hello_of(peer)
+        return hello is not None and hello.role != NodeRole.LIGHT and self._was_dialled(peer)
 
     def next_peer(self, topic: NamespaceId, now: float, *, hurried: bool) -> PeerId | None:
         """Return the peer to ask about a topic, if a question is due; `asked` must follow."""
@@ -71,7 +90,9 @@ class Confirmers:
         )
         if now < turns.asked_at + first_s:
             return None
-        relays = [peer for peer, link in self._gossip.links.items() if link.hello is not None]
+        skipped = {NodeRole.LIGHT} if self._is_cut_off() else set()
+        hellos = ((peer, link.hello) for peer, link in self._gossip.links.items())
+        relays = [peer for peer, hello in hellos if hello is not None and hello.role not in skipped]
         subscribers = set(self._subscribers(topic))
         following = [each for each in relays if each in subscribers]
         others = [each for each in relays if each not in subscribers]
@@ -91,8 +112,13 @@ class Confirmers:
         turns.asked_at, turns.fruitless = now, turns.fruitless + 1
         turns.count += self.follows(peer, topic) or not self._subscribers(topic)
 
-    def confirmed(self, topic: NamespaceId) -> None:
+    def confirmed(self, peer: PeerId, topic: NamespaceId) -> None:
         """Note that a peer has confirmed a message of a topic."""
+        if self._is_chosen(peer):
+            self._taken_at[topic] = time.monotonic()
+            self._taken_at.move_to_end(topic)
+            if len(self._taken_at) > _TOPICS_MAX:
+                self._taken_at.popitem(last=False)
         if (turns := self._turns.get(topic)) is not None:
             turns.fruitless = 0
 

@@ -4,8 +4,8 @@ An entry is *held* while the store has its message, and *lost* afterwards. A con
 it in either state: a peer may have fetched a message just before its eviction, or just before a
 cut. A lost entry is reported for `SHOWN_MS`.
 
-*Bounds*: `ENTRIES_MAX` entries. Beyond it the largest topic gives up its oldest entry, which can
-never be confirmed then, and so counts as lost.
+*Bounds*: `ENTRIES_MAX` entries. Beyond it the largest topic gives up its oldest entry. The fate of
+a held one is unknown from then on, and is reported as such.
 """
 
 from __future__ import annotations
@@ -100,6 +100,8 @@ class OnlyCopies:
         self.held_bytes = 0
         self._count, self._max = 0, entries_max
         self._written_off, self._written_off_ms = lost, lost_ms
+        self.unfollowed = self._unfollowed_ms = 0
+        """Held entries that the full table has lately given up."""
 
     def add(self, topic: NamespaceId, entries: Iterable[OnlyCopy], now_ms: int) -> None:
         """Add messages that have been stored, in that order."""
@@ -113,8 +115,11 @@ class OnlyCopies:
         while self._count > self._max:
             largest = max(self.topics.values(), key=len)
             for content_id in list(islice(largest.lost or largest.held, self._count - self._max)):
+                if content_id in largest.lost:
+                    self.write_off(1, now_ms)
+                else:
+                    self.unfollowed, self._unfollowed_ms = self.unfollowed + 1, now_ms
                 self._remove(largest, content_id)
-                self.write_off(1, now_ms)
 
     def write_off(self, count: int, now_ms: int) -> None:
         """Count messages as lost that have no entry."""
@@ -148,6 +153,8 @@ class OnlyCopies:
                 del self.topics[topic]
         if now_ms - self._written_off_ms > SHOWN_MS:
             self._written_off = 0
+        if now_ms - self._unfollowed_ms > SHOWN_MS:
+            self.unfollowed = 0
 
     def losses(self, until_ms: int) -> tuple[dict[NamespaceId | None, int], int]:
         """Return the losses up to a time by topic, None for unknown ones; and the latest's time."""

@@ -40,15 +40,19 @@ def dialling_problems(config: NodeConfig, gossip: GossipState) -> Iterator[Probl
 class MissingPayloads:
     """Warns a DA operator of the payloads that it lacks. Anybody can publish a header alone."""
 
-    def __init__(self, wanted: WantedBlobs, clock: Callable[[], float] = time.monotonic) -> None:
-        self._wanted, self._clock = wanted, clock
+    def __init__(
+        self, wanted: WantedBlobs, *, relists: bool, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """Without ``relists``, a payload that the full list has evicted is given up."""
+        self._wanted, self._relists, self._clock = wanted, relists, clock
         self._before = self._seen = 0
         self._seen_at = 0.0
         self._since: dict[Lack, float] = {}
 
     def problems(self) -> Iterator[Problem]:
-        """Report the payloads that are overdue, and those that have lately expired unfetched."""
-        total, now = self._wanted.expired, self._clock()
+        """Report the payloads that are overdue, and those that were lately given up."""
+        total = self._wanted.expired + (0 if self._relists else self._wanted.forgotten)
+        now = self._clock()
         if total > self._seen:
             self._seen, self._seen_at = total, now
         elif 1000 * (now - self._seen_at) > SHOWN_MS:
@@ -58,6 +62,6 @@ class MissingPayloads:
         expired = total - self._before
         if overdue or expired:
             text = f"no peer has supplied the payloads of {overdue:,} stored headers"
-            text += f", and {expired:,} more have expired without theirs" * bool(expired)
+            text += f", and {expired:,} more were given up" * bool(expired)
             remedy = "their publishers' nodes must be dialable, or have a peer that keeps payloads"
             yield Problem("missing-payloads", text, remedy, failing=False)

@@ -37,18 +37,25 @@ def only_copies_of(base: BaseParts, ingest: Ingest, driver: GossipDriver) -> Onl
     def silent_s() -> float:
         return (host.steady_ms() - host.heard_ms) / 1000
 
+    def is_cut_off() -> bool:
+        hellos = [link.hello for link in gossip.links.copy().values()]
+        if names_peers:  # light nodes are no way to the relay that it names
+            hellos = [each for each in hellos if each is None or each.role != NodeRole.LIGHT]
+        return not hellos or silent_s() > silence_max_s
+
     def subscribers(topic: NamespaceId) -> list[PeerId]:
         return base.router._subscribers(topic_for_namespace(config.network, topic))  # noqa: SLF001
 
     standing = NodeStanding(
         # The first relay of a network names nobody; it knows of the network by its former peers.
         is_open=lambda: names_peers or (bool(driver.book.remembered) and silent_s() < ALONE_S),
-        is_cut_off=lambda: not gossip.links or silent_s() > silence_max_s,
+        is_cut_off=is_cut_off,
+        names_peers=names_peers,
         is_light=is_light,
         confirms=partial(gossip.serves, protocol=CONFIRMATIONS),
     )
     confirmers = Confirmers(
-        gossip, subscribers, lambda x: x in listed or driver.book.was_dialled(x)
+        gossip, subscribers, lambda x: x in listed or driver.book.was_dialled(x), is_cut_off
     )
     keeper = OnlyCopyKeeper(
         base.store,
