@@ -26,7 +26,11 @@ class Releasable(NamedTuple):
     settled_ms: int = 0
     """No peer will fill a hole below a message that arrived before this time."""
     passable_ms: int = MAX_U64
-    """The floor may pass only messages that arrived by then, because a hole lies below them."""
+    """Messages that arrived after this time must stay, because earlier sequences may still come.
+
+    For example, if a lane's first stored message is 5, deleting it at once would raise the lane's
+    floor past 1 to 4, which a peer may yet deliver.
+    """
     has_partners: bool = False
     """Whether other firms may fill its holes, which can take as long as the time to live."""
 

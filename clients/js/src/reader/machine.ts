@@ -631,9 +631,11 @@ export class Reader {
     // The stream's relay has a vote too: it may be honest and behind, and the witness a liar.
     const relays = [...new Set([witness, ...this.#others, this.source])];
     if (lane.seq && dateOf(lane)) {
-      // The stream cannot show a new beginning that has expired, and this witness may lack it.
+      // The sender may have restarted at sequence 1. If those messages have expired at the
+      // stream's relay, this witness may lack them too, so ask every relay.
       if (timestamp <= this.#stream.expiredMs) table.doubt(name, lane, endOf(lane));
-      // If it has begun again and outgrown the position, the message there shows that.
+      // If the sender has restarted and passed our position, the message with the position's
+      // sequence is newer than the one that we read.
       const span: Range = seq > lane.seq ? [lane.seq, lane.seq] : [1, seq];
       yield* this.#newer({ lane: name, ranges: [span], sinceMs: dateOf(lane) + 1 }, [witness], found);
     }

@@ -310,7 +310,10 @@ class RelayChoice(Generic[Client]):
                 choice.left.setdefault(service, (old, reason))
 
     def note_outage(self, time_ms: int | None) -> int | None:
-        """Note that no relay serves at a time, or with None that one does; return since when."""
+        """Record that no relay can serve at ``time_ms``, and return when this outage began.
+
+        None ends the outage. For example, calls with 1000, 1500 and None return 1000, 1000, None.
+        """
         self._choice.outage_ms = time_ms and (self._choice.outage_ms or time_ms)
         return self._choice.outage_ms
 

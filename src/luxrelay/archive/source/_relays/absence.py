@@ -160,7 +160,7 @@ class Coverage:
         return lacking
 
     def unserved(self, servers: Servers, faults: Faults) -> SyncUnreachableError | None:
-        """Return the error for those, if there are any."""
+        """Return an error that names a topic which only absent relays may have, or None."""
         if not (lacking := {self._text(x): y for x, y in self.lacking(servers).items()}):
             return None
         first = min(lacking)
@@ -178,7 +178,10 @@ class Coverage:
 
 
 def saved_servers(options: SourceOptions, position: Position) -> Servers:
-    """Return those of a checkpoint; none after a change of patterns, which they may not match."""
+    """Return the relays that served each topic, as a checkpoint has saved them.
+
+    The result is empty after a change of patterns, because the saved topics may no longer match.
+    """
     is_kept = not options.patterns or position.matching(options.pattern_texts)
     return position.status.servers if is_kept or position.patterns == options.pattern_texts else {}
 

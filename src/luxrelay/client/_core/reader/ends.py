@@ -279,10 +279,12 @@ class EndCheck:
             [*self._search.others, self._search.stream.relay], key=lambda x: x != witness
         )
         if lane.seq and lane.date_ms:
-            # The stream cannot show a new beginning that has expired, and this witness may lack it.
+            # The sender may have restarted at sequence 1. If those messages have expired at the
+            # stream's relay, this witness may lack them too, so ask every relay.
             if header.timestamp <= self._search.stream.expired_ms:
                 table.doubt(lane, lane.end_seq)
-            # If it has begun again and outgrown the position, the message there shows that.
+            # If the sender has restarted and passed our position, the message with the position's
+            # sequence is newer than the one that we read.
             span = (1, header.seq) if header.seq <= lane.seq else (lane.seq, lane.seq)
             fetch = FetchRanges(0, name, [span], 0, lane.date_ms + 1, True)
             yield from self._search.newer(fetch, [witness], found)
