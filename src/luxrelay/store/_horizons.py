@@ -35,15 +35,13 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._horizon import horizon_lag_ms
 from luxrelay.store import layout
 from luxrelay.store._forgotten_list import ForgottenLane, ForgottenList
-from luxrelay.store.config import HOUR_MS, RelayStoreConfig
+from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database, RowBatch
 from luxrelay.store.slices import NEVER
-
-MARGIN_MS_MAX: Final = HOUR_MS
-"""The margin is half the time to live, and at most this."""
 
 _BY_PATTERN: Final = b""
 """The key of the mark of all topics that are not configured one by one."""
@@ -287,11 +285,6 @@ class Horizons:
 
     def _ttl_ms(self, topic: NamespaceId | None) -> int:
         return self._config.unnamed_ttl_ms() if topic is None else self._config.ttl_ms_of(topic)
-
-
-def horizon_lag_ms(ttl_ms: int) -> int:
-    """Return how far the horizon of a topic with this time to live is behind the clock."""
-    return ttl_ms + min(ttl_ms // 2, MARGIN_MS_MAX)
 
 
 def _times(database: Database, prefix: bytes) -> dict[bytes, int]:

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing
+from copy import copy
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final
@@ -258,7 +259,8 @@ class _Reported:
         now, kind = time.monotonic(), (relay, error.code)
         # Only a page is refused with the name of a limit; other calls just time out behind it.
         if is_busy(error) or not is_busy(self.faults.get(relay)):
-            self.faults[relay] = error
+            # Without its traceback, which would keep a reader and its connections alive.
+            self.faults[relay] = copy(error)
         if due := now >= self._faults_at.get(kind, now):
             self._faults_at[kind] = now + _REPEAT_S
         return due

@@ -20,7 +20,7 @@ _WARNINGS: Final = {
     RangeVerdict.OWED: _LATE,
     RangeVerdict.OPEN: _LATE,
     RangeVerdict.GIVEN_UP: "no longer waiting for %s; they count as lost",
-    RangeVerdict.MISSED: "no longer waiting for %s; they may never have been sent",
+    RangeVerdict.MISSED: "going on without %s; they were never sent, or deleted at an unknown time",
     RangeVerdict.ERASED: "erased before they were read: %s",
     RangeVerdict.WAIVED: "no relay has the message of %s",
 }

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from luxrelay.bus._horizon import horizon_lag_ms
 from luxrelay.errors import SyncRemoteError
-from luxrelay.store._horizons import horizon_lag_ms
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._changed_heads_calls import (
     IDS_MAX,

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._horizon import horizon_lag_ms
 from luxrelay.bus._patterns import PATTERNS_MAX
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store._forgotten_list import ForgottenLane, ForgottenPage
-from luxrelay.store._horizons import horizon_lag_ms
 from luxrelay.store.slices import NEVER
 from luxrelay.sync.rpc._changed_heads_calls import IDS_MAX
 from luxrelay.sync.rpc._topic_answers import Directory, patterns_of

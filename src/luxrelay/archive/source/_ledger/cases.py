@@ -120,11 +120,7 @@ class Cases:
                 case = case._replace(may_come=case.may_come and not is_before_start)
         else:
             is_before_start = lane not in start.lasts and deleted_ms <= since_ms
-            # An erasure has no date. One of an old message was most likely before the start.
-            if is_erased and not (case.may_come or case.was):
-                is_before_start |= (
-                    min(deleted_ms, self._findings.dates.get(lane, MAX_I64)) <= since_ms
-                )
+        dated_ms = min(deleted_ms, self._findings.dates.get(lane, MAX_I64))
         is_repeat = bool(deleted) and last <= facts.repeats.get(lane, 0)
         if is_repeat:  # the relays that do not report it as deleted still have it
             case = case._replace(lacking=frozenset(), may_come=False, may_return=False)
@@ -132,6 +128,7 @@ class Cases:
             is_settled=is_repeat or deleted_ms <= self._settled_ms(lane, case),
             is_before_start=is_before_start,
             is_erased=is_erased and facts.pass_erasures,
+            is_undated=(is_erased or case.is_bare) and not case.was and dated_ms <= since_ms,
         )
 
     def _state(self, lane: str, seq: int) -> RangeVerdict | None:
@@ -186,7 +183,7 @@ def _deleted_ms(heads: Iterable[Head], last: int) -> int:
     for head in heads:
         if head.floor_ms and head.floor_seq >= last:
             (exact if head.floor_seq == last else bounds).append(head.floor_ms)
-        elif head.newest_ms and not head.earliest_seq:
+        elif head.newest_ms:
             (exact if head_seq(head) == last else bounds).append(head.newest_ms)
     return max(exact, default=min(bounds))
 

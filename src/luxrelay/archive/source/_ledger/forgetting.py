@@ -189,6 +189,7 @@ def _idle(start: Position, end: Position, facts: Facts) -> set[str]:
     busy = {span.namespace.hex() for span in (*start.owed, *end.owed)}
     busy.update(content.namespace.hex() for content in (*end.late, *end.read))
     busy.update(name for name, x in end.restarts.items() if start.restarts.get(name) != x)
+    busy.update(facts.added)  # their heads leave out expired messages that are still stored
     busy.update(lane for lane, last in start.gone.items() if end.gone.get(lane) != last)
     busy.update(x for x, y in facts.reach.items() if y.held or y.last > start.lasts.get(x, 0))
     return {x for x, last in start.lasts.items() if end.lasts.get(x) == last and x not in busy}

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import Facts
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts
 from luxrelay.archive.source._ledger.rules import EXPECTED, RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step, with_missed
 from luxrelay.archive.source.offsets import Span, beside, deleted_upto, joined, lost_spans, overlap
@@ -37,11 +37,10 @@ def corrected(start: Position, end: Position, again: Step) -> Position:
         began=began,
         lost=max(end.lost, again.end.lost),
     )
-    return (
-        with_missed(right, *again.end.missed)
-        if again.end.missed != start.missed and again.end.missed
-        else right
-    )
+    if start.lost < min(end.lost, again.end.lost) and end.lost != again.end.lost:
+        # The two counts may be of different messages.
+        right = with_missed(right, start.horizon_ms, end.complete_ms + SKEW_MS)
+    return with_missed(right, *again.end.missed) if again.end.missed else right
 
 
 def stored_count(start: Position, end: Position, facts: Facts) -> int:

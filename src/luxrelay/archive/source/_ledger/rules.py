@@ -45,7 +45,7 @@ class RangeVerdict(Enum):
     GIVEN_UP = auto()
     """Expected in vain; it is counted, and fails nothing."""
     MISSED = auto()
-    """The start of a lane that nobody has seen; it may have been sent, read before, or neither."""
+    """It may or may not be a loss, as with the start of a lane that nobody has seen."""
 
     SETTLED = auto()
     """Excused: it is from before the horizon, of a lane that the position has dropped since."""
@@ -91,6 +91,8 @@ class RangeCase(NamedTuple):
     """It was gone, or had not come, when its topic or its relay was added."""
     is_erased: bool = False
     """A relay has erased it, and the options accept that."""
+    is_undated: bool = False
+    """It is from before the start, and was erased or has lost its payload at an unknown time."""
     is_overdue: bool = False
     """It is too old for any relay to acknowledge it now."""
     is_attested: bool = True
@@ -152,6 +154,7 @@ RULES: Final[Mapping[str, tuple[Callable[[RangeCase], object], RangeVerdict]]] =
     "unused": (_is_unused, RangeVerdict.UNUSED),
     "hole": (lambda x: x.may_come and (x.lacking or x.was is RangeVerdict.OWED), RangeVerdict.OWED),
     "unconfirmed": (lambda x: x.may_come, RangeVerdict.OPEN),
+    "undated": (lambda x: x.is_undated and x.deleted, RangeVerdict.MISSED),
     "lost": (_is_lost, RangeVerdict.LOST),
     "unseen start": (_is_missed, RangeVerdict.MISSED),
 }

@@ -183,8 +183,9 @@ class SourceLedger:
 
     def _stated_ms(self, lane: str) -> int:
         """Return the newest date that a relay states for a lane, as far as it is possible."""
-        dates = (head.newest_ms for head in self._facts.heads.get(lane, {}).values())
-        return min(max(dates, default=0), self._facts.now_ms + SKEW_MS)
+        heads, now_ms = self._facts.heads.get(lane, {}).values(), self._facts.now_ms
+        dates = (max(head.newest_ms, head.floor_ms) or now_ms for head in heads)
+        return min(max(dates, default=0), now_ms + SKEW_MS)
 
     def _with_settled_starts(self, end: Position, entries: Iterable[RangeEntry]) -> Position:
         """Return a position that says where returning lanes begin, for a repeated batch."""
@@ -214,8 +215,12 @@ class SourceLedger:
                 dates[lane] = max(date_ms, facts.dates[lane])
         for entry in entries:
             lane = entry.span.namespace.hex()
-            if entry.span.last == end.lasts[lane] > self._proven(lane) and self._stated_ms(lane):
-                dates[lane] = max(dates.get(lane, 0), self._stated_ms(lane))
+            if (
+                entry.span.last
+                == end.lasts[lane]
+                > max(self._proven(lane), start.lasts.get(lane, 0))
+            ):
+                dates[lane] = max(dates.get(lane, 0), self._stated_ms(lane) or facts.now_ms)
         return end if dates == end.dates else replace(end, dates=dates)
 
     def _disputed(self, entries: Iterable[RangeEntry], *, is_whole: bool) -> Mapping[str, int]:

@@ -47,6 +47,7 @@ from luxrelay.archive.source._planning.starts import first_position, holes_at_ti
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch
 from luxrelay.archive.source._planning.stream_view import REST_TIMES, StreamView
 from luxrelay.archive.source._pyspark import ReadLimit, ReadMaxRows
+from luxrelay.archive.source._relays.arrivals import ArrivalFinder
 from luxrelay.archive.source._relays.restarts import current, view_of
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.late_contents import with_contests
@@ -303,10 +304,13 @@ class EndPlanner:
             else x
             for x in ran.step.spans(RangeVerdict.READ)
         ]
-        shown = without_hidden(options, survey, {span.namespace.hex() for span in read})
-        if shown is not survey:
-            facts = facts_of(self._view.surveyor, shown, end, facts.reader)
-        if not (gone := deleted_since(read, facts)):
+        gone = deleted_since(read, facts)
+        if facts.reader is ReadKind.STREAM:
+            # Heads do not show a deleted payload, or an expired message that a token cannot get.
+            firsts = {x.namespace: x._replace(last=x.first) for x in reversed(read) if x.size > 0}
+            found = ArrivalFinder(options, survey.heads).arrivals([*firsts.values()])
+            gone += [x.span for x in found if not x.whole and any(x.deleted.values())]
+        if not gone:
             return end
         _LOG.warning(
             "source luxrelay: deleted while their batch ran, or soon after: %s", described(gone)

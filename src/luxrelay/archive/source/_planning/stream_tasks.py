@@ -101,8 +101,8 @@ class TaskPlanner:
         what = f"{count} messages of the interrupted first micro-batch"
         erased = survey.erased(spans_between({}, start.lasts)) if options.pass_erasures else []
         if options.fail_on_data_loss and count > sum(span.size for span in erased):
-            if survey.down:
-                raise not_served(what, survey.down, self._view.surveyor.faults)
+            if away := {*survey.down, *self._view.surveyor.denied}:
+                raise not_served(what, away, self._view.surveyor.faults)
             what += " were deleted from the relays before they were read"
             what += ", or the starting options have changed"
             raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
