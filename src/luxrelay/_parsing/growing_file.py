@@ -2,7 +2,8 @@
 
 The writer may append to the file, empty it, rewrite it, or put another file in its place. After
 anything but an append, the file is read from its beginning again, so a caller must recognise the
-lines that it has seen. A file that was renamed or deleted is read to its end first.
+lines that it has seen. A file that was renamed or deleted is followed until the new one has
+content, because its writer may still have it open, and is then read to its end.
 """
 
 from __future__ import annotations
@@ -36,11 +37,16 @@ class GrowingFile:
         self._line_bytes_max = line_bytes_max
         self._open: _OpenFile | None = None
 
+    @property
+    def is_mid_line(self) -> bool:
+        """Whether the last line that was read has no end."""
+        return self._open is not None and bool(self._open.unfinished)
+
     def new_lines(self) -> Iterator[tuple[int, bytes, bool]]:
         """Yield the number and the bytes of each new line, and whether the line has ended.
 
-        A last line without an end comes again when it has grown. If the caller stops early, the
-        next call continues after the last line that it got.
+        A last line without an end comes again when it has grown, and as ended when its file is
+        replaced. If the caller stops early, the next call continues after the last line it got.
 
         Raises:
             OSError: the file cannot be opened or read, or is no text.
@@ -54,6 +60,9 @@ class GrowingFile:
         if self._open is None or self._open.identity != current.identity:
             if self._open is not None and self._open.fault is None:
                 yield from self._open.new_lines()
+                if current.was_empty:
+                    return
+                yield from self._open.last_line()
             self._open = current
         yield from self._open.new_lines()
 
@@ -68,6 +77,7 @@ class _OpenFile:
         if not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EINVAL, "it is not a regular file", str(path))
         self.identity = status.st_dev, status.st_ino
+        self.was_empty = not status.st_size
         self.fault: OSError | None = None
         """Why the last read failed."""
         self._line_bytes_max = line_bytes_max
@@ -87,10 +97,15 @@ class _OpenFile:
         if self.fault is not None:
             raise self.fault
 
+    def last_line(self) -> Iterator[tuple[int, bytes, bool]]:
+        """Yield the line without an end as ended, for a file that is read no more."""
+        if self.unfinished:
+            yield self._count + 1, self.unfinished, True
+
     def _rewind(self) -> None:
         self._splitter = LineSplitter(self._line_bytes_max, cut_long=True)
         self._offset = self._count = 0
-        self._tail = self._unfinished = b""
+        self._tail = self.unfinished = b""
         self._at_start, self.fault = True, None
 
     def _read(self) -> bool:
@@ -115,8 +130,8 @@ class _OpenFile:
 
     def _split(self, chunk: bytes) -> None:
         if not chunk:
-            if (unfinished := self._splitter.unfinished) != self._unfinished:
-                self._unfinished = unfinished
+            if (unfinished := self._splitter.unfinished) != self.unfinished:
+                self.unfinished = unfinished
                 self._ready.append((self._count + 1, unfinished, False))
             return
         if self._at_start and chunk.startswith(_HOLE if self._offset == len(chunk) else b"\0"):
@@ -124,5 +139,5 @@ class _OpenFile:
         self._at_start &= not chunk
         for line in self._splitter.feed(chunk):
             self._count += 1
-            self._unfinished = b""
+            self.unfinished = b""
             self._ready.append((self._count, line, True))

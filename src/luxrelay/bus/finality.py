@@ -69,6 +69,7 @@ TRANSITIONS: Final[dict[FinalityState, frozenset[FinalityState]]] = {
     ),
 }
 """The states to which each state may change; repeating the current one is always allowed."""
+_UNKNOWN_TAKEN_BACK: Final = (FinalityState.PENDING, FinalityState.REORGED)
 
 
 class FinalityOracle(Protocol):
@@ -225,7 +226,9 @@ class StatementOracle:
                 read as PENDING, while the finalized head of their namespace stays.
             namespaces_max: Most namespaces with a head; a statement with one more is refused.
             recorded: Returns the state that a store has for a row's message. It is asked when a
-                statement takes back one that this oracle has not read, or has forgotten.
+                statement takes back one that this oracle has not read, or has forgotten. If
+                the store does not know either, the row is accepted, unless the oracle has read
+                and remembers every statement from number 1 on.
 
         """
         self._network = network
@@ -236,6 +239,7 @@ class StatementOracle:
         self._states: OrderedDict[tuple[NamespaceId, int, bytes], FinalityState] = OrderedDict()
         self._final: dict[tuple[NamespaceId, int], bytes] = {}
         self._heads: dict[NamespaceId, int] = {}
+        self._knows_all = True
 
     def state(self, namespace_id: NamespaceId, seq: int, header_hash: bytes) -> FinalityState:
         """Return a message's state; PENDING for an unknown message."""
@@ -276,8 +280,13 @@ class StatementOracle:
             namespace, seq, _ = oldest = next(iter(self._states))
             if self._states.pop(oldest) is FinalityState.FINALIZED:
                 self._final.pop((namespace, seq), None)
+            self._knows_all = False
+        self._knows_all = self._knows_all_before(statement)
         self._numbers[statement.signer] = statement.number
         return changed
+
+    def _knows_all_before(self, statement: FinalityStatement) -> bool:
+        return self._knows_all and statement.number == self._numbers[statement.signer] + 1
 
     def _check_origin(self, statement: FinalityStatement) -> None:
         last = self._numbers.get(statement.signer)
@@ -311,9 +320,14 @@ class StatementOracle:
         """Return the new FINALIZED header of each slot that changes, after checking every row."""
         changes: dict[tuple[NamespaceId, int], bytes | None] = {}
         rows = sorted(statement.rows, key=lambda row: row.state is FinalityState.FINALIZED)
+        # A message that has expired, or that this store never had, may have got its state from a
+        # statement that is gone. Readers that saw that statement accept the row, so this one must.
+        may_be_unknown = self._recorded is not None and not self._knows_all_before(statement)
         for row in rows:  # first those that stop being final, to free their slots
             slot = (row.namespace_id, row.seq)
             before = self.state(*slot, row.header_hash)
+            if may_be_unknown and (before, row.state) == _UNKNOWN_TAKEN_BACK:
+                continue
             if row.state is not before and row.state not in TRANSITIONS[before]:
                 raise FinalityError(
                     f"{before.name} cannot become {row.state.name}",

@@ -227,6 +227,7 @@ class ChannelSession:
         *,
         fetched: bool = False,
         store_checked: bool = True,
+        own_key: bool = False,
     ) -> None:
         """Handle a payload from the transport; malformed input never raises.
 
@@ -238,6 +239,7 @@ class ChannelSession:
             now_ms: Unix milliseconds.
             fetched: It came from a store.
             store_checked: That store accepts only payloads with a valid proof.
+            own_key: Our signing key has signed it; another participant may share that key.
         """
         self.stats.received += 1
         if self.paused:
@@ -249,6 +251,9 @@ class ChannelSession:
         exempt = fetched and store_checked
         if self.requires_proofs and not exempt and not self._proven(payload, proof, now_ms):
             self.stats.unproven += 1
+            return
+        if own_key and self._is_sealed_to_another(payload):
+            self.stats.echoes += 1  # of an earlier run, and no sign of a wrong key
             return
         data = self._decrypt(self._outer, payload)
         if data is None:
@@ -349,11 +354,6 @@ class ChannelSession:
     def requires_proofs(self) -> bool:
         """Whether a payload without a valid rate limit proof is dropped."""
         return self._proofs is not None
-
-    @property
-    def seals_own(self) -> bool:
-        """Whether our own payloads are encrypted so that only the other participant reads them."""
-        return isinstance(self._outer, SealedBoxEncryption)
 
     @property
     def paused(self) -> bool:
@@ -508,6 +508,15 @@ class ChannelSession:
 
     def _is_for_us(self, message: SdsMessage) -> bool:
         return message.channel_id == self._channel_id and message.sender_id != self._sender_id
+
+    def _is_sealed_to_another(self, payload: bytes) -> bool:
+        """Return whether the payload is a box that we cannot open, as our own boxes are."""
+        if isinstance(self._outer, SealedBoxEncryption):
+            try:
+                self._outer.decrypt(payload)
+            except CipherError:
+                return True
+        return False
 
     def _proven(self, payload: bytes, proof: bytes, now_ms: int) -> bool:
         assert self._proofs is not None

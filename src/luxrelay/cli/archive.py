@@ -121,8 +121,6 @@ def _finality(arguments: argparse.Namespace) -> int:
         raise UsageError("give a file, its signers and their network", where="--finality")
     with open_session(arguments) as session:
         done = apply_finality(session, out=arguments.out, statements=statements)
-    show(
-        arguments,
-        {"statements": done.applied, "refused": done.refused, "messages": done.messages},
-    )
+    counts = {"statements": done.applied, "refused": done.refused, "messages": done.messages}
+    show(arguments, counts | ({"warnings": len(done.warnings)} if done.warnings else {}))
     return 1 if done.refused else 0

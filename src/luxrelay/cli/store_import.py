@@ -29,6 +29,7 @@ from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.textfile import chunks_of, read_lines
 from luxrelay._parsing.wire import from_hex
+from luxrelay._statement_file import NUMBER_PREFIX
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -273,7 +274,8 @@ def state_lines(
                 **({"topic": topics[state.parent]} if state.parent in topics else {}),
             }
     for key, value in store.documents.items():
-        yield {"state": "document", "key": "0x" + key.hex(), "value": "0x" + value.hex()}
+        if not key.startswith(NUMBER_PREFIX):  # how far this relay has read its finality file
+            yield {"state": "document", "key": "0x" + key.hex(), "value": "0x" + value.hex()}
 
 
 class ImportedState:

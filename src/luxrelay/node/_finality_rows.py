@@ -1,15 +1,19 @@
-"""Compares the rows of finality statements with the messages that a relay has stored."""
+"""Compares finality statements with what a relay has stored: messages, and signers' numbers."""
 
 from __future__ import annotations
 
+import hashlib
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import cache
 from itertools import islice
 from typing import Final
 
+from luxrelay._statement_file import NUMBER_PREFIX
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.finality import FinalityRow, FinalityState
+from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceQuery, RelayStore, StoredMessage
 
 CHECKED_MAX: Final = 1024
@@ -22,6 +26,31 @@ _OTHER_IDS: Final = {
 }
 """The attributes of a header that have 32 bytes, as its hash has."""
 _WHERE_TO_LOOK: Final = "`luxrelay query --json` prints header.namespaceId and headerHash"
+
+
+class SavedNumbers:
+    """Keeps the number of each signer's last statement in the store; blocks."""
+
+    def __init__(self, store: RelayStore, signers: Iterable[bytes]) -> None:
+        self._documents = store.documents
+        found = {signer: self._documents.get(_number_key(signer)) for signer in signers}
+        self.numbers = {signer: int.from_bytes(x, "big") for signer, x in found.items() if x}
+        """What the store has."""
+
+    def save(self, numbers: Mapping[bytes, int]) -> None:
+        """Save the numbers if they have changed; after a failure, the next call tries again."""
+        if numbers == self.numbers:
+            return
+        # An old number costs a needless warning at most, so a full store must not stop finality.
+        with suppress(StoreError):
+            self._documents.update(
+                {_number_key(signer): x.to_bytes(8, "big") for signer, x in numbers.items()}
+            )
+            self.numbers = dict(numbers)
+
+
+def _number_key(signer: bytes) -> bytes:
+    return NUMBER_PREFIX + hashlib.sha3_256(signer).digest()
 
 
 class SlotLookup:

@@ -29,7 +29,7 @@ from luxrelay.bus.finality import (
     StatementOracle,
 )
 from luxrelay.errors import ConfigError, FinalityError
-from luxrelay.node._finality_rows import SlotLookup
+from luxrelay.node._finality_rows import SavedNumbers, SlotLookup
 from luxrelay.node.logs import log
 from luxrelay.store import RelayStore
 
@@ -40,7 +40,13 @@ LANES_MAX: Final = 1_048_576
 APPLIED_MAX: Final = 65_536
 """Most statements remembered as applied. An older one is recognised by its number and time."""
 REFUSAL_SHOWN_S: Final = 600
-"""How long health shows a refused statement."""
+"""How long health shows a refused statement, or that some may have been missed."""
+CUT_LINE_S: Final = 60
+"""How long a last line may be unfinished before health shows it."""
+_MISSED_REMEDY: Final = (
+    "unless the signer skips numbers, put the missing lines at the start of the file and restart "
+    "the relay"
+)
 _LOGGED_MAX: Final = 10
 """Most refused statements, and most unmatched rows, that one round logs."""
 _MOVES_HEAD: Final = (FinalityState.FINALIZED, FinalityState.REORGED)
@@ -74,7 +80,9 @@ class FinalityFile:
         waiting_max: int = WAITING_MAX,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._path, self._file = path, StatementFile(path)
+        self._saved = None if store is None else SavedNumbers(store, signers)
+        self._path = path
+        self._file = StatementFile(path, None if self._saved is None else self._saved.numbers)
         self._store, self._clock = store, clock
         self._slots = None if store is None else SlotLookup(store)
         recorded = None if self._slots is None else self._slots.state
@@ -90,7 +98,12 @@ class FinalityFile:
         """For each signer, number and time of the last statement that has left `_digests`."""
         self._unreadable = ""
         self._refusal: tuple[float, str] | None = None
-        self._unmatched: dict[FinalityRow, tuple[str, str]] = {}
+        self._missed: tuple[float, str] | None = None
+        self._cut = 0.0, 0
+        """Since when the file ends within a line, and that line's number or 0."""
+        self._taken_back: set[NamespaceId] = set()
+        """Lanes in which a statement has taken a finalized message back."""
+        self._unmatched: OrderedDict[FinalityRow, tuple[str, str]] = OrderedDict()
         self._dropped = 0
         self.applied = 0
         """Statements that were applied."""
@@ -122,6 +135,12 @@ class FinalityFile:
         if (refusal := self._refusal) and self._clock() - refusal[0] < REFUSAL_SHOWN_S:
             text = f"a finality statement was refused ({self.refused:,} in all): {refusal[1]}"
             yield Problem("finality", text, "append a corrected statement", failing=False)
+        if (missed := self._missed) and self._clock() - missed[0] < REFUSAL_SHOWN_S:
+            yield Problem("finality", missed[1], _MISSED_REMEDY, failing=False)
+        since, line = self._cut
+        if line and self._clock() - since >= CUT_LINE_S:
+            text = f"the finality statement at {self._path}:{line} is cut short"
+            yield Problem("finality", text, "write that line again, whole", failing=False)
         for text, remedy in islice(self._unmatched.values(), 1):
             yield Problem("finality", text, remedy, failing=False)
 
@@ -147,6 +166,8 @@ class FinalityFile:
             self._unreadable = why
         else:
             self._unreadable = ""
+        if self._file.cut_line != self._cut[1]:
+            self._cut = self._clock(), self._file.cut_line
         return changed
 
     def hand_over(self, apply: Apply) -> int:
@@ -161,13 +182,15 @@ class FinalityFile:
         rows = list(self._waiting.values())
         if rows:
             self._waiting = OrderedDict((row[:3], row) for row in apply(rows, self._heads(rows)))
+        if self._saved is not None:
+            self._saved.save(self._file.last_numbers)
         if self._slots is not None:
             unmatched = self._slots.unmatched(reversed(self._waiting.values()))
             new = (words for row, words in unmatched.items() if row not in self._unmatched)
             for what, remedy in islice(new, _LOGGED_MAX):
                 event = "a finality statement matches no message"
                 log(logging.WARNING, event, what=what, remedy=remedy)
-            self._unmatched = unmatched
+            self._unmatched = OrderedDict(unmatched)
         return len(self._waiting)
 
     def _take(self, statement: FinalityStatement | str) -> int:
@@ -179,9 +202,16 @@ class FinalityFile:
         number, issued_ms = self._forgotten.get(statement.signer, (0, 0))
         is_old = statement.number <= number and statement.issued_ms <= issued_ms
         if is_old or digest in self._digests:
+            self._file.note_repeat(statement)
             return 0
+        taken_back = {row.namespace_id for row in statement.rows if self._ends_finality(row)}
         with self._lock:
             changed = self._oracle.apply(statement)
+        self._taken_back |= taken_back
+        if missed := self._file.note_applied(statement):
+            self._missed = self._clock(), missed
+            event = "the numbers of finality statements jump between two files"
+            log(logging.WARNING, event, what=missed, remedy=_MISSED_REMEDY)
         self.applied += 1
         self._digests[digest] = statement.signer, statement.number, statement.issued_ms
         if len(self._digests) > APPLIED_MAX:
@@ -192,6 +222,14 @@ class FinalityFile:
             self._waiting.pop(row[:3], None)
             self._waiting[row[:3]] = row
         return changed
+
+    def _ends_finality(self, row: FinalityRow) -> bool:
+        if row.state is not FinalityState.REORGED:
+            return False
+        before = self.state(*row[:3])
+        if before is FinalityState.PENDING and self._slots is not None:
+            before = self._slots.state(row)
+        return before is FinalityState.FINALIZED
 
     def _refuse(self, line: int, error: FinalityError, *, logged: bool) -> None:
         self.refused += 1
@@ -218,4 +256,9 @@ class FinalityFile:
     def _heads(self, rows: Sequence[FinalityRow]) -> dict[NamespaceId, int]:
         """Return the heads that rows move. The store keeps its own of an earlier file otherwise."""
         lanes = {row.namespace_id for row in rows if row.state in _MOVES_HEAD}
-        return {lane: self.finalized_seq(lane) for lane in lanes}
+        heads = {lane: self.finalized_seq(lane) for lane in lanes}
+        if self._store is not None:
+            # The oracle knows only the files since the start; an earlier one may have gone further.
+            for lane in lanes - self._taken_back:
+                heads[lane] = max(heads[lane], self._store.head(lane).finalized_seq)
+        return heads

@@ -204,3 +204,13 @@ def test_a_new_file_takes_back_what_an_earlier_one_finalized(
     assert done == FinalityReport(applied=1, messages=1)
     states = set(_rows(out, "messages", "namespace_id", "seq", "finality"))
     assert {(A, 1, FinalityState.REORGED), (A, 2, FinalityState.REJECTED)} <= states
+
+    def warnings_after(number: int) -> tuple[str, ...]:
+        only = replace(later, number=number, rows=())  # it changes no table
+        statements.path.write_text(only.signed_by(CONSENSUS).encode().hex())
+        return apply_finality(spark, out=out, statements=statements).warnings
+
+    assert warnings_after(3) == ()
+    (missed,) = warnings_after(5)
+    assert "begin at number 5" in missed
+    assert "read before was number 3" in missed

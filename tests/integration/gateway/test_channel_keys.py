@@ -12,7 +12,8 @@ pytestmark = pytest.mark.slow
 SECRETS = {name: bytes([number]) * 32 for number, name in enumerate(("alice", "bob", "eve"), 1)}
 
 
-def test_own_sealed_boxes_are_no_sign_of_a_wrong_key(new_node, eventually, caplog):
+@pytest.mark.parametrize("shared", [False, True], ids=["own signing keys", "one signing key"])
+def test_own_sealed_boxes_are_no_sign_of_a_wrong_key(new_node, eventually, caplog, shared):
     """Their sender cannot open them either, and gets them from the relay after a restart."""
     node = new_node("relay")
     node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
@@ -21,7 +22,8 @@ def test_own_sealed_boxes_are_no_sign_of_a_wrong_key(new_node, eventually, caplo
 
     def channel(name, peer):
         hook = SealedBoxEncryption(SECRETS[name], crypto_scalarmult_base(SECRETS[peer]))
-        key, relay = signing_key(number=SECRETS[name][0]), connect(gateway, token=token)
+        number = 1 if shared and name == "bob" else SECRETS[name][0]
+        key, relay = signing_key(number=number), connect(gateway, token=token)
         return Channel("/chat/1/room", name, key, relay=relay, encryption=hook)
 
     with channel("alice", "bob") as alice:

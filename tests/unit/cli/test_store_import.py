@@ -15,6 +15,7 @@ from luxrelay.bus import constants as c
 from luxrelay.cli import store_import
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
+from luxrelay.node._finality_rows import SavedNumbers
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 
 PARENT = topic_namespace("/chat/1/room")
@@ -349,3 +350,10 @@ def test_a_restored_head_still_says_what_was_evicted(tmp_path, now):
     with RelayStore.open_read_only(tmp_path / "other" / "store", now_ms=now) as store:
         gaps = store.head(header.namespace_id).deleted(0, before.floor)
     assert [(x.reason, x.newest_ms) for x in gaps] == [("evicted", before.floor_ms)]
+
+
+def test_a_store_that_has_read_finality_statements_is_imported(data: Path, now: int) -> None:
+    with RelayStore.open(data / "store", RelayStoreConfig(), now_ms=now) as store:
+        SavedNumbers(store, ()).save({b"signer": 7})
+
+    assert imported(data.parent / "copy", exported(data)) == 0

@@ -15,7 +15,7 @@ from luxrelay.errors import ConfigError, StoreError
 from luxrelay.node import finality
 from luxrelay.node._parts.message_limits import make_guards
 from luxrelay.node.config import parse_config
-from luxrelay.node.finality import REFUSAL_SHOWN_S, FinalityFile
+from luxrelay.node.finality import CUT_LINE_S, REFUSAL_SHOWN_S, FinalityFile
 from luxrelay.store import IncomingMessage, NamespaceQuery, RelayStore, RelayStoreConfig
 
 NOW = 1_764_000_000_000
@@ -148,6 +148,58 @@ def test_a_renamed_file_is_read_to_its_end(path: Path) -> None:
     assert (found.refresh(), found.refused) == (2, 0)
 
 
+def test_a_renamed_file_is_followed_until_its_writer_reopens(path: Path) -> None:
+    found = oracle(path)
+    old = path.rename(path.with_suffix(".1"))
+    path.touch()
+    found.refresh()
+    append(old, line(1, 1))
+    assert found.refresh() == 1
+    append(old, line(2, 2))
+    append(path, line(3, 3))
+
+    assert (found.refresh(), warnings(found)) == (2, "")
+
+
+@pytest.mark.parametrize("rotated_twice", [False, True])
+def test_a_statement_that_was_never_seen_is_a_warning(path: Path, rotated_twice: bool) -> None:
+    append(path, line(1, 1))
+    found = oracle(path)
+    if rotated_twice:
+        path.rename(path.with_suffix(".1"))
+    path.write_text(line(2, 2))
+    if rotated_twice:
+        path.rename(path.with_suffix(".2"))
+    path.write_text(line(3, 3))
+
+    assert found.refresh() == 1
+    assert "begin at number 3 in" in warnings(found)
+    assert "read before was number 1" in warnings(found)
+
+
+def test_a_signer_may_skip_numbers_within_a_file(path: Path) -> None:
+    path.write_text(line(10, 1) + line(20, 2))
+    found = oracle(path)
+    path.write_text(line(20, 2) + line(30, 3))
+
+    assert (found.refresh(), warnings(found)) == (1, "")
+
+
+def test_a_line_that_stays_cut_is_a_warning_and_is_refused_with_its_file(path: Path) -> None:
+    now = [0.0]
+    append(path, line(1, 1)[:-20])
+    found = FinalityFile(path, "devnet", [SIGNER.public_field], clock=lambda: now[0])
+    assert warnings(found) == ""
+    now[0] = CUT_LINE_S
+    found.refresh()
+    assert "finality.hex:2 is cut short" in warnings(found)
+    path.rename(path.with_suffix(".1"))
+    path.write_text(line(2, 2))
+
+    assert (found.refresh(), found.refused) == (1, 1)
+    assert "is cut short" not in warnings(found)
+
+
 def test_a_line_without_an_end_counts_once(path: Path) -> None:
     append(path, line(1, 1).strip())
     found = oracle(path)
@@ -250,6 +302,44 @@ def test_a_statement_takes_back_what_an_earlier_file_finalized(validated: Valida
 
     assert validated.states() == [3, 5, 2]
     assert validated.store.head(validated.lane).finalized_seq == 1
+
+
+def test_a_rotation_while_the_relay_is_stopped_is_a_warning(validated: Validated) -> None:
+    validated.sign(validated.row(1))
+    validated.start()
+    validated.sign(validated.row(2))
+    old = validated.path.rename(validated.path.with_suffix(".1"))
+    validated.sign(validated.row(3))
+    assert "may have been missed" in warnings(validated.start())
+
+    validated.path.write_text(old.read_text() + validated.path.read_text())
+    assert warnings(validated.start()) == ""
+    assert validated.states() == [3, 3, 3]
+
+
+@pytest.mark.parametrize(("seq", "state"), [(1, "FINALIZED"), (3, "REORGED")])
+def test_a_new_file_keeps_the_head_of_an_earlier_one(
+    validated: Validated, seq: int, state: str
+) -> None:
+    validated.sign(validated.row(2), validated.row(3, FinalityState.PRECONFIRMED))
+    validated.start()
+    validated.path.write_text("")
+    validated.sign(validated.row(seq, FinalityState[state]))
+
+    assert warnings(validated.start()) == ""
+    assert validated.states()[seq - 1] == FinalityState[state]
+    assert validated.store.head(validated.lane).finalized_seq == 2
+
+
+def test_a_new_file_takes_back_a_message_that_the_relay_lacks(validated: Validated) -> None:
+    wrong = validated.row(2)._replace(header_hash=HASH)
+    validated.sign(wrong)
+    validated.start()
+    validated.path.write_text("")
+    validated.sign(wrong._replace(state=FinalityState.REORGED), validated.row(2))
+
+    assert warnings(validated.start()) == ""
+    assert validated.states() == [0, 3, 0]
 
 
 @pytest.mark.parametrize("kind", ["content_id", "message_id", "digest", "blob_commitment"])

@@ -78,6 +78,8 @@ class Run:
     """How far it has brought the derived tables; is committed with the receipt, last."""
     began_ms: int | None = None
     """When its batches began, if a standing query wrote them before ``now_ms``."""
+    needs_receipt: bool = False
+    """A later run reads its details, so it leaves a receipt even if no table has changed."""
     _announced: bool = False
 
     def announce(self) -> None:
@@ -153,7 +155,7 @@ def _recording(
         with _described(spark, f"luxrelay {kind} {folder.path}, run {folder.run_id}"):
             yield run
             after = {table.name: version_of(folder, table) for table in TABLES}
-            if after != before or run.derived:
+            if after != before or run.derived or run.needs_receipt:
                 run.details["versions"] = {x: n for x, n in after.items() if n != before[x]}
                 run.end(time.monotonic() - began)
 

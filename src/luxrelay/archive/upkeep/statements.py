@@ -7,7 +7,8 @@ sequence and header hash. The states go to the table ``finality`` and to the col
 in ``messages``; only statements that the table does not have yet are joined.
 A message that comes later gets its state with the run that brings it.
 
-A statement that does not check is counted and changes nothing; the others hold.
+A statement that does not check is counted and changes nothing; the others hold. Each signer's
+last number is kept in the run's receipt, so the next run can tell that a file has passed unread.
 
 Source: LP-6413; decisions J9, P40.
 """
@@ -15,6 +16,8 @@ Source: LP-6413; decisions J9, P40.
 from __future__ import annotations
 
 import hashlib
+import json
+import logging
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -24,6 +27,7 @@ from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from luxrelay._statement_file import StatementFile
 from luxrelay.archive._steps import step
@@ -33,18 +37,20 @@ from luxrelay.archive.rows.schema import (
     MAX_I64,
     MESSAGES,
     NAMESPACES,
+    RUNS,
     Row,
     Table,
 )
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.tables._finality import write_states
 from luxrelay.archive.tables.commits import Run, on_days, read_table, running
-from luxrelay.archive.tables.delta import is_in, table_rows
+from luxrelay.archive.tables.delta import all_rows, is_in, table_rows
 from luxrelay.archive.tables.derived import refresh, settle_contention, skipped_by_refresh
 from luxrelay.archive.tables.root import Root
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement, StatementOracle
 from luxrelay.errors import ArchiveArgumentError, FinalityError
 
+_LOG: Final = logging.getLogger("luxrelay.archive")
 _KEY: Final = ("namespace_id", "seq", "header_hash")
 
 Named = tuple[bytes, int, bytes]
@@ -75,6 +81,8 @@ class FinalityReport:
     """Statements that do not check."""
     messages: int = 0
     """Messages whose state is another one than before."""
+    warnings: tuple[str, ...] = ()
+    """Statements that may have been missed: between two files, or in a line that is cut short."""
 
 
 def apply_finality(
@@ -101,8 +109,20 @@ def apply_finality(
 @step("applying finality statements")
 def settle_finality(run: Run, statements: Statements) -> FinalityReport:
     """Bring the states and ``contention`` in line with the statements, after `refresh`."""
-    digest, latest_states, applied, refused = read_statements(statements, _archived_states(run))
-    run.details["statements"] = {"digest": digest, "applied": applied, "refused": refused}
+    saved = _saved_numbers(run)
+    file = StatementFile(statements.path, saved)
+    warnings: list[str] = []
+    digest, latest_states, applied, refused = read_statements(
+        statements, _archived_states(run), file=file, warn=warnings.append
+    )
+    receipt: Row = {"digest": digest, "applied": applied, "refused": refused}
+    if file.last_numbers != saved:
+        receipt["last_numbers"] = {signer.hex(): x for signer, x in file.last_numbers.items()}
+        run.needs_receipt = True
+    for warning in warnings:
+        _LOG.warning("%s", warning)
+        receipt.setdefault("warnings", []).append(warning)
+    run.details["statements"] = receipt
     names = {name for name, _, _ in latest_states}
 
     def rows(table: Table, columns: Sequence[str]) -> list[Row]:
@@ -133,7 +153,17 @@ def settle_finality(run: Run, statements: Statements) -> FinalityReport:
         with skipped_by_refresh(run):
             write_states(run, (before[name] for name in states if name in before), changed)
     moved = sum(before.get(x, {}).get("finality", 0) != state for x, state in states.items())
-    return FinalityReport(applied=applied, refused=refused, messages=moved)
+    return FinalityReport(applied=applied, refused=refused, messages=moved, warnings=(*warnings,))
+
+
+def _saved_numbers(run: Run) -> dict[bytes, int]:
+    """Return each signer's last number, from the latest receipt that has them."""
+    rows = all_rows(run.folder, RUNS, pc.match_substring(pc.field("details"), '"last_numbers":'))
+    if not rows:
+        return {}
+    latest = max(rows, key=lambda row: row["ended_at"] or row["began_at"])
+    numbers = json.loads(latest["details"])["statements"]["last_numbers"]
+    return {bytes.fromhex(signer): number for signer, number in numbers.items()}
 
 
 def _named(row: Row) -> Named:
@@ -170,13 +200,19 @@ def _meant(run: Run, named: Collection[Named], summaries: Iterable[Row]) -> list
 
 
 def read_statements(
-    statements: Statements, recorded: Callable[[FinalityRow], FinalityState] | None = None
+    statements: Statements,
+    recorded: Callable[[FinalityRow], FinalityState] | None = None,
+    *,
+    file: StatementFile | None = None,
+    warn: Callable[[str], None] = _LOG.warning,
 ) -> tuple[str, LatestStates, int, int]:
     """Return a digest of the valid statements, each message's latest state, and two counts.
 
     Args:
         statements: The file, its network and its signers.
         recorded: Returns a message's archived state, which an earlier file may have given it.
+        file: An unused reader of the file, which knows the last numbers of earlier files.
+        warn: Is told of statements that may have been missed.
 
     Returns:
         The counts are those of the valid and the invalid statements.
@@ -195,7 +231,8 @@ def read_statements(
     )
     latest_states: LatestStates = {}
     digest, applied, refused = hashlib.sha3_256(), 0, 0
-    for statement in _statements_in(statements.path):
+    file = file or StatementFile(statements.path)
+    for statement in _statements_in(file, statements.path):
         try:
             if isinstance(statement, str):
                 refused += 1
@@ -205,14 +242,18 @@ def read_statements(
             refused += 1
             continue
         applied += 1
+        if missed := file.note_applied(statement):
+            warn(f"{missed}; unless the signer skips numbers, apply the old and new file as one")
         digest.update(statement.digest)
         latest_states.update((row[:3], row.state) for row in statement.rows if row.seq <= MAX_I64)
+    if line := file.cut_line:
+        warn(f"the finality statement at {statements.path}:{line} is cut short or being written")
     return digest.hexdigest(), latest_states, applied, refused
 
 
-def _statements_in(path: Path) -> Iterator[FinalityStatement | str]:
+def _statements_in(file: StatementFile, path: Path) -> Iterator[FinalityStatement | str]:
     try:
-        yield from (statement for _, statement in StatementFile(path).new_statements())
+        yield from (statement for _, statement in file.new_statements())
     except OSError as error:
         raise ArchiveArgumentError(
             f"the statements cannot be read: {error.strerror}", where=str(path)

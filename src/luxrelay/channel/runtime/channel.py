@@ -331,10 +331,11 @@ class ReliableChannel:
             self._break(error)
 
     def _received(self, envelope: Envelope, now: float, now_ms: int) -> None:
-        if isinstance(envelope, OwnEnvelope) and self._session.seals_own:
-            return  # of an earlier run, perhaps; it would count as a sign of a wrong key
         if not self._closing:
-            self._session.receive(envelope.payload, envelope.hint, envelope.proof, now, now_ms)
+            own_key = isinstance(envelope, OwnEnvelope)
+            self._session.receive(
+                envelope.payload, envelope.hint, envelope.proof, now, now_ms, own_key=own_key
+            )
 
     async def _dispatch(self) -> None:
         """Hand payloads to the transport, one after another; `dispatches_max` tasks do."""

@@ -69,10 +69,13 @@ def test_what_does_not_check_changes_nothing(statements: Statements) -> None:
 def test_a_line_that_is_being_written_waits(statements: Statements) -> None:
     """It is neither read nor refused, until it is a whole statement."""
     statements.path.write_text(_line(1, 1, FinalityState.FINALIZED)[:-2])
-    assert read_statements(statements)[1:] == ({}, 0, 0)
+    warnings: list[str] = []
+    assert read_statements(statements, warn=warnings.append)[1:] == ({}, 0, 0)
+    assert "said:1 is cut short" in warnings.pop()
 
     statements.path.write_text(_line(1, 1, FinalityState.FINALIZED))
-    assert read_statements(statements)[2:] == (1, 0)
+    assert read_statements(statements, warn=warnings.append)[2:] == (1, 0)
+    assert not warnings
 
 
 def test_a_sequence_beyond_the_tables_is_passed_over(statements: Statements) -> None:
@@ -103,6 +106,13 @@ def test_a_file_of_any_size_is_read(statements: Statements) -> None:
 def test_a_statement_takes_back_what_an_earlier_file_finalized(statements: Statements) -> None:
     statements.path.write_text(_line(9, 1, FinalityState.REORGED) + "\n")
 
+    assert read_statements(statements, lambda _: FinalityState.REJECTED)[1:] == ({}, 0, 1)
+    for state in (FinalityState.FINALIZED, FinalityState.PENDING):  # PENDING: it is not archived
+        found = read_statements(statements, lambda _, state=state: state)
+        assert found[1:] == ({(A, 1, b"h" * 32): FinalityState.REORGED}, 1, 0)
+
+
+def test_a_first_statement_has_nothing_to_take_back(statements: Statements) -> None:
+    statements.path.write_text(_line(1, 1, FinalityState.REORGED) + "\n")
+
     assert read_statements(statements, lambda _: FinalityState.PENDING)[1:] == ({}, 0, 1)
-    found = read_statements(statements, lambda _: FinalityState.FINALIZED)
-    assert found[1:] == ({(A, 1, b"h" * 32): FinalityState.REORGED}, 1, 0)
