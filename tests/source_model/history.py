@@ -245,7 +245,7 @@ class History:
 
     def play(self):
         rng = self.rng
-        self.world.wait(rng.choice([1_000, 3 * self.ttl_ms]))
+        self.world.wait(rng.choice([10_000, 3 * self.ttl_ms]))
         for _ in range(rng.randrange(4)):  # before the query
             self.publish()
             self.wait(rng.choice([100, 100, self.ttl_ms // 2, self.ttl_ms + 5_000]))
@@ -453,7 +453,7 @@ class History:
             again = partial(self._copy, message, relay, 0, bare=bare)
             self.world.later(delay_ms or max(1, self._back_ms[relay] - self.world.now_ms), again)
         elif relay.put(message, bare=bare):
-            self.law.stored(message, relay, bare=bare)
+            self.law.stored(message, relay, bare=not relay.holds(message))
 
     # Faults.
 
@@ -621,7 +621,9 @@ class History:
         law.gone()
         if is_new:
             self._arm()
-            if query.plan():
+            is_planned = query.plan()
+            law.has_planned_again()
+            if is_planned:
                 self._planned_with = law.job
                 law.planned()
         away = {x.address: x.fault for x in self.job.relays if away.get(x.address) == x.fault}

@@ -13,9 +13,18 @@ relay counts only for what is still within the retention.
 4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
    own topic's retention and margin.
 
-The exceptions: a sequence that was signed twice may repeat; a wiped store's unseen messages leave
-no trace; `missed` may be a false alarm where a relay cannot say what it has forgotten, and then an
-older relay fails nothing; and the count of a lane that has returned is an upper bound.
+The exceptions, each for something that the source cannot know:
+
+- A sequence that was signed twice may repeat, and a wiped store's unseen messages leave no trace.
+- With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none.
+- `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is an
+  older relay, the loss fails nothing; before 0.3 it may stay `missing`.
+- The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
+- A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
+  and some relay cannot confirm it.
+- A header that has expired unseen may fail a strict query, even if it never had a payload.
+- So may a liar, in a topic of which no honest relay lists a lane, or by withholding a planned
+  message that only it had.
 """
 
 import json
@@ -81,6 +90,7 @@ class Law:
         """A listed honest relay has had a fault during the current step."""
         self._was_wiped = self._is_in_batch = False
         self.old_checkpoint, self.last_lie_ms = "", 0
+        self._planned_ms, self._dropped_by_tasks = 0, []
         self._size = None
         """A violation that waits until the end, so that it does not hide a worse one."""
         self.seen = Counter()
@@ -111,6 +121,8 @@ class Law:
             record.due_from.discard(relay)
 
     def starts(self, job):
+        for record in self._dropped_by_tasks:
+            record.due_from.clear()
         self.job, self._first_job = job, self._first_job or job
         self._ever_listed.update(job.relays)
         self._counted &= self._pairs(job)
@@ -124,8 +136,11 @@ class Law:
                 )
         self._selected_until |= dict.fromkeys(self._selected_until.keys() | job.topics)
 
+    def has_planned_again(self):
+        self._dropped_by_tasks = []
+
     def planned(self):
-        self._is_in_batch = True
+        self._is_in_batch, self._planned_ms = True, self._world.now_ms
         if self._first_job.starts_latest and self._latest_ms is None:
             self._latest_ms = self._world.now_ms
 
@@ -156,6 +171,9 @@ class Law:
             record.is_contradicted |= self._is_unconfirmed(message)
             record.accepted |= not (job.strict and self.job.strict)
             record.disputed |= any(relay.address in disputed for relay in record.had)
+        if not self.job.strict:
+            since_plan = (x for _, x in self.gone() if x.gone_ms >= self._planned_ms)
+            self._dropped_by_tasks = [x for x in since_plan if x.cause.endswith("planning")]
         self._is_in_batch = False
 
     def _is_unconfirmed(self, message):
