@@ -43,13 +43,14 @@ CRATE_BUILT = $(and $(RUST),$(wildcard $(STAMPS)/speedups))
 DAY ?= $(shell date -u +%y%m%d)
 # A fixed order: with pytest-randomly, which `make properties` uses, each run would be another.
 PYTEST := $(BIN)/pytest -p no:randomly
-UNIT := tests/unit tests/property tests/repository
+UNIT := tests/unit tests/property tests/repository tests/source_model
 LONG := $(PYTEST) -o faulthandler_timeout=0 -m 'long and spark'
 INTEGRATION := tests/history tests/integration tests/chaos
 # The model patches a relay's internals, so CI runs one short history to see that it still fits.
 MODEL_TEST := tests/model/test_model.py::test_subscribers_hear_of_displaced_messages
 SERVER_TESTS := tests/integration/client/test_web_servers.py
 VERSION_TESTS := tests/integration/archive/test_spark_versions.py
+INPUT_TESTS := tests/integration/archive/test_source_real_input.py
 ARCHIVE_VERSION_TESTS := tests/integration/archive/test_archive_versions.py
 CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/manual/test_docs_commands.py
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
@@ -259,7 +260,7 @@ archive-guides: setup s3  ## the Spark tutorial and guides, the demonstration, a
 
 .PHONY: archive-whole
 archive-whole: setup s3  ## 20,000 messages against an independent check, and every other long test with Spark
-	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(RELEASE_TESTS) $(GUIDE_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS))
+	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(RELEASE_TESTS) $(GUIDE_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS) $(INPUT_TESTS))
 
 .PHONY: spark-versions
 spark-versions: $(STAMPS)/packages $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2 4.3)  ## source and sink in a plain session of PySpark 4.0 to 4.3, with kills and restarts
@@ -275,11 +276,15 @@ installation: $(STAMPS)/packages $(STAMPS)/pyspark-4.1  ## from wheels: the upgr
 
 .PHONY: model-source
 model-source: HISTORIES = 1000
-model-source: $(STAMPS)/packages  ## 1,000 histories of a Spark stream beside a liar, without a JVM; HISTORIES=50 for fewer
-	LUXRELAY_SOURCE_HISTORIES=$(HISTORIES) $(PYTEST) -n $(JOBS) tests/integration/archive/test_source_histories.py
+model-source: $(STAMPS)/packages  ## 1,000 histories of the Spark source in virtual time, without a JVM; HISTORIES=50 for fewer
+	LUXRELAY_SOURCE_HISTORIES=$(HISTORIES) $(PYTEST) -n $(JOBS) tests/source_model -m 'not slow'
+
+.PHONY: source-input
+source-input: setup  ## real chat and packed logs into Delta, through a kill, a narrowed token and a long stop
+	$(LONG) -rPs $(INPUT_TESTS)
 
 .PHONY: archive long
-archive: archive-whole archive-releases archive-guides archive-upkeep archive-faults cluster spark-versions archive-versions  ## all the long tests with Spark
+archive: archive-whole archive-releases archive-guides archive-upkeep archive-faults cluster spark-versions archive-versions source-input  ## all the long tests with Spark
 long: archive integration-long
 
 .PHONY: operations

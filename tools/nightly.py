@@ -327,9 +327,14 @@ PARTS: dict[str, Part] = {
         "the archive works on a standalone Spark cluster and through Spark Connect", "cluster"
     ),
     "model-source": Part(
-        "a Spark stream gets each message once through lies, kills, refused tokens and dead relays",
+        "in 1,000 histories, the Spark source reads each message once or reports its loss",
         "model-source",
         "HISTORIES=50",
+    ),
+    "source-input": Part(
+        "real chat and packed logs are in Delta once or in a reported loss; needs the chat messages",
+        "source-input",
+        "LUXRELAY_CHAT_LINES=20000",
     ),
     "spark-versions": Part(
         "the Spark source and sink work on PySpark 4.0 to 4.3, also when killed; fetches them",

@@ -19,6 +19,7 @@ def main():
     parser.add_argument("--seeds", type=seeds, default="0-99", help="such as 0-99 or 7,12")
     parser.add_argument("--story", action="store_true", help="print what happens in each")
     parser.add_argument("--verbose", action="store_true", help="with offsets and warnings")
+    parser.add_argument("--features", nargs="+", default=(), help="in place of the seed's own")
     parser.add_argument("--without", metavar="RULE", help="take a rule out of the source's ledger")
     parser.add_argument("--first", action="store_true", help="end at the first failure")
     given = parser.parse_args()
@@ -28,7 +29,7 @@ def main():
         del RULES[given.without]
     failed, seen = [], Counter()
     for seed in given.seeds:
-        outcome = run(seed, verbose=given.verbose)
+        outcome = run(seed, features=given.features, verbose=given.verbose)
         seen.update(outcome.seen)
         failed += [outcome] if outcome.violation else []
         if given.story or given.verbose:
@@ -39,8 +40,10 @@ def main():
             break
     if failed and not (given.story or given.verbose):
         print("The shortest of them:", min(failed, key=lambda each: len(each.story)), sep="\n")
+    if failed:
+        print("To see one again: python -m tests.source_model --story --seeds SEED")
     rules = Counter(outcome.violation.rule for outcome in failed)
-    print(f"{len(failed)} of {len(given.seeds)} histories fail: {dict(rules)}")
+    print(f"{len(failed)} histories fail: {dict(rules)}")
     print(f"seen: {dict(seen)}")
     return bool(failed)
 

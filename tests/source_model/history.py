@@ -107,12 +107,14 @@ class Outcome:
     seen: dict
 
     def __str__(self):
-        again = f"python -m tests.source_model --seeds {self.seed} --story"
-        return "\n".join([*self.story, f"seed {self.seed}: {self.violation or 'passed'}", again])
+        return "\n".join([*self.story, f"seed {self.seed}: {self.violation or 'passed'}"])
 
 
-def run(seed, *, verbose=False):
-    """Run a history; ``verbose`` adds the offsets and the source's warnings to its story."""
+def run(seed, *, features=(), verbose=False):
+    """Run a history; ``verbose`` adds the offsets and the source's warnings to its story.
+
+    Given ``features`` take the place of those that the seed would choose.
+    """
     world, memory = World(TOPICS), Path("/dev/shm")  # noqa: S108  a store syncs at each opening
     with ExitStack() as stack:
         place = memory if os.access(memory, os.W_OK) else None
@@ -122,6 +124,7 @@ def run(seed, *, verbose=False):
         stack.enter_context(seams.virtual(world))
         stack.callback(lambda: [relay.close() for relay in world.relays])
         history, found = History(seed, world, folder, verbose=verbose), None
+        history.has = {*features} or history.has
         try:
             history.play()
         except Violation as violation:
@@ -148,14 +151,7 @@ class History:
         self.ttl_ms = rng.choice([40_000, 4 * MINUTE_MS, 4 * MINUTE_MS, 10 * MINUTE_MS])
         self.token_file = folder / "token"
         self.token_file.write_text("token")
-        self.tell(f"a {self.kind} history")
-        count = rng.choice([2, 2, 3] if self.kind == "liar" else [1, 2, 2, 3])
-        for name in "ABC"[:count]:
-            setting = self._draw_setting(name, count)
-            world.relays.append(Relay(world, name, setting, folder / name))
-            unusual = (x.name for x in fields(setting) if getattr(setting, x.name) != x.default)
-            self.tell(f"relay {name}: " + ", ".join(f"{x}={getattr(setting, x)}" for x in unusual))
-        self.lanes, self.job = [], None
+        self._folder, self.lanes, self.job = folder, [], None
         self.query = Query(world, self._between)
         self._planned_with = self._available_now = None
         self._is_calm = False
@@ -167,6 +163,14 @@ class History:
 
     def chance(self, feature, probability):
         return feature in self.has and self.rng.random() < probability
+
+    def _open_relays(self):
+        count = self.rng.choice([2, 2, 3] if self.kind == "liar" else [1, 2, 2, 3])
+        for name in "ABC"[:count]:
+            setting = self._draw_setting(name, count)
+            self.world.relays.append(Relay(self.world, name, setting, self._folder / name))
+            unusual = (x.name for x in fields(setting) if getattr(setting, x.name) != x.default)
+            self.tell(f"relay {name}: " + ", ".join(f"{x}={getattr(setting, x)}" for x in unusual))
 
     def _draw_setting(self, name, count):
         rng, chance = self.rng, self.chance
@@ -245,6 +249,8 @@ class History:
 
     def play(self):
         rng = self.rng
+        self.tell(f"a {self.kind} history")
+        self._open_relays()
         self.world.wait(rng.choice([10_000, 3 * self.ttl_ms]))
         for _ in range(rng.randrange(4)):  # before the query
             self.publish()
@@ -281,6 +287,7 @@ class History:
         self.settle()
         self.catch_up()
         self.law.check_caught_up()
+        self.law.check_missing(self.query.status)
         self.lie(())
         self.idle()
         longest_ms = max(x.ttl_ms_of(topic) for x in self.world.relays for topic in TOPICS)

@@ -391,6 +391,29 @@ class Law:
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
 
+    def check_missing(self, status):
+        """Check that `missing` leaves out the numbers below which a sender has begun long ago."""
+        if self._has_liar() or self._was_wiped or self._has_older_part():
+            return
+        most = 0
+        for lane in {message.lane for message in self.records}:
+            sent = [x for x in lane.messages if self.records[x].had_header]
+            unread = [x for x in lane.messages if not self.records[x].delivered]
+            if (
+                sent
+                and self._world.now_ms - sent[-1].sent_ms > _SLACK_MS + ACKNOWLEDGED_MS
+                and len(self.holders(sent[0], self.job)) == len(self.job.relays)
+            ):
+                unread = [x for x in unread if x.sent_ms > sent[0].sent_ms]
+            most += len(lane.messages) if self._returns(lane) else len(unread)
+        if status.missing > most:
+            raise Violation("false alarm", f"missing is {status.missing}, and {most} may come")
+
+    def _returns(self, lane):
+        """Return how often a sender has paused for longer than the retention."""
+        pauses = (y.sent_ms - x.sent_ms for x, y in pairwise(lane.messages))
+        return sum(each > self._ttls_ms(lane.topic)[0] for each in pauses)
+
     def check_size(self, offset, status, lanes):
         """Check an offset that was written while all relays answered honestly."""
         if self._has_no_horizon():
@@ -473,8 +496,6 @@ class Law:
         for lane in {message.lane for message in self.records}:
             records = [self.records[message] for message in lane.messages]
             unread = sum(x.concerns_query and (not x.delivered or x.gone_ms > 0) for x in records)
-            pauses = (y.sent_ms - x.sent_ms for x, y in pairwise(lane.messages))
-            returns = sum(each > self._ttls_ms(lane.topic)[0] for each in pauses)
-            most += unread and unread + returns * len(records)
+            most += unread and unread + self._returns(lane) * len(records)
         if self.lost > most:
             raise Violation("false alarm", f"lost is {self.lost}, of {most} unread sequences")
