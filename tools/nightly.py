@@ -332,7 +332,7 @@ PARTS: dict[str, Part] = {
         "HISTORIES=50",
     ),
     "source-input": Part(
-        "real chat and packed logs are in Delta once or in a reported loss; needs the chat messages",
+        "real chat and packed logs are in Delta once or in a reported loss; needs that chat",
         "source-input",
         "LUXRELAY_CHAT_LINES=20000",
     ),
