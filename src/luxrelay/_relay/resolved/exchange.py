@@ -125,7 +125,7 @@ class MarkExchange:
         # One of the two gets the other's roster in a moment, and no period may close meanwhile.
         names = {each.name for each in self._membership.members}
         lacks_member = bool(names) and not names.issuperset(mark.members)
-        if lacks_member or (sender.is_member and self.terms.is_outdated(sender.name, mark)):
+        if lacks_member or (sender.is_member and self.terms.is_outdated(sender.name, mark, now_ms)):
             self.ignored |= {sender}
             return
         self.ignored -= {sender}

@@ -18,7 +18,7 @@ from typing import Final
 
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved.book import ResolvedBook
-from luxrelay._relay.resolved.sharing import covers, stops_crossing
+from luxrelay._relay.resolved.sharing import covers, during, stops_crossing
 from luxrelay._relay.resolved.spans import ending_after, merged
 from luxrelay._relay.resolved.values import (
     AHEAD_MS,
@@ -37,11 +37,13 @@ from luxrelay._relay.resolved.values import (
     TopicCover,
     parsed,
 )
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 from luxrelay.net.addresses import peer_text
 
 _SHARES_CHARS_MAX: Final = 4096
 """A partner whose patterns are longer together counts as sharing everything."""
+_HANDOVER_MS: Final = 600_000
+"""After this long, a topic that was left to the peers counts as possibly lost."""
 _SEARCH_PAUSE_MS: Final = 5000
 """Between two searches of the store that one member causes; a further one counts as a loss."""
 
@@ -78,8 +80,9 @@ class FirmTerms:
     def follow(self, links: Mapping[str, MarkSource], members: Iterable[str], now_ms: int) -> None:
         """Take a version of the roster."""
         self._links = links
-        self._peer_shares = {k: v for k, v in self._peer_shares.items() if k in links}
-        self._peer_terms = {k: v for k, v in self._peer_terms.items() if k in links}
+        cluster = {relay for relay, source in links.items() if not source.is_member}
+        self._peer_shares = {k: v for k, v in self._peer_shares.items() if k in cluster}
+        self._peer_terms = {k: v for k, v in self._peer_terms.items() if k in cluster}
         self._deliveries = {k: v for k, v in self._deliveries.items() if k in links}
         self._stated = {k: v for k, v in self._stated.items() if k in links}
         self._searched_ms = {}
@@ -197,19 +200,35 @@ class FirmTerms:
         if self._stated.pop(relay, None) is not None and self._links[relay].name in self._terms:
             self._update_member(self._links[relay].name, now_ms)
 
-    def is_outdated(self, member: str, mark: Mark) -> bool:
-        """Return whether a partner's mark counts on a topic that this firm no longer takes."""
+    def _handed_over_ms(self, member: MarkSource) -> int:
+        """Return when this relay left a topic to its peers, if the row has yet to pass that; or 0.
+
+        The member's last messages of that topic come through those peers, and so must its marks.
+        """
+        if not self.further or (row := self._book.table.rows.get(member)) is None:
+            return 0
+        now = SharingTerms(self._membership.crossing)
+        for each in during(self._book.history(member), row.floor_ms - AHEAD_MS, MAX_U64):
+            before, patterns = SharingTerms(each.terms.ours), self.further
+            if any(stops_crossing(before, now, TopicCover(pattern=x)) for x in patterns):
+                return each.until_ms
+        return 0
+
+    def is_outdated(self, member: str, mark: Mark, now_ms: int) -> bool:
+        """Return whether a partner's mark counts on a topic that this relay no longer takes."""
         if mark.terms is None or member not in self._terms:
             return False
+        if self._handed_over_ms(MarkSource(member, is_member=True)) > now_ms - _HANDOVER_MS:
+            return True
         if not covers(_fitted(self._shown_to(member)), _fitted(mark.terms.theirs or ())):
             return True
         limits = set(self._terms[member].terms.closed).difference(mark.terms.closed)
         return any(parsed(limit).overlaps(parsed(x)) for limit in limits for x in self.shares)
 
     def unstated(self, sender: MarkSource, mark: Mark) -> list[MarkSource]:
-        """Return the members whose rows in a mark have come by way of a relay of 0.6.0."""
+        """Return the members whose rows in a mark may leave out topics that stopped crossing."""
         if sender.is_member:
-            return [sender] if mark.terms is None else []
+            return [sender] if mark.terms is None or self._handed_over_ms(sender) else []
         told = self._peer_terms.get(sender.name, {})
         members = (each for each in mark.rows if each.is_member)
         return [x for x in members if x.name not in told or not told[x.name].is_stated]

@@ -172,7 +172,7 @@ class ChangeHistory(World):
         return self.rng.choice([x for x in self.cluster(firm) if listed - {x.id}] or [None])
 
     def remove_relay(self, firm):
-        if relay := self.replaceable(firm):
+        if len(self.cluster(firm)) > 2 and (relay := self.replaceable(firm)):  # as the command asks
             self.retire(relay)
             self.drop_relay(relay)
             self.wait()
@@ -188,6 +188,8 @@ class ChangeHistory(World):
             relay.stop()
             relay.disk, self.now_ms = Disk(), self.now_ms + 10
             self.wait(self.rng.randrange(4))
+            if len(self.cluster(firm)) == 1:  # nobody refills the messages that are dated ahead
+                self.calm(2, 20_000)
             self.restart(relay)
             self.wait()
 
