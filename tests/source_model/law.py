@@ -16,7 +16,8 @@ relay counts only for what is still within the retention.
 The exceptions, each for something that the source cannot know:
 
 - A sequence that was signed twice may repeat, and a wiped store's unseen messages leave no trace.
-- With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none.
+- With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none,
+  and rows that go between their task and the next planning may show as `missed`.
 - `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is an
   older relay, the loss fails nothing; before 0.3 it may stay `missing`.
 - The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
@@ -91,6 +92,7 @@ class Law:
         self._was_wiped = self._is_in_batch = False
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
+        self._last_lax_rows, self._may_miss = [], False
         self._size = None
         """A violation that waits until the end, so that it does not hide a worse one."""
         self.seen = Counter()
@@ -137,7 +139,8 @@ class Law:
         self._selected_until |= dict.fromkeys(self._selected_until.keys() | job.topics)
 
     def has_planned_again(self):
-        self._dropped_by_tasks = []
+        self._may_miss |= any(not self.holders(x, self.job) for x in self._last_lax_rows)
+        self._dropped_by_tasks, self._last_lax_rows = [], []
 
     def planned(self):
         self._is_in_batch, self._planned_ms = True, self._world.now_ms
@@ -154,6 +157,7 @@ class Law:
                 raise Violation("repeat", f"{message} is delivered again")
             if message.topic not in self._selected_until:
                 raise Violation("foreign row", f"no options have selected {message}")
+        self._last_lax_rows = [] if self.job.strict else [*self._messages_of(rows)]
         self.seen["rows"] += len(rows)
         self._count(self._pairs(job) & self._pairs(self.job))
         if status.lost < self.lost:
@@ -445,7 +449,7 @@ class Law:
         was_gone = any(x.gone_ms and x.concerns_query for x in self.records.values())
         if not (unread or was_gone or self._was_wiped or self._has_liar()):
             self.seen["healthy"] += 1
-            may_miss = self._has_older_part() or self._may_not_know()
+            may_miss = self._may_miss or self._has_older_part() or self._may_not_know()
             alarms = {
                 "lost": status.lost,
                 "missing": status.missing,

@@ -13,6 +13,18 @@ import pytest
 
 HISTORIES = int(os.environ.get("LUXRELAY_SOURCE_HISTORIES", "30"))
 AT_ONCE = 50
+NEEDED_IN = {
+    "accounted": "10",
+    "before start": "3",
+    "settled": "0",
+    "erased": "58 --features erasure",
+    "no later chance": "4 --features batch_reads outages eviction stops",
+    "hole": "16",
+    "unconfirmed": "13 --features stops outages eviction unequal_ttls",
+    "lost": "4",
+    "unseen start": "37",
+}
+"""A history for each rule. After a change of the draws, ``--without RULE --first`` finds one."""
 
 
 def model(*arguments):
@@ -29,6 +41,16 @@ def test_each_message_is_read_once_or_reported_as_lost(first):
     assert ran.returncode == 0, ran.stdout + ran.stderr
     seen = literal_eval(ran.stdout.splitlines()[-1].removeprefix("seen: "))
     assert seen.keys() >= {"rows", "healthy", "losses", "failures for a loss"}
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("rule", NEEDED_IN)
+def test_the_law_is_broken_without_a_rule_of_the_ledger(rule):
+    history = "--seeds", *NEEDED_IN[rule].split()
+
+    assert "0 histories fail" in model(*history).stdout
+    assert "1 histories fail" in model(*history, "--without", rule).stdout
 
 
 @pytest.mark.slow
