@@ -481,7 +481,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "sim.plots",
         "Plots cannot be drawn here.",
-        "Install the extra: pip install 'luxrelay-node[plots]'.",
+        "Install the extra: in a clone of LuxRelay, uv pip install 'luxrelay-node[plots]'.",
     ),
     ErrorEntry(
         "cli.usage",
@@ -496,7 +496,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "cli.not_installed",
         "The command needs a distribution or an extra that is not installed.",
-        "Install luxrelay-node: in a clone of LuxRelay, make wheel && pip install dist/*.whl.",
+        "Install luxrelay-node: in a clone of LuxRelay, make wheel && uv pip install dist/*.whl.",
     ),
     ErrorEntry(
         "cli.demo",

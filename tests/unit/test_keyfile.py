@@ -87,6 +87,17 @@ def test_any_other_key_that_is_open_to_a_group_is_refused(tmp_path, monkeypatch,
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a file of root")
+def test_root_leaves_its_key_readable_for_the_group_of_an_application(tmp_path, monkeypatch):
+    create_key_file(path := tmp_path / "alice.pem", SigningKey.generate())
+    os.chown(path, 0, 54321)
+    path.chmod(0o640)
+    monkeypatch.setattr(os, "getgroups", lambda: [54321])
+
+    read_key_file(path)
+    assert path.stat().st_mode & 0o777 == 0o440
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a file of root")
 def test_a_mounted_secret_is_read(tmp_path: Path) -> None:
     """Root's, with mode 0440, behind a link; another user's file of that mode is refused."""
     key, path, link = SigningKey.generate(), tmp_path / "data.pem", tmp_path / "alice.pem"

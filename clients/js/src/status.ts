@@ -11,8 +11,8 @@ import { waitUpTo } from "./wait.js";
 
 export interface ClientStatus {
   /**
-   * A relay has just accepted its token, and none of its subscriptions is interrupted or at a relay that says that it
-   * cannot serve it, such as one that is cut off from its peers.
+   * A relay has just accepted its token, and none of its subscriptions is interrupted. A relay interrupts those that it
+   * cannot serve.
    */
   readonly connected: boolean;
   /** When the outage was first noticed. */
@@ -24,6 +24,11 @@ export interface ClientStatus {
    * its slowest subscriber. Undefined without a subscriber, and in a group, whose backlog the relay reports.
    */
   readonly lagMs: number | undefined;
+  /**
+   * Why the relay that serves a subscription may lack messages, for example because it hears none of its peers; absent
+   * if it reports no trouble. The lag cannot include such messages.
+   */
+  readonly impaired?: string;
 }
 
 export type Outage = readonly [sinceMs: number, reason: string];
@@ -31,7 +36,6 @@ export type Outage = readonly [sinceMs: number, reason: string];
 /** What a subscriber, a member or a client knows of itself. */
 export class Health {
   outage: Outage | undefined;
-  #impairedSinceMs: number | undefined;
 
   constructor(
     /** Returns the relay that is in use, and the service that is needed of it. */
@@ -39,12 +43,11 @@ export class Health {
     readonly lagMs?: () => number,
   ) {}
 
-  /** Returns what that relay has last said against the service, and since when it has. */
-  impairment(): Outage | undefined {
+  /** Returns what that relay has last said against the service; empty if nothing. */
+  impairment(): string {
     const [http, service = ""] = this.use?.() ?? [];
     const reason = http?.state.probe.impairment(service);
-    if (http && reason) return [(this.#impairedSinceMs ??= Date.now()), `${http.url}: ${reason}`];
-    return (this.#impairedSinceMs = undefined);
+    return http && reason ? `${http.url}: ${reason}` : "";
   }
 
   /** Notes a failure; the first since `outage` was cleared sets its time. */
@@ -62,7 +65,9 @@ export async function readStatus(relay: Connection, users: readonly object[], ti
   const known = users.flatMap((each) => healthOf.get(each) ?? []);
   const inUse = known.map((each) => each.use?.()[0].url);
   const failed = await probe(relay, inUse, timeoutMs);
-  const outages = [failed, ...known.flatMap((each) => [each.outage, each.impairment()])];
+  const outages = [failed, ...known.map((each) => each.outage)];
+  // No outage: the last relay that is left is impaired too, and its readers must stay ready.
+  const impaired = known.map((each) => each.impairment()).find(Boolean);
   const [outage] = outages.filter((x) => !!x).sort((x, y) => x[0] - y[0]);
   const lags = known.flatMap((each) => each.lagMs?.() ?? []);
   return {
@@ -71,6 +76,7 @@ export async function readStatus(relay: Connection, users: readonly object[], ti
     reason: (failed ?? outage)?.[1] ?? "",
     // Whatever was published during an outage waits too.
     lagMs: lags.length ? Math.max(outage ? Date.now() - outage[0] : 0, ...lags) : undefined,
+    ...(impaired ? { impaired } : {}),
   };
 }
 

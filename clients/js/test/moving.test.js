@@ -107,15 +107,13 @@ for (const says of [true, false]) {
   });
 }
 
-test("the status shows that the relay in use cannot serve a subscriber", async (t) => {
+test("a subscriber that an impaired relay serves is told so, and stays ready", async (t) => {
   const network = networkWith();
   const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
-  assert.equal((await subscriber.status(60_000)).connected, true);
+  const well = { connected: true, disconnectedSince: undefined, reason: "", lagMs: 0 };
+  assert.deepEqual(await subscriber.status(60_000), well);
   network.impaired.add(a);
-  const { connected, reason, disconnectedSince } = await subscriber.status(60_000);
-  assert.deepEqual([connected, reason], [false, `${a.url}: ${entry.reason}`]);
-  await eventually(async () => (await subscriber.status(60_000)).lagMs > 300);
-  assert.deepEqual((await subscriber.status(60_000)).disconnectedSince, disconnectedSince);
+  assert.deepEqual(await subscriber.status(60_000), { ...well, impaired: `${a.url}: ${entry.reason}` });
   network.impaired.clear();
-  assert.equal((await subscriber.status(60_000)).connected, true);
+  assert.deepEqual(await subscriber.status(60_000), well);
 });

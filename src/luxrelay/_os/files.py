@@ -201,14 +201,17 @@ def keep_secret(handle: int, status: os.stat_result, path: Path) -> bool:
     is_ours = status.st_uid == os.geteuid() and status.st_gid in {os.getegid(), *os.getgroups()}
     if not is_ours or status.st_mode & stat.S_IRWXO:
         return False
+    # Root's 0640 for an application's group is a key that the application accepts, as is 0440.
+    is_shared = not status.st_uid and status.st_gid != os.getegid()
+    mode = 0o440 if is_shared and stat.S_IMODE(status.st_mode) == 0o640 else 0o600
     try:
-        os.fchmod(handle, 0o600)
+        os.fchmod(handle, mode)
     except OSError:  # a read-only volume
         return False
     if exposes_secret(os.fstat(handle)):  # some file systems ignore modes
         return False
-    words = "%s was open to group %d (mode %04o), and now has mode 0600"
-    _LOG.warning(words, path, status.st_gid, stat.S_IMODE(status.st_mode))
+    words = "%s was open to group %d (mode %04o), and now has mode %04o"
+    _LOG.warning(words, path, status.st_gid, stat.S_IMODE(status.st_mode), mode)
     return True
 
 

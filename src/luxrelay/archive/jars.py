@@ -22,6 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from luxrelay._os.installation import install_command
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError
@@ -232,7 +233,7 @@ def _by_ivy(packages: _Packages, work: Path, _maven: str) -> str:
         from pyspark.errors import PySparkException  # noqa: PLC0415  # as above
         from pyspark.java_gateway import launch_gateway  # noqa: PLC0415  # as above
     except ImportError:
-        return "Ivy: pyspark is not installed (pip install 'luxrelay-node[archive]')"
+        return f"Ivy: pyspark is not installed ({install_command('luxrelay-node[archive]')})"
     except ArchiveError as error:
         return f"Ivy: {error}"
     log = work / "ivy.log"

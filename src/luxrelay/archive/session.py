@@ -476,7 +476,8 @@ def _require_own_spark() -> None:
 def _require_version() -> None:
     from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
 
-    require_pyspark(SOURCES, "the archive", f"pip install '{_EXTRA}' in an environment of its own")
+    hint = f"in the clone: uv pip install '{_EXTRA}' in an environment of its own"
+    require_pyspark(SOURCES, "the archive", hint)
 
 
 def _stop(context: SparkContext) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from luxrelay.bus import SigningKey, sender_address
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.gateway import add_gateway, chosen_relays
+from luxrelay.cli.gateway import add_gateway, chosen_relays, use_context
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client._core.topics import checked_topic
@@ -64,6 +64,7 @@ def register(commands: SubParsers) -> None:
         parser.add_argument("folders", nargs="*", type=local_path, metavar="FOLDER", help=words)
         parser.add_argument("--json", action="store_true", help="print JSON")
     add_gateway(ship)
+    ship.set_defaults(prepare=_prepare)
     words = "the handler's key (default: the file that the handler was given)"
     ship.add_argument("--key", type=local_path, metavar="FILE", help=words)
     words = "with FOLDER: sign with this key in place of the handler's"
@@ -82,6 +83,11 @@ def register(commands: SubParsers) -> None:
     add_quota(ship)
 
 
+def _prepare(arguments: argparse.Namespace) -> bool:
+    arguments.names_relays = arguments.gateway is not None or arguments.context is not None
+    return use_context(arguments)
+
+
 def _list(arguments: argparse.Namespace) -> int:
     return _visit(arguments, None)
 
@@ -96,7 +102,7 @@ def _ship(arguments: argparse.Namespace) -> int:
 def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     """List the spools, after shipping them if there are relays. One failure stops no other."""
     root, status, rows = spools_folder(), 0, list[dict[str, Any]]()
-    for spool in _spools(arguments.folders, root):
+    for spool in _spools(arguments.folders, root, with_served=relays is None):
         is_chosen = bool(arguments.folders) or (spool.folder.parent == root and spool.is_own())
         row, trouble = _row(spool, even_if_empty=bool(arguments.folders)), ""
         if is_chosen:
@@ -124,18 +130,19 @@ def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     return status
 
 
-def _spools(named: Sequence[Path], root: Path) -> list[LogSpool]:
+def _spools(named: Sequence[Path], root: Path, *, with_served: bool) -> list[LogSpool]:
     """Return the named spools, where a user's folder stands for all in it; without names, all."""
     spools, folder = [], root.parent
     try:
         for folder in map(Path.resolve, named):
             is_users = USER_FOLDER.fullmatch(folder.name) and not (folder / DESCRIPTION).exists()
-            folders = [x.folder for x in spools_in(folder)] if is_users else [folder]
-            spools += [LogSpool(each, of_any_user=True) for each in folders]
+            if is_users:  # a running handler's records must not get another key, topic or relay
+                found = spools_in(folder, of_any_user=True)
+                spools += [each for each in found if with_served or not each.is_served()]
+            else:
+                spools.append(LogSpool(folder, of_any_user=True))
         return spools if named else list(spools_of_all_users(root))
     except OSError as error:
-        if isinstance(error, FileNotFoundError) and not named:
-            return []
         what = f"{folder} cannot be read: {error.strerror}"
         raise InputError(what, hint=_SAME_FOLDER) from error
 
@@ -219,11 +226,15 @@ def _ship_spool(
 ) -> None:
     # The records must not go to another network unasked, nor the token to the spool's relays.
     given, saved = relay_places(relays.urls), relay_places(destination.relays)
-    if not arguments.folders and not given <= saved:
-        raise InputError(
-            f"its records are for {','.join(destination.relays)}",
-            hint="give that as --gateway, or name this folder to send them to other relays",
-        )
+    if not given <= saved:
+        # The current context of whoever ships another user's spool may be of any network.
+        is_named = spool.is_own() and spool.folder in map(Path.resolve, arguments.folders)
+        what = f"its records are for {','.join(destination.relays)}"
+        if not (is_named or (arguments.folders and arguments.names_relays)):
+            hint = "give that as --gateway, or name this folder and give the other relays"
+            raise InputError(what, hint=hint)
+        words = f"luxrelay: {spool.folder}: {what}; sending them to {','.join(relays.urls)}"
+        print(printable(words), file=sys.stderr)
     key: SigningKey | None
     if arguments.new_key is not None:
         key, key_file = read_key_file(arguments.new_key), str(arguments.new_key.absolute())
@@ -265,12 +276,15 @@ def _key_of(
         if spool.is_own() or saved.stat().st_uid == spool.folder.stat().st_uid:
             candidates.append(read_key_file(saved))
     if not destination.sender:  # the key was made at random, so any other is as good
-        return next(iter(candidates), None) or SigningKey.generate(), ""
+        return candidates[0] if candidates else SigningKey.generate(), ""
     for key in candidates:
         if _address(key) == destination.sender:
             is_saved = spool.is_own() and saved.is_file()
             return key, str(saved if is_saved or given is None else given.absolute())
     raise InputError(
         f"its records are to be signed by {destination.sender}",
-        hint="give that key with --key; if it is lost, name this folder and give --new-key FILE",
+        hint=(
+            "give that key, or a copy of your own with mode 0600, with --key; if it is lost, name "
+            "this folder and give --new-key FILE"
+        ),
     )

@@ -158,6 +158,7 @@ def test_a_private_spool_of_another_user_is_named_and_root_ships_it(
     assert sorted(texts_in(relay, topic)) == ["new", "old"]
     assert {each.stat().st_uid for each in theirs.rglob("*")} == {50_001}
     assert container(50_002, words=ship)[0] == 0
+    assert theirs.with_name(".empty-logs-50001").stat().st_uid == 50_001
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
@@ -172,6 +173,24 @@ def test_a_user_in_the_volume_s_group_ships_the_spool_of_another(container, volu
     ((_, folder),) = NAMED.findall(output)
     assert container(50_002, words=["logs", "ship", folder, "--gateway", relay.url])[0] == 0
     assert sorted(texts_in(relay, topic)) == ["50001", "50002"]
+
+
+def test_a_user_s_folder_goes_to_other_relays_only_if_typed_and_not_served(
+    audit, relay, topic, *, state, monkeypatch, capfd
+):
+    logger, old = audit(topic, gone := f"127.0.0.1:{held_port()}", wait_s=0)
+    logger.info("old")
+    (folder,) = state.glob("*/logs*/")
+    monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
+    monkeypatch.setattr("luxrelay.cli.gateway.DEFAULT_GATEWAY", relay.url)
+    ship = ["logs", "ship", str(folder)]
+    assert (main([*ship, "--gateway", relay.url]), texts_in(relay, topic)) == (0, [])
+
+    old.close()
+    assert (main(ship), texts_in(relay, topic)) == (1, [])
+    capfd.readouterr()
+    assert (main([*ship, "--gateway", relay.url]), texts_in(relay, topic)) == (0, ["old"])
+    assert f"{gone}; sending them to" in capfd.readouterr().err
 
 
 def test_handlers_that_start_together_do_not_name_each_other_s_spools(run, relay, topic):

@@ -9,6 +9,7 @@ import pytest
 
 from luxrelay import Client, Last, connect
 from luxrelay._relay.fitness.assessment import Problem
+from luxrelay._relay.fitness.rules import READERS, RULES, Effect, Rule
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Subscribe, subscribe
 
@@ -68,19 +69,31 @@ def test_an_open_subscription_is_told_and_moves(pair, caplog):
 
 
 @pytest.mark.slow
-def test_the_status_shows_that_the_relay_in_use_cannot_serve_a_reader(pair, eventually):
+def test_a_reader_that_an_impaired_relay_serves_is_told_so_and_stays_ready(pair, eventually):
     a, _ = pair
     with Client(a.address) as idle, Client(a.address, a.token("read", "publish")) as client:
         readers = client.subscribe(TOPIC), client.subscribe(TOPIC, group="workers"), client
         assert all(each.status(PATIENCE_S).connected for each in readers)
         impair(a, "cut-off")
         first = [each.status(PATIENCE_S) for each in readers]
-        assert {(x.connected, x.reason.partition(": ")[2]) for x in first} == {
-            (False, "it hears none of its peers")
+        assert {(x.connected, x.impaired.partition(": ")[2]) for x in first} == {
+            (True, "it hears none of its peers")
         }
-        assert idle.status(PATIENCE_S).connected
-        eventually(lambda: readers[0].status(PATIENCE_S).lag_s > 0.3)
-        assert readers[0].status(PATIENCE_S).disconnected_since == first[0].disconnected_since
+        assert not idle.status(PATIENCE_S).impaired
+        assert readers[0].status(PATIENCE_S).lag_s == 0
 
         (monitor := a.relay.parts.fitness)._observe = list
-        eventually(lambda: (monitor.look(), client.status(PATIENCE_S).connected)[1])
+        eventually(lambda: (monitor.look(), not client.status(PATIENCE_S).impaired)[1])
+
+
+@pytest.mark.slow
+def test_a_reader_that_its_relay_refuses_is_not_connected(pair, eventually, monkeypatch):
+    a, _ = pair
+    refusing = Rule("it cannot serve", dict.fromkeys(READERS, Effect.REFUSED))
+    monkeypatch.setitem(RULES, "refusing", refusing)
+    with Client(a.address, a.token("read", "publish")) as client:
+        readers = client.subscribe(TOPIC), client.subscribe(TOPIC, group="workers")
+        assert all(each.status(PATIENCE_S).connected for each in readers)
+        impair(a, "refusing")
+        eventually(lambda: not any(each.status(PATIENCE_S).connected for each in readers))
+        eventually(lambda: readers[0].status(PATIENCE_S).lag_s > 0.3)

@@ -14,6 +14,7 @@ import pytest
 
 from luxrelay.bus import SigningKey
 from luxrelay.client import AsyncRelayClient, Client, Publisher, RelayClient, Subscriber, connect
+from luxrelay.client._io.credentials import _Calls
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
 
 from . import conftest
@@ -152,6 +153,12 @@ def test_a_callback_that_fails_or_is_misused(backend: Backend) -> None:
             RelayClient(backend.stand.address, token=callback).gaps(PARENT)
     with pytest.raises(ClientArgumentError, match="unencrypted"):
         connect("relay.example.org:9643", backend.token)
+
+
+def test_the_pause_after_hung_calls_stays_short_for_most_of_a_day():
+    pauses = [_Calls(hung).hung_after_s for hung in range(270)]
+    assert (pauses[:2], max(pauses[:250])) == ([20, 40], 300)
+    assert sum(pauses) > 30 * 86_400  # so a month costs no more threads than these
 
 
 def test_a_function_that_hangs_is_named_and_called_again(backend, monkeypatch, caplog):

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
+from luxrelay._os.installation import install_command
 from luxrelay.bus import MsgHeader
 from luxrelay.errors import ConfigError
 
@@ -74,7 +75,7 @@ def open_traces(endpoint: str, node: str, version: str) -> Traces:
         raise ConfigError(
             "traces need an extra that is not installed",
             where="[node] traces",
-            hint="pip install 'luxrelay-node[traces]'",
+            hint=install_command("luxrelay-node[traces]"),
         ) from error
     attributes = {
         "service.name": "luxrelay",

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
 from luxrelay._os.files import write_whole
+from luxrelay._os.installation import install_command
 from luxrelay._parsing.text import clean
 from luxrelay.archive._times import period_text
 from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
@@ -294,7 +295,7 @@ def _chart_sections(run: RunReport) -> list[str]:
         if error.name != "matplotlib":
             raise
         note = "The charts are drawn where matplotlib is installed: "
-        note += "pip install 'luxrelay-node[plots]'."
+        note += f"{install_command('luxrelay-node[plots]')}."
         return [_section("Charts", f'<p class="note">{html.escape(note)}</p>')]
     return [
         _chart_section(

@@ -126,8 +126,6 @@ class Activity:
         self.failure: Exception | None = None
         self.closed = False
         self._ended: Disconnection | None = None
-        self.impaired_since_ms: int | None = None
-        """When a status first found the present `impairment`."""
 
     @property
     def outage(self) -> Disconnection | None:

@@ -7,7 +7,7 @@ outage, and a service that is not ready gets no traffic that would show its end.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
@@ -28,8 +28,8 @@ class ClientStatus:
     """The result of ``status()`` of a client or a subscriber."""
 
     connected: bool
-    """A relay has just accepted its token, and none of its subscriptions is interrupted or at a
-    relay that says that it cannot serve it, such as one that is cut off from its peers."""
+    """A relay has just accepted its token, and none of its subscriptions is interrupted. A relay
+    interrupts those that it cannot serve."""
     disconnected_since: datetime | None = None
     """When the outage was first noticed; None while it is connected."""
     reason: str = ""
@@ -38,6 +38,9 @@ class ClientStatus:
     """The age in seconds of the oldest message that is being handled or waits for that; 0 if there
     is none. A client gives that of its slowest subscriber. None without a subscriber, and in a
     group, whose backlog the relay reports."""
+    impaired: str = ""
+    """Why the relay that serves a subscription may lack messages, for example because it hears none
+    of its peers; empty if it reports no trouble. The lag cannot include such messages."""
 
 
 def status_of(outage: Disconnection | None, lag_s: float | None = None) -> ClientStatus:
@@ -58,18 +61,17 @@ async def read_status(
     reason = await _probe(core, timeout_s)
     since_ms = core.relays.note_outage(asked_ms if reason else None)
     outages, lags = [Disconnection(since_ms, reason) if since_ms else None], []
+    impaired = ""
     for each in readers:
-        impairment = each.impairment()
-        each.impaired_since_ms = (each.impaired_since_ms or asked_ms) if impairment else None
+        # No outage: the last relay that is left is impaired too, and its readers must stay ready.
+        impaired = impaired or each.impairment()
         outages.append(each.outage)
-        if each.impaired_since_ms:  # its stream is open, but messages may wait at other relays
-            outages.append(Disconnection(each.impaired_since_ms, impairment))
         lags += [] if (lag_ms := each.lag_ms()) is None else [lag_ms]
     outage = min(filter(None, outages), default=None)
     if outage is not None:  # whatever was published since then waits too
         outage = outage._replace(reason=reason or outage.reason)
         lags += [core.runtime.wall_ms() - outage.since_ms] * bool(lags)
-    return status_of(outage, max(0, *lags) / 1000 if lags else None)
+    return replace(status_of(outage, max(0, *lags) / 1000 if lags else None), impaired=impaired)
 
 
 def impairment_at(relays: RelayChoice[ReadRelay], relay: ReadRelay) -> str:

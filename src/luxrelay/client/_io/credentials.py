@@ -175,16 +175,27 @@ def is_about_token(error: ClientRefusedError) -> bool:
 _HUNG_S: Final = 20.0
 """Time after which a call of a plain function counts as hung. It cannot be interrupted, so each
 one costs a thread. The time doubles until a call returns, which keeps their number small."""
+_HUNG_MAX_S: Final = 300.0
+"""Where the doubling stops, so that a token comes soon after a long outage of its issuer."""
+_HUNG_CALLS_MAX: Final = 256
+"""After so many hung calls in a row, about 21 hours, it doubles again to limit the threads."""
 
 
 @dataclass(slots=True)
 class _Calls:
     """Lets one thread at a time call a callback; it is replaced if that call hangs."""
 
-    hung_after_s: float
+    hung: int = 0
+    """How many calls in a row have hung."""
     lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108  gevent
     began: float | None = None
     """When the present call began, by `time.monotonic`."""
+
+    @property
+    def hung_after_s(self) -> float:
+        """The time after which the present call counts as hung."""
+        beyond = max(0, self.hung - _HUNG_CALLS_MAX)
+        return min(_HUNG_S * 2.0**self.hung, _HUNG_MAX_S) * 2.0**beyond
 
 
 class RenewedToken:
@@ -277,7 +288,7 @@ class RenewedToken:
         """Wait for the right to call the callback, and take it from a call that hangs."""
         pid, until = os.getpid(), time.monotonic() + timeout_s
         while True:
-            calls = self._calls.get(pid) or self._calls.setdefault(pid, _Calls(_HUNG_S))
+            calls = self._calls.get(pid) or self._calls.setdefault(pid, _Calls())
             began, now = calls.began, time.monotonic()
             hung_at = (now if began is None else began) + calls.hung_after_s
             if calls.lock.acquire(timeout=max(0, min(until, hung_at) - now)):
@@ -286,7 +297,7 @@ class RenewedToken:
                 calls.lock.release()
             elif began is not None and calls.began == began and time.monotonic() >= hung_at:
                 # Made first: with no call between test and assignment, only one thread replaces it.
-                following = _Calls(2 * calls.hung_after_s)
+                following = _Calls(calls.hung + 1)
                 if self._calls[pid] is calls:
                     self._calls[pid] = following
                     words = "the token function %s has not returned for %.0f s; calling it again"
@@ -305,7 +316,7 @@ class RenewedToken:
                 found = self._callback()
             except Exception as error:
                 raise _failed(describe_at(error)) from error
-            calls.hung_after_s = _HUNG_S
+            calls.hung = 0
             if inspect.isawaitable(found):
                 return found
             # A call that was given up must not replace the newer token of a later call.

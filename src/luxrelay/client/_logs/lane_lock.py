@@ -17,6 +17,7 @@ import anyio
 
 from luxrelay._os.files import read_bounded
 from luxrelay._os.system import HAS_FLOCK, FileLock, open_file
+from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.spool import try_lock, write_private
 
 _POLL_S: Final = 0.01
@@ -42,7 +43,7 @@ class LaneLock:
 
     Args:
         lane: Identifies the lane and its network.
-        spools: The folder of this user's spools.
+        spools: The folder that has the spool.
         key_file: Empty if the key has no file of the user's choice.
     """
 
@@ -51,7 +52,8 @@ class LaneLock:
         self._spools, self._key_file = spools, key_file
         self._writer = "none"
         with suppress(OSError):  # by inode: each container of an image has the same path
-            found = spools.stat()
+            # Not ``spools``, which may be another user's: the `LaneMark` is in our own folder.
+            found = spools_folder().stat()
             self._writer = f"{found.st_dev}:{found.st_ino}"
         self._held: tuple[FileLock, Path] | None = None
 

@@ -29,6 +29,18 @@ def spools_folder() -> Path:
     return (_temporary_state() or state) / usual.name
 
 
+def other_state_folders(own: Path) -> list[Path]:
+    """Return where else, apart from beside ``own``, these variables may have put spools.
+
+    Without ``XDG_STATE_HOME`` the place depends on whether the home can be written, and that
+    changes with the user or with the home's mode.
+    """
+    if os.environ.get("XDG_STATE_HOME") or not hasattr(os, "geteuid"):
+        return []
+    folders = [state_folder(report), *filter(_is_own_folder, _temporary_folders())]
+    return [each for each in dict.fromkeys(folders) if each and each != own.parent]
+
+
 def empty_marker(spools: Path) -> Path:
     """Return the file that exists only while a `spools_folder` has no segment.
 
@@ -45,13 +57,25 @@ def _can_hold_files(folder: Path) -> bool:
     return nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK, effective_ids=effective)
 
 
+def _temporary_folders() -> list[Path]:
+    parents = filter(os.path.isabs, (os.environ.get("TMPDIR", ""), *_TEMPORARY))
+    return [Path(each, f"luxrelay-{os.geteuid()}") for each in parents]
+
+
+def _is_own_folder(folder: Path) -> bool:
+    try:
+        found = folder.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
+
+
 def _temporary_state() -> Path | None:
-    for parent in filter(os.path.isabs, (os.environ.get("TMPDIR", ""), *_TEMPORARY)):
+    for folder in _temporary_folders():
         with suppress(OSError):
-            (folder := Path(parent, f"luxrelay-{os.geteuid()}")).mkdir(0o700, exist_ok=True)
-            found = folder.lstat()
+            folder.mkdir(0o700, exist_ok=True)
             # Another user may have made the folder, whose records we would then sign.
-            if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid():
+            if _is_own_folder(folder):
                 _report_once(folder)
                 return folder
     return None

@@ -60,6 +60,7 @@ class LoggingProcess:
         for each in [x for x in list(self.queues) if x.ended]:
             self.queues.pop(each, None)
         self.queues[queue] = None
+        queue.on_watch = self.stranded.look_again
         if self._hooks is None:  # for a child of multiprocessing, which runs no atexit hooks
             forked = self.pid != _IMPORTING_PID and sys.modules.keys().isdisjoint(_WEB_SERVERS)
             self._hooks = ExitHooks(lambda: None, forked=forked)

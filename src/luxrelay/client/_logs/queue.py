@@ -61,6 +61,8 @@ class LogQueue:
         self.writer = SpoolWriter(spool, route.destination, bytes_max)
         self.shipper = LogShipper(route, spool, self.writer)
         self.on_end: Callable[[], object] = lambda: None
+        self.on_watch: Callable[[], object] = lambda: None
+        """Called every `_WATCH_S` in the shipping thread."""
         self.has_logged = self.ended = False
         self._thread: LoopThread | None = None
         self._starts = [-math.inf]
@@ -223,8 +225,8 @@ class LogQueue:
         if count := self.spool.count(_COUNTED_MAX):
             say(
                 f"{'at least ' * (count == _COUNTED_MAX)}{count} log records for {self._topic} are "
-                f"still queued in {self.spool.folder} ({why}); the next handler or `luxrelay logs "
-                "ship` sends them"
+                f"still queued in {self.spool.folder} ({why}); the next handler with these "
+                "settings or `luxrelay logs ship` sends them"
             )
         elif not self.ended:
             say(f"log records for {self._topic} are still queued ({why})")
@@ -296,6 +298,7 @@ class LogQueue:
                 is_synced = True
                 sync_description(self.spool.folder)
             self.writer.maintain()
+            self.on_watch()
             if self._is_finished():
                 return True
 

@@ -5,6 +5,7 @@
 ``SLOT.lock``        held by the process that writes the segments of this slot
 ``SLOT-….records``   a `SpoolSegment`, with its length file; only a slot's last one can grow
 ``turn.lock``        held by the process that ships; touched when it has stored a batch
+``stored``           touched with ``turn.lock``, except by a process of 0.6.0
 ``serving-N.lock``   held by a process that is trying to ship, also between its turns
 ``batch.json``       the batch that is under way, as it was signed
 ``key.pem``          the key of handlers that were given none
@@ -51,6 +52,7 @@ _SHORTENED: Final = (
 )
 SLOTS_MAX: Final = 4096
 _TURN: Final = "turn.lock"
+_STORED: Final = "stored"
 _IDLE_SPOOLS_MAX: Final = 64
 """Beyond so many, empty spools are deleted after `_IDLE_S`: a topic may be named for its day."""
 _IDLE_S: Final = 86_400
@@ -117,7 +119,8 @@ class LogSpool:
             _require_own(folder)
             if open_to_others(folder.stat()):  # Kubernetes opens a volume to its fsGroup
                 folder.chmod(0o700)
-        os.close(open_file(self.folder / _TURN, os.O_RDWR | os.O_CREAT, follow_links=False))
+        for name in (_TURN, _STORED):
+            os.close(open_file(self.folder / name, os.O_RDWR | os.O_CREAT, follow_links=False))
         destination.write(self.folder)
         if is_new:
             self._delete_unused_spools()
@@ -180,9 +183,11 @@ class LogSpool:
 
     # Signals between processes: the times of files, which can be set on a full disk.
 
-    def _touch(self, name: str) -> None:
-        with suppress(OSError):
-            os.utime(self.folder / name, ns=(time.time_ns(),) * 2)
+    def _touch(self, *names: str) -> None:
+        now_ns = time.time_ns()
+        for name in names:
+            with suppress(OSError):
+                os.utime(self.folder / name, ns=(now_ns, now_ns))
 
     def _touched(self, name: str) -> int:
         try:
@@ -201,6 +206,18 @@ class LogSpool:
     def request_stamp(self) -> int:
         """Return a number that `ask_for_turn` changes, as does deleting the folder."""
         return self._touched(DESCRIPTION)
+
+    def _was_shipped_by_older(self, segment: SpoolSegment) -> bool:
+        """Return whether a segment is gone, and 0.6.0 has stored a batch since it was written.
+
+        That release deletes a stored segment but not its length file, which would look like a loss.
+        """
+        stamp = self.progress_stamp()  # first, because `mark_stored` touches that file last
+        return (
+            0 < self._touched(_STORED) < stamp
+            and self._touched(segment.length_path.name) <= stamp
+            and not segment.path.exists()
+        )
 
     # Reading.
 
@@ -233,6 +250,8 @@ class LogSpool:
         try:
             stored, written = segment.positions()
         except FileNotFoundError:  # it was stored and deleted
+            return SegmentPosition(), SegmentPosition()
+        if not stored.offset and self._was_shipped_by_older(segment):
             return SegmentPosition(), SegmentPosition()
         return max(stored, self._unmarked.get(segment.name, stored)), written
 
@@ -340,8 +359,14 @@ class LogSpool:
             except OSError as error:  # a copy-on-write file system needs space even for this
                 self._unmarked[name] = end
                 self._report(f"log records in {segment.path} may be sent twice: {error.strerror}")
-        self._touch(_TURN)
-        for segments in self._readable_slots().values():
+        slots = self._readable_slots().values()
+        if self._touched(_STORED) < self.progress_stamp():  # the touch below ends that evidence
+            for segment in chain.from_iterable(slots):
+                with suppress(OSError):
+                    if self._was_shipped_by_older(segment):
+                        segment.delete()
+        self._touch(_STORED, _TURN)
+        for segments in slots:
             self.delete_stored(segments[:-1])
 
     def delete_stored(self, segments: Sequence[SpoolSegment]) -> None:

@@ -20,7 +20,7 @@ from typing import Final
 from luxrelay._os.system import open_file
 from luxrelay.client._blocking.threads import start_beside
 from luxrelay.client._logs.destination import LogDestination
-from luxrelay.client._logs.location import empty_marker, spools_folder
+from luxrelay.client._logs.location import empty_marker, other_state_folders, spools_folder
 from luxrelay.client._logs.reports import report
 from luxrelay.client._logs.spool import LogSpool, spools_in
 from luxrelay.errors import ClientFileError
@@ -31,15 +31,22 @@ _COUNTED_MAX: Final = 10_000
 _NAMED_MAX: Final = 64
 _SETTLE_S: Final = 1.0
 """Time after a handler's start in which the application may start its other handlers."""
+_AGAIN_S: Final = 60.0
 
 
 def spools_of_all_users(own: Path) -> Iterator[LogSpool]:
-    """Yield the spools in a `spools_folder` and in those beside it.
+    """Yield the spools in a `spools_folder`, in those beside it, and in `other_state_folders`.
 
     A user's folder that cannot be listed is yielded as one spool, which cannot be read either.
     Raises OSError if the state folder cannot be listed.
     """
-    for folder in sorted(own.parent.iterdir()):
+    folders: list[Path] = []
+    with suppress(FileNotFoundError):
+        folders += sorted(own.parent.iterdir())
+    for state in other_state_folders(own):
+        with suppress(OSError):  # such as the home of root, which HOME may name for any user
+            folders += sorted(state.iterdir())
+    for folder in folders:
         if USER_FOLDER.fullmatch(folder.name):
             try:
                 yield from spools_in(folder, of_any_user=True)
@@ -70,12 +77,14 @@ def describe_stranded(spool: LogSpool) -> str:
             f"{folder} may have log records that are not stored, but cannot be read "
             f"({error.strerror}); run {command} as its owner or as root"
         )
-    count, topic = spool.count(_COUNTED_MAX), ""
+    count, topic, relays = spool.count(_COUNTED_MAX), "", ""
     with suppress(ClientFileError):
-        topic = f" for {LogDestination.read(folder).topic}"
+        destination = LogDestination.read(folder)
+        topic = f" for {destination.topic}"
+        relays = f"they were logged for {','.join(destination.relays)}; "
     return (
         f"{'at least ' * (count == _COUNTED_MAX)}{count} log records{topic} wait in {folder}, and "
-        f"no running handler has that spool's user and settings; send them with {command}"
+        f"no running handler has that spool's user and settings; {relays}send them with {command}"
     )
 
 
@@ -92,6 +101,8 @@ class StrandedReport:
     def __init__(self, own_spools: Callable[[], Collection[Path]]) -> None:
         self._own_spools = own_spools
         self._due_at = math.inf
+        self._looked_at = time.monotonic()
+        self._named: set[Path] = set()
         self.pending: list[Path] = []
         """The `spools_folder` to report on; a list, so that one caller takes it in one step."""
 
@@ -120,6 +131,22 @@ class StrandedReport:
             stranded = list(self._stranded(self.pending.pop()))
         except IndexError:
             return
+        self._named = {each.folder for each in stranded}
+        self._name(stranded)
+
+    def look_again(self) -> None:
+        """Name the spools that have become stranded since the last look, every `_AGAIN_S`.
+
+        In a rolling update the old processes still serve their spools when the new ones start.
+        """
+        if (now := time.monotonic()) >= self._looked_at + _AGAIN_S:
+            self._looked_at = now
+            with suppress(RuntimeError):  # another thread is opening a handler
+                stranded = list(self._stranded(spools_folder()))
+                named, self._named = self._named, {each.folder for each in stranded}
+                self._name([each for each in stranded if each.folder not in named])
+
+    def _name(self, stranded: list[LogSpool]) -> None:
         for spool in stranded[:_NAMED_MAX]:
             report(describe_stranded(spool))
         if (more := len(stranded) - _NAMED_MAX) > 0:
@@ -142,7 +169,10 @@ def note_if_empty(own: Path) -> None:
     marker = empty_marker(own)
     with suppress(OSError):
         if own.is_absolute() and not marker.exists() and is_empty():
-            os.close(open_file(marker, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+            handle = open_file(marker, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+            with suppress(OSError, AttributeError):  # the user must be able to remove root's marker
+                os.fchown(handle, own.stat().st_uid, -1)
+            os.close(handle)
             # A writer removes the marker after it has made a segment, which may be before this.
             has_stayed_empty = False
             try:

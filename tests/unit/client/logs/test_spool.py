@@ -5,11 +5,13 @@ import logging
 import os
 from datetime import UTC, datetime
 
+import anyio
 import pytest
 
 from luxrelay.bus._pack import decode_attributes, encode_attributes
-from luxrelay.client._logs import stranded
+from luxrelay.client._logs import location, stranded
 from luxrelay.client._logs.destination import LogDestination, NewerSpoolError
+from luxrelay.client._logs.lane_lock import LaneLock
 from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.records import RecordEncoder, as_repeated, dropped_in
 from luxrelay.client._logs.segment import FRAME_BYTES, SEGMENT_BYTES
@@ -72,6 +74,23 @@ def test_a_file_that_has_vanished_is_counted_in_its_place(spool, capfd, index):
     texts[index] = 1
     assert ship(spool) == texts
     assert f"{file} has vanished" in capfd.readouterr().err
+
+
+def test_a_file_that_0_6_0_has_shipped_is_no_loss_but_a_later_one_is(spool):
+    write(spool, b"a" * SEGMENT_BYTES, b"b" * SEGMENT_BYTES, b"c")
+    for each in spool.folder.iterdir():
+        os.utime(each, (1, 1))
+    os.utime(spool.folder / "turn.lock", (2, 2))
+    min(spool.folder.glob("*.records")).unlink()
+    rows, ends = spool.read(1)
+    spool.mark_stored(ends)
+    assert (rows[0][0][:1], ship(spool)) == (b"b", [b"c"])
+
+    os.utime(spool.folder / "stored", (1, 1))
+    os.utime(spool.folder / "turn.lock", (2, 2))
+    write(spool, b"d")
+    next(spool.folder.glob("*.records")).unlink()
+    assert ship(spool) == [1]
 
 
 def test_files_that_a_power_cut_has_emptied_are_counted(spool):
@@ -143,6 +162,48 @@ def test_a_folder_that_cannot_be_read_is_named_unless_its_user_has_left_it_empty
         assert seen_by_another_user() == 1
         ship(spool)
         assert seen_by_another_user() == 0
+
+
+@pytest.mark.parametrize("was_writable", [True, False])
+def test_a_spool_is_found_after_the_home_has_changed_its_mode(tmp_path, monkeypatch, was_writable):
+    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(location, "_TEMPORARY", ())
+    monkeypatch.setattr(location, "_can_hold_files", lambda _: was_writable)
+    write(old := LogSpool(spools_folder() / "old"), b"a")
+    monkeypatch.setattr(location, "_can_hold_files", lambda _: not was_writable)
+
+    assert spools_folder() != old.folder.parent
+    assert [x.folder for x in stranded.spools_of_all_users(spools_folder())] == [old.folder]
+
+
+def test_a_spool_whose_process_ends_later_is_named_once(tmp_path, monkeypatch, capfd):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(stranded, "_AGAIN_S", 0)
+    writer = SpoolWriter(LogSpool(spools_folder() / "old"), DESTINATION, 10**9)
+    writer.put((b"a", b""))
+    (report := stranded.StrandedReport(set)).look_again()
+    assert not capfd.readouterr().err
+    writer.release()
+    report.look_again()
+    report.look_again()
+    assert capfd.readouterr().err.count("they were logged for 127.0.0.1:1;") == 1
+
+
+def test_the_sequence_in_a_spool_of_another_state_folder_counts(tmp_path, monkeypatch):
+    def lock_in(state):
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / state))
+        spools_folder().mkdir(parents=True)
+        anyio.run((lock := LaneLock(b"lane", tmp_path, "")).acquire)
+        return lock
+
+    (theirs := lock_in("application")).note(7)
+    assert theirs.last_seq(with_own=False) == 0
+    theirs.release()
+    ours = lock_in("operator")
+    assert ours.last_seq(with_own=False) == 7
+    ours.release()
 
 
 def test_a_relative_state_folder_is_used_with_one_warning(tmp_path, monkeypatch, capfd):
