@@ -52,9 +52,9 @@ class LaneLock:
         self._spools, self._key_file = spools, key_file
         self._writer = "none"
         with suppress(OSError):  # by inode: each container of an image has the same path
-            # Not ``spools``, which may be another user's: the `LaneMark` is in our own folder.
-            found = spools_folder().stat()
-            self._writer = f"{found.st_dev}:{found.st_ino}"
+            # The two differ when an operator, who has another `LaneMark`, ships a named spool.
+            found = (each.stat() for each in dict.fromkeys((spools, spools_folder())))
+            self._writer = "+".join(f"{each.st_dev}:{each.st_ino}" for each in found)
         self._held: tuple[FileLock, Path] | None = None
 
     def _paths(self) -> list[Path]:
