@@ -262,6 +262,8 @@ def _silence(
     since_ms = table.rows[source].reached(topics, question.since_ms)
     if table.is_retired(source) or source in table.unheard:  # it has no messages that could expire
         until_ms = 0
+    if table.taken_ms - table.runs[-1][0] < SILENCE_MIN_MS:  # this relay itself was away
+        until_ms = 0
     return LostSpan(topics, LossReason.SILENT, since_ms, until_ms)
 
 

@@ -323,7 +323,7 @@ class OwedMessages:
         for each in (x for x in part.queued if x.parent in dates):
             dates[each.parent].append(each.timestamp)
         found = {}
-        for parent, times in islice(dates.items(), HELD_MAX):
+        for parent, times in sorted(dates.items())[:HELD_MAX]:
             topic, is_few = self._topic(parent), len(times) < PASSED_MAX
             periods = [(x, x + 1) for x in times] if is_few else [(min(times), max(times) + 1)]
             found[topic] = periods + [(ms, MAX_U64) for x, ms in compared if x.overlaps(topic)]

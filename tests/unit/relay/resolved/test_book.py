@@ -320,3 +320,11 @@ def test_a_period_is_judged_by_what_was_shared_then(how, is_stated):
         codec.decode_table(codec.encode_times(book.table), codec.encode_records(book.table))
         == book.table
     )
+
+
+def test_a_relays_own_absence_is_no_silence_of_its_peers():
+    (book := started(PEER)).hear([PEER])
+    book = started(PEER, saved=table_at(book, NOW), at_ms=(back_ms := NOW + 60 * MINUTE))
+    question = PeriodQuery({ORDERS: MINUTE}, NOW, NOW + 1)
+    states = [resolve(table_at(book, back_ms + x), question).state for x in (1000, MINUTE)]
+    assert states == ["open", "lost"]
