@@ -91,7 +91,7 @@ async def test_a_silent_peer_costs_the_timeout(world):
     ("status", "blobs", "kept", "blames"),
     [(BlobStatus.FOUND, [BLOBS[0], b"forged"], BLOBS[0], 1), (BlobStatus.FAILED, [], None, 0)],
 )
-def test_a_peer_that_lies_or_stalls_gets_no_further_batch(status, blobs, kept, blames):
+def test_only_a_peer_that_lies_gets_no_further_batch(status, blobs, kept, blames):
     peer, header = b"peer", SimpleNamespace(blob_len=5_000, flags=0)
     wanted = [
         SimpleNamespace(
@@ -119,5 +119,5 @@ def test_a_peer_that_lies_or_stalls_gets_no_further_batch(status, blobs, kept, b
 
     assert done.wait(60)
     assert ([blob for _, blob in ended], len(blamed)) == ([kept, None], blames)
-    assert fetcher.router()(wanted[1]) is None
+    assert fetcher.router()(wanted[1]) == (None if blames else peer)
     fetcher.close()

@@ -10,8 +10,8 @@ is fetched singly. A blob that a batch lacks is due again after its pause.
 
 *Each peer* has a queue and one request in flight, so a slow peer delays only its own queue. Its
 requests grow while it answers within `QUICK_S`, and shrink otherwise. On a narrow link a blob that
-exceeds them is fetched singly, because only that can resume. A peer gets no batches for a while
-after a failure that has brought nothing, and for longer after a wrong blob.
+exceeds them is fetched singly, because only that can resume. A peer that has sent a wrong blob gets
+no batches for `REST_S`. One that only fails keeps them: single requests would add to an overload.
 
 *Bounds*: `QUEUED_MAX` blobs for each peer, each for `QUEUED_S`; `PEERS_MAX` requests at once.
 """
@@ -43,15 +43,16 @@ BLOB_BYTES_MAX: Final = 512 * 1024 - 1
 """From 512 KiB on, single requests are fast enough, and an uplink gives one copy a head start."""
 SINGLES_PER_S: Final = 5.0
 _SINGLES_BURST: Final = 8.0
+_SEARCH_COST: Final = 5
+"""A blob that batches have not found counts as so many, since it is asked of every peer."""
 REQUEST_INTERVAL_S: Final = 0.08
 """Together with the single requests, that stays below a peer's default rate."""
 QUEUED_MAX: Final = 1_024
 QUEUED_S: Final = 10.0
 PEERS_MAX: Final = 8
-TIMEOUT_S: Final = 8.0
-QUICK_S: Final = 2.0
-FAILED_REST_S: Final = 10.0
-WRONG_REST_S: Final = 120.0
+TIMEOUT_S: Final = 10.0
+QUICK_S: Final = 4.0
+REST_S: Final = 120.0
 _FIRST_BYTES: Final = 128 * 1024
 _LEAST_BYTES: Final = 32 * 1024
 _BUSY_S: Final = 0.25
@@ -172,8 +173,11 @@ class BatchFetcher:
         with self._lock:
             room = int(self._singles.refill(now := time.monotonic()))
             overdue = [each for each in due if each.asked > _HOLDERS_FIRST]
-            chosen = list(due) if len(due) <= room else overdue[:room]
-            self._singles.take(len(chosen), now)
+            if len(due) <= room and not self.queued:
+                self._singles.take(len(due), now)
+                return list(due)
+            chosen = overdue[: room // _SEARCH_COST]
+            self._singles.take(_SEARCH_COST * len(chosen), now)
         return chosen
 
     def add(self, peer: PeerId, blobs: Sequence[WantedBlob]) -> None:
@@ -242,8 +246,8 @@ class BatchFetcher:
         if wrong := blobs.keys() - valid.keys():
             self._blamed(Blame(source_name(peer), min(wrong), "other bytes than committed to"))
         with self._lock:
-            if wrong or (status is BlobStatus.FAILED and not valid):
-                queue.rests_until = now + (WRONG_REST_S if wrong else FAILED_REST_S)
+            if wrong:
+                queue.rests_until = now + REST_S
             if status is BlobStatus.FAILED:
                 queue.request_bytes = max(size // 2, _LEAST_BYTES)
             elif now - queue.asked_at > QUICK_S:
