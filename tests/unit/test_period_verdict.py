@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._model.resolution import NOT_CARRIED, MemberShare, PossibleLoss, Resolution
+from luxrelay._model.resolution import DENIED, NOT_CARRIED, MemberShare, PossibleLoss, Resolution
 from luxrelay._model.verdict import PeriodQuestion, judge
 
 FLEET, EU, US = "/fleet/**", "/fleet/eu/**", "/fleet/us/**"
@@ -13,6 +13,7 @@ UNKNOWN = {"state": "unknown", "reason": "no records"}
 LOST, OPEN = {"state": "lost", "losses": (LOSS,)}, {"state": "open", "resolved_ms": 19}
 NO_PART = UNKNOWN | {"resolved_ms": None, "topics": ()}
 OLDER = {"relay": "", "cluster": (), "topics": (), "since_ms": 0, "until_ms": 0}
+DENIES = NO_PART | {"reason": DENIED, "cluster": ()}
 
 
 def answer(relay, /, **changes):
@@ -33,6 +34,8 @@ CASES = {
     "a cluster cannot tell": ({"eu1": {}, "us1": UNKNOWN}, "unknown"),
     "a cluster has no part": ({"eu1": {}, "us1": NO_PART}, "complete"),
     "no cluster has a part": ({"eu1": NO_PART, "us1": NO_PART}, "unknown"),
+    "a cluster denies it": ({"eu1": {}, "us1": DENIES}, "unknown"),
+    "a relay of the cluster denies it": ({"eu1": {}, "eu2": DENIES}, "complete"),
     "a new relay": ({"eu1": {}, "eu2": UNKNOWN}, "complete"),
     "a new relay carries more": ({"eu1": {}, "eu2": UNKNOWN | {"topics": (EU, US)}}, "unknown"),
     "a new relay carries less": ({"eu1": {"topics": (FLEET,)}, "eu2": UNKNOWN}, "complete"),
@@ -79,6 +82,19 @@ def test_each_topic_and_each_named_member_must_be_covered():
     assert verdict(members=["north", "south"], eu1=north).state == "unknown"
     answers = {"/a": {"eu1": answer("eu1")}, "/b": {"eu1": answer("eu1", **NO_PART)}}
     assert judge(PeriodQuestion(10, 20), answers).state == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("firm", "state"), [("north", "complete"), ("stranger", "unknown"), ("", "unknown")]
+)
+def test_only_a_partner_may_deny_a_private_topic(firm, state):
+    own = answer("eu1", firm="shipper")
+    shared = {"eu1": replace(own, members=(MemberShare("north", ("/a",)),))}
+    answers = {
+        "/a": shared | {"us1": answer("us1", firm=firm)},
+        "/private": {"eu1": own, "us1": answer("us1", **DENIES)},
+    }
+    assert judge(PeriodQuestion(10, 20), answers).state == state
 
 
 def test_a_loss_beside_an_unknown_cluster_closes_nothing():

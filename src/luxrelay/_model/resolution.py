@@ -144,6 +144,8 @@ _LOSS_KEYS: Final = {"source": str, "topic": str, "sinceMs": int, "untilMs": int
 OLDER_RELAY: Final = Resolution(state="unknown", reason="the relay is of a release before 0.6.0")
 NOT_CARRIED: Final = "this relay does not carry the topic in full"
 """The reason by which a relay of release 0.6.0 says that it has no part of a question."""
+DENIED: Final = "the token allows no topic of a pattern"
+"""The text with which a gateway refuses a question about a name or a pattern."""
 
 
 def state_of(text: object) -> PeriodState:

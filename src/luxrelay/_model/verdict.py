@@ -4,6 +4,7 @@ The command, the client, Spark and the archive all decide with `judge`. A relay'
 its own store and for the topics that it carries, so the whole question is covered only if
 
 - each listed relay answers, or is known to belong to a cluster of which another relay does;
+- a relay that denies a topic is of such a cluster too, or of a partner of one;
 - some cluster carries each topic and pattern;
 - in each such cluster, the relays that have closed the period carry all that any of them does.
 
@@ -19,6 +20,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from luxrelay._model.resolution import (
+    DENIED,
     NOT_CARRIED,
     Holder,
     PeriodState,
@@ -42,6 +44,8 @@ class PeriodQuestion(NamedTuple):
     since_ms: int
     until_ms: int
     members: Collection[str] | None = None
+    in_each_topic: bool = True
+    """Whether each named member must share each topic and pattern, or only one of them."""
 
 
 class PeriodVerdict(NamedTuple):
@@ -57,7 +61,7 @@ class PeriodVerdict(NamedTuple):
     untimed: str
     """Why `resolved_ms` does not hold for some part that the answering relays carry, or lack."""
     strays: tuple[str, ...]
-    """The absent relays that may be of a further cluster."""
+    """The relays that are absent or deny a topic, and may be of a further cluster."""
 
     @property
     def is_closed(self) -> bool:
@@ -69,6 +73,8 @@ def judge(
     question: PeriodQuestion, answers: Answers, absent: Mapping[str, str] = MappingProxyType({})
 ) -> PeriodVerdict:
     """Return the verdict; ``absent`` has the other listed addresses, with a peer id if known."""
+    denials = dict(_denials(question, answers))
+    answers = {x: {k: v for k, v in y.items() if v.reason != DENIED} for x, y in answers.items()}
     said = [each for by_relay in answers.values() for each in by_relay.values()]
     untimed, uncovered, expired = list[str](), list[str](), False
     for subject, by_relay in answers.items():
@@ -88,6 +94,11 @@ def judge(
             )
     strays = tuple(_strays(answers, absent))
     gaps = [f"{x} does not answer, and may belong to another cluster" for x in strays]
+    gaps += (
+        f"the token for {x} does not allow {y}, which it may carry" for x, y in denials.items()
+    )
+    if not (untimed or question.in_each_topic):
+        untimed += (f"no topic was shared with {x} then" for x in _unshared(question, said))
     gaps += untimed or uncovered
     losses = tuple(dict.fromkeys(loss for each in said for loss in each.losses))
     waiting = [each for each in said if _is_open(each, question)]
@@ -107,7 +118,7 @@ def judge(
         losses,
         expired,
         _joined(untimed),
-        strays,
+        (*strays, *denials),
     )
 
 
@@ -123,9 +134,40 @@ def _has_closed(answer: Resolution, question: PeriodQuestion) -> bool:
         return False
     if not answer.relay:  # release 0.6.0 does not say what it covers
         return True
-    covered = {answer.firm, *(each.name for each in answer.members)}
     is_whole = answer.since_ms <= question.since_ms and question.until_ms <= answer.until_ms
-    return is_whole and covered.issuperset(question.members or ())
+    return is_whole and not (question.in_each_topic and _unshared(question, [answer]))
+
+
+def _unshared(question: PeriodQuestion, said: Collection[Resolution]) -> list[str]:
+    """Return the named members that none of some answers covers."""
+    is_stated = all(each.relay for each in said)
+    return sorted({*(question.members or ())} - _firms(said)) if is_stated else []
+
+
+def _firms(said: Iterable[Resolution]) -> set[str]:
+    return {name for x in said for name in (x.firm, *(each.name for each in x.members)) if name}
+
+
+def _denials(question: PeriodQuestion, answers: Answers) -> Iterator[tuple[str, str]]:
+    """Yield each relay that denies a subject for which no other answers in its place, and that."""
+
+    def said_by(address: str) -> list[Resolution]:
+        return [each[address] for each in answers.values() if address in each]
+
+    for subject, by_relay in answers.items():
+        if not (denied := {k: v for k, v in by_relay.items() if v.reason == DENIED}):
+            continue
+        carriers = _carriers({k: v for k, v in by_relay.items() if k not in denied})
+        for address, denial in denied.items():
+            if any({address, denial.relay} & {*each.cluster} for each in carriers.values()):
+                continue
+            # A partner's token need not allow the reader's private topics. What the partner shares
+            # of the subject is covered by the answer of the firm with which it shares that.
+            firm = next((each.firm for each in said_by(address) if each.firm), "")
+            others = [x for x, each in carriers.items() if each.firm not in {"", firm}]
+            is_left_out = question.members is not None and firm not in question.members
+            if not (firm and any(is_left_out or firm in _firms(said_by(x)) for x in others)):
+                yield address, subject
 
 
 def _clusters(by_relay: Mapping[str, Resolution]) -> list[_Cluster]:

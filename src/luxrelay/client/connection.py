@@ -37,6 +37,7 @@ from luxrelay.client._io.failover import (
     described_limits,
 )
 from luxrelay.client._io.waiting import StallLimit
+from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
 
@@ -134,7 +135,8 @@ class Connection:
         # Behind a reverse proxy, only their paths may tell the relays apart.
         places = [each.endpoint.place + each.endpoint.prefix for each in clients]
         tokens = [self.tokens.get(url, self.token) for url in self.urls]
-        firms = ListedFirms(places, tokens, partial(described_limits, clients), time.monotonic)
+        fetch = partial(described_limits, clients)
+        firms = ListedFirms(places, tokens, fetch, time.monotonic, KnownRelays("firm"))
         for index, (client, probe, place) in enumerate(zip(clients, probes, places, strict=True)):
             client._stall = probe._stall = stalls[index]  # noqa: SLF001
             client._listed = probe._listed = firms, index  # noqa: SLF001

@@ -5,11 +5,12 @@ manual/test_spark_guides.py has the times of real relays, and Spark's own waterm
 
 from dataclasses import replace
 from random import Random
+from shutil import rmtree
 
 import pytest
 from planned_stream import PlannedStream, batch, rows
 
-from luxrelay._model.resolution import NOT_CARRIED, Holder, PossibleLoss, Resolution
+from luxrelay._model.resolution import DENIED, NOT_CARRIED, Holder, PossibleLoss, Resolution
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._client import SourceClient
 from luxrelay.errors import (
@@ -29,13 +30,14 @@ LOSS = PossibleLoss("carrier", A, 1_000, 2_000, "deleted")
 
 
 @pytest.fixture
-def state(world, monkeypatch):
+def state(world, monkeypatch, tmp_path):
     """Sets the answer of both relays, or ``at`` one, for all or ``only`` a topic.
 
     They are one cluster, and know each other by id but not by the listed addresses.
     """
     answers, ids = {}, {world.honest.address: "honest", world.liar.address: "liar"}
     real = SourceClient.resolved
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
     def resolved(client, _ids, names, *, since_ms, until_ms, **_):
         real(client)  # fails if the relay is down
@@ -112,7 +114,7 @@ def test_a_period_that_may_lack_rows_fails_unless_that_is_accepted(world, state,
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_period_needs_each_listed_cluster(world, state, day, caplog):
+def test_a_period_needs_each_listed_cluster(world, state, day, caplog, tmp_path):
     options, until_ms = day
     state(until_ms)
     state(None, at=world.liar, cluster=("liar",))
@@ -121,29 +123,38 @@ def test_a_period_needs_each_listed_cluster(world, state, day, caplog):
 
     state(until_ms)
     world.honest.stop()
+    assert batch(options) == said(A, 2, 3, 5)  # its id is known from the earlier read
+
+    rmtree(tmp_path / "state")  # as on another machine
     with pytest.raises(SyncUnreachableError, match="may belong to another cluster"):
         batch(options)
     assert batch(options | LENIENT) == said(A, 2, 3, 5)
     assert "may belong to another cluster" in caplog.text
 
     state(until_ms, cluster=("liar", "honest", world.honest.address))
-    assert batch(options) == said(A, 2, 3, 5)
+    by_name = world.honest.address.replace("127.0.0.1", "localhost")
+    for listed in world.honest.address, by_name:
+        assert batch(options | {"relays": f"{listed},{world.liar.address}"}) == said(A, 2, 3, 5)
 
 
-def test_a_relay_that_denies_the_question_is_named(world, state, day, monkeypatch, caplog):
+def test_a_period_needs_a_cluster_that_denies_the_question(world, state, day, monkeypatch, caplog):
     options, until_ms = day
     state(until_ms)
     answer = SourceClient.resolved
 
     def resolved(client, *selection, **question):
         if client.address == world.liar.address:
-            raise SyncRemoteError("the token allows no topic")
+            raise SyncRemoteError(DENIED)
         return answer(client, *selection, **question)
 
     monkeypatch.setattr(SourceClient, "resolved", resolved)
-    monkeypatch.setattr("luxrelay.archive.source._relays.resolved.is_denied", bool)
-    assert batch(options) == said(A, 2, 3, 5)
+    with pytest.raises(ArchiveError, match=f"token for {world.liar.address} does not allow"):
+        batch(options)
     assert caplog.text.count(f"does not allow at relay {world.liar.address}") == 1
+    assert batch(options | LENIENT) == said(A, 2, 3, 5)
+
+    state(until_ms, cluster=("honest", world.liar.address))
+    assert batch(options) == said(A, 2, 3, 5)
 
 
 def test_a_period_has_its_rows_below_which_the_sender_has_begun_again(world, state):
@@ -156,7 +167,7 @@ def test_a_period_has_its_rows_below_which_the_sender_has_begun_again(world, sta
     assert batch(world.options(subscribe=A, **period)) == said(A, 3, 4)
 
 
-def test_a_stream_waits_for_a_relay_that_may_be_of_another_cluster(world, state):
+def test_a_stream_waits_for_a_relay_that_may_be_of_another_cluster(world, state, tmp_path):
     now_ms = world.honest.now_ms
     publish_at(world, now_ms, A, 1)
     stream = PlannedStream(world.options(subscribe=A, waitForResolved="true"))
@@ -164,6 +175,7 @@ def test_a_stream_waits_for_a_relay_that_may_be_of_another_cluster(world, state)
     assert stream.run() == []
     state(now_ms + 1)
     world.honest.stop()
+    rmtree(tmp_path / "state")  # with the relay's id
     assert stream.run() == []
     world.honest.start()
     assert stream.run() == said(A, 1)

@@ -4,11 +4,17 @@ import pytest
 
 from luxrelay.client._core.firms import FRESH_S, ListedFirms
 from luxrelay.client._io.no_loop import result_of
+from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 ORDERS = "/freight/north/orders"
 LIMIT = {"pattern": "/freight/north/**", "members": ["north", "shipper"]}
 DOWN = None
+
+
+@pytest.fixture(autouse=True)
+def _first_run(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
 
 def relay(firm, peer_id="", cluster=(), limits=(LIMIT,)):
@@ -20,7 +26,8 @@ class Listed:
     def __init__(self, *documents, tokens="abc"):
         self.documents, self.now, self.asked = [*documents], 0.0, 0
         count = len(documents)
-        self.firms = ListedFirms("xyz"[:count], tokens[:count], self.fetch, lambda: self.now)
+        given = "xyz"[:count], tokens[:count], self.fetch, lambda: self.now
+        self.firms = ListedFirms(*given, KnownRelays("firm"))
         for index, document in enumerate(documents):
             if document:
                 self.firms.note(index, document)
@@ -66,6 +73,14 @@ CASES = {
 @pytest.mark.parametrize(("documents", "tokens", "allowed"), CASES.values(), ids=CASES)
 def test_only_relays_within_the_limit_get_the_topic(documents, tokens, allowed):
     assert Listed(*documents, tokens=tokens).for_topic() == allowed
+
+
+def test_a_relay_that_is_down_counts_for_the_firm_that_it_has_named_in_an_earlier_run():
+    for first, allowed in (SOUTH_1, [1]), (SHIPPER, []):
+        Listed(first, SOUTH_2)
+        later = Listed(DOWN, SOUTH_2)
+        assert later.for_topic() == later.allowed(later.firms.require_first_firm) == allowed
+        assert later.asked == 2
 
 
 def test_a_pattern_is_kept_away_only_if_the_limit_covers_all_of_it():

@@ -58,7 +58,7 @@ class DayCloser:
         self._members = None if members is None else tuple(members)
         asked = replace(self._options, members=self._members)
         # A relay that refuses the question may be readable all the same.
-        self._questions = ResolvedQuestions(asked, tolerant=True)
+        self._questions = ResolvedQuestions(asked, for_archive=True)
         self._statement: _Statement | None = None
         self._reads_all, self._warned = False, ""
 
@@ -97,7 +97,7 @@ class DayCloser:
 
     def _warn_of_members(self, untimed: str) -> None:
         if self._members and untimed and untimed != self._warned:
-            what = "no day closes for the named members, each of which must share each named topic"
+            what = "no day closes for the named members"
             logging.getLogger("luxrelay.archive").warning("%s", printable(what, [untimed]))
         self._warned = untimed
 

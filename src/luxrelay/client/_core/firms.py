@@ -16,7 +16,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from luxrelay._model.resolution import pattern_of
 from luxrelay._parsing.text import clean
@@ -28,6 +28,13 @@ FRESH_S: Final = 5.0
 """So long, a relay's statement serves all calls; a new limit counts from then on."""
 _OWN: Final = "if all are your own, give them one token"
 _Refresh = Callable[[], Awaitable[None]]
+
+
+class _Memory(Protocol):
+    """The firm that the relay at an address has named in an earlier run."""
+
+    def recall(self, address: str) -> str: ...
+    def remember(self, address: str, said: str) -> None: ...
 
 
 class _FirmStatement(NamedTuple):
@@ -70,6 +77,7 @@ class ListedFirms:
             unless they say otherwise, or are more than its cluster has.
         fetch: Returns a relay's ``/v1/limits``.
         clock: Monotonic seconds.
+        memory: Stands in for a relay that has been down since the client's start.
     """
 
     def __init__(
@@ -78,7 +86,10 @@ class ListedFirms:
         tokens: Sequence[object],
         fetch: Callable[[int], Awaitable[Mapping[str, Any]]],
         clock: Callable[[], float],
+        memory: _Memory,
     ) -> None:
+        self._memory = memory
+        self._recalled: dict[int, str] = {}
         self._places, self._fetch, self._clock = places, fetch, clock
         self._first_with_token = [tokens.index(each) for each in tokens]
         self._said: list[_FirmStatement | None] = [None] * len(places)
@@ -90,8 +101,15 @@ class ListedFirms:
     def note(self, index: int, document: Mapping[str, Any]) -> None:
         """Take a first statement; a socket repeats that of its greeting, however old."""
         if self._said[index] is None:
-            self._said[index] = _FirmStatement.of(document)
+            self._take(index, document)
             self.may_differ |= not all(self._are_of_one_firm(index, x) for x in self._indexes)
+
+    def _take(self, index: int, document: Mapping[str, Any]) -> None:
+        before, said = self._said[index], _FirmStatement.of(document)
+        self._said[index] = said
+        self._recalled.pop(index, None)
+        if self.may_differ and (before is None or before.firm != said.firm):
+            self._memory.remember(self._places[index], said.firm or "")
 
     async def require_within_limits(
         self,
@@ -118,7 +136,7 @@ class ListedFirms:
 
     async def require_first_firm(self, index: int) -> None:
         """Raise `ClientRefusedError` unless a relay is of the same firm as the first one."""
-        if not (self.may_differ and index):
+        if not self.may_differ or (index == 0 and self._said[0]):
             return
         await self._refresh(index)
         await self._learn([0])
@@ -135,23 +153,27 @@ class ListedFirms:
         if self._is_due(index):
             began = self._clock()
             try:
-                self._said[index] = _FirmStatement.of(await self._fetch(index))
+                self._take(index, await self._fetch(index))
             except ClientUnreachableError as error:
                 error.unsent = True  # the caller's own request has not left
                 raise
             self._asked_at[index] = began
 
     async def _learn(self, indexes: Sequence[int]) -> None:
-        """Ask those that have never answered."""
+        """Ask those that have never answered, and recall the firms of those that are down."""
         for index in indexes:
-            if self._said[index] is None:
+            if self._said[index] is None and index not in self._recalled:
                 with suppress(*FAULTS):
                     await self._refresh(index)
+                if self._said[index] is None and (firm := self._memory.recall(self._places[index])):
+                    self._recalled[index] = firm
 
     def _firm(self, index: int) -> str | None:
         """Return a relay's firm by its own word, or else by that of a relay of its cluster."""
         if (own := self._said[index]) and own.firm is not None:
             return own.firm
+        if index in self._recalled:
+            return self._recalled[index]
         stated = ((n, x.firm) for n, x in enumerate(self._said) if x and x.firm is not None)
         return next((firm for n, firm in stated if self._are_peers(n, index)), None)
 

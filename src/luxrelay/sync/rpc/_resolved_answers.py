@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, replace
 from typing import Final, Protocol
 
-from luxrelay._model.resolution import Resolution, topic_or_pattern
+from luxrelay._model.resolution import DENIED, Resolution, topic_or_pattern
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._patterns import EVERY_NAME, PATTERNS_MAX, TopicPattern, looks_like_pattern
@@ -65,5 +65,5 @@ def _visible(patterns: list[TopicPattern]) -> list[TopicPattern]:
         return patterns
     parts = [scope.within([each]) for each in patterns]
     if not all(parts):  # to leave one out would call it complete
-        raise SyncArgumentError("the token allows no topic of a pattern", where="ResolvedRequest")
+        raise SyncArgumentError(DENIED, where="ResolvedRequest")
     return [each for part in parts for each in part]

@@ -304,7 +304,10 @@ class RelayConnection:
             channel = self._connect()
             began = time.monotonic()
             try:
-                return call(channel)
+                if (answer := call(channel)) is not None:
+                    return answer
+                # gRPC returns None if a server ends the call with OK and without a message.
+                raise unreachable("the call ended without an answer", self.address)
             except grpc.RpcError as error:
                 fault = self._translated(error, began)
             except ValueError:  # the channel was closed by another thread in between

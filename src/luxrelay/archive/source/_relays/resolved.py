@@ -10,20 +10,25 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from luxrelay._model.resolution import PossibleLoss, Resolution
+from luxrelay._model.resolution import DENIED, PossibleLoss, Resolution
 from luxrelay._model.verdict import Answers, PeriodQuestion, PeriodVerdict, judge
 from luxrelay.archive._times import period_text
 from luxrelay.archive.source._relays.asking import Faults, ask_each, no_relay_answers
+from luxrelay.archive.source._relays.spellings import sync_addresses
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import EVERY_NAME, is_name, looks_like_pattern
+from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.faults import is_denied
 
 _TOPICS_MAX: Final = 256
 """Topics that a relay takes in one question."""
-STRAY_HINT: Final = "start that relay, take it out of relays, or list it as sync.peers spells it"
+STRAY_HINT: Final = (
+    "start that relay, give it a token for all topics, take it out of relays,"
+    " or list it as sync.peers spells it"
+)
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _Selection = tuple[list[bytes], list[str]]
 
@@ -34,7 +39,7 @@ class Said(NamedTuple):
     question: PeriodQuestion
     answers: Answers
     peers: Mapping[str, str]
-    """Every listed address, with the peer id that it has given last; empty without one."""
+    """Every listed address, with its last peer id, else its sync address, else nothing."""
     faults: Faults
 
     def verdict(self, among: Collection[str] | None = None) -> PeriodVerdict:
@@ -59,13 +64,15 @@ class Said(NamedTuple):
 class ResolvedQuestions:
     """Asks about all that some options read, and remembers who has answered at each address.
 
-    With ``tolerant``, a relay that refuses the question counts as one that cannot tell.
+    ``for_archive`` is for a reader that takes whatever there is. A relay that refuses the question
+    then counts as one that cannot tell, and a named member need share only one of the topics.
     """
 
-    def __init__(self, options: SourceOptions, *, tolerant: bool = False) -> None:
-        self._options, self._tolerant = options, tolerant
+    def __init__(self, options: SourceOptions, *, for_archive: bool = False) -> None:
+        self._options, self._for_archive = options, for_archive
         self._subjects = _subjects(options)
-        self._peers = dict.fromkeys(options.relays, "")
+        self._known = KnownRelays("peer-id")
+        self._peers = {relay: self._known.recall(relay) for relay in options.relays}
         self._denying: set[str] = set()
 
     def ask(self, relays: Collection[str], *periods: tuple[int, int]) -> list[Said]:
@@ -75,7 +82,8 @@ class ResolvedQuestions:
             SyncUnreachableError: no relay answers.
 
         """
-        questions = [PeriodQuestion(*each, self._options.members) for each in periods]
+        members, in_each_topic = self._options.members, not self._for_archive
+        questions = [PeriodQuestion(*each, members, in_each_topic) for each in periods]
 
         def ask(relay: str, client: RelaySyncClient) -> list[dict[str, Resolution]]:
             return [self._by_subject(relay, client, each) for each in questions]
@@ -83,48 +91,67 @@ class ResolvedQuestions:
         found, faults = ask_each(self._options, relays, ask, len(self._subjects) * len(periods))
         if not found and faults:
             raise no_relay_answers(faults)
-        for relay, answers in found.items():
-            named = (each.relay for by_subject in answers for each in by_subject.values())
-            self._peers = self._peers | {relay: next(named, "")}
+        peers = self._identified({x: answers[0].values() for x, answers in found.items()})
 
         def answers_to(number: int) -> Answers:
             return {x: {y: said[number][x] for y, said in found.items()} for x in self._subjects}
 
-        return [Said(x, answers_to(n), self._peers, faults) for n, x in enumerate(questions)]
+        return [Said(x, answers_to(n), peers, faults) for n, x in enumerate(questions)]
+
+    def _identified(self, found: Mapping[str, Collection[Resolution]]) -> dict[str, str]:
+        """Note who has answered; return `Said.peers`."""
+        for relay, answers in found.items():
+            named = (each.relay for each in answers if each.relay and each.reason != DENIED)
+            if (peer := next(named, self._peers[relay])) != self._peers[relay]:
+                self._peers[relay] = peer
+                self._known.remember(relay, peer)
+        unknown = [relay for relay, peer in self._peers.items() if not (peer or relay in found)]
+        clusters = {x: {name for each in y for name in each.cluster} for x, y in found.items()}
+        return self._peers | sync_addresses(unknown, clusters)
 
     def _by_subject(
         self, relay: str, client: RelaySyncClient, question: PeriodQuestion
     ) -> dict[str, Resolution]:
         """Ask about all subjects at once, and about each only if another relay may know more."""
 
-        def about(selections: Collection[_Selection]) -> Resolution:
+        def about(selections: Collection[_Selection], members: Sequence[str] | None) -> Resolution:
             try:
                 return client.resolved(
                     [each for ids, _ in selections for each in ids],
                     [each for _, texts in selections for each in texts],
                     since_ms=question.since_ms,
                     until_ms=question.until_ms,
-                    members=self._options.members,
+                    members=members,
                 )
             except SyncRemoteError as error:
-                if is_denied(error):  # nothing of it is read there, as if it were not carried
+                if is_denied(error) or DENIED in error.what:
                     self._warn_of_denial(relay, error)
-                    return Resolution(state="unknown", reason=error.what, relay=relay)
-                if self._tolerant:
+                    return Resolution(state="unknown", reason=DENIED, relay=self._peers[relay])
+                if self._for_archive:
                     return Resolution(state="unknown", reason=error.what)
                 raise
 
-        subjects = self._subjects
-        whole = about(subjects.values())
+        def about_one(selection: _Selection) -> Resolution:
+            found = about([selection], named)
+            if not (self._for_archive and named and found.topics and found.resolved_ms is None):
+                return found
+            # Some named member may not share it. Only an answer with a time says who does.
+            if (for_all := about([selection], None)).resolved_ms is None:
+                return found
+            found = about([selection], [x.name for x in for_all.members if x.name in named])
+            return for_all if found.resolved_ms is None else found
+
+        subjects, named = self._subjects, self._options.members
+        whole = about(subjects.values(), named)
         is_doubtful = question.until_ms and (whole.expired or whole.state == "unknown")
         if len(subjects) == 1 or not (whole.resolved_ms is None or is_doubtful):
             return dict.fromkeys(subjects, whole)
-        return {subject: about([selection]) for subject, selection in subjects.items()}
+        return {subject: about_one(selection) for subject, selection in subjects.items()}
 
     def _warn_of_denial(self, relay: str, error: SyncRemoteError) -> None:
         if relay not in self._denying:
             self._denying.add(relay)
-            what = f"periods leave out the topics that the token does not allow at relay {relay}"
+            what = f"no period is stated for topics that the token does not allow at relay {relay}"
             _LOG.warning("source luxrelay: %s", printable(what, [error.what]))
 
 
