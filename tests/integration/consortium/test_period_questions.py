@@ -13,11 +13,12 @@ from luxrelay.archive.source.options import SourceOptions
 from luxrelay.node.folder import read_runtime
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
-ORDERS, PRIVATE = "/freight/1/orders", "/shipper/1/own"
+ORDERS, PRIVATE, WAGES = "/freight/1/orders", "/shipper/1/own", "/shipper/wages"
 
 
 def test_a_period_closes_beside_a_private_topic_a_narrow_token_and_a_stopped_relay(firms, tmp_path):
-    (first, second), (north,) = firms.found("shipper", 2), firms.found("north")
+    first, second = firms.found("shipper", 2, private=["/shipper/**"])
+    (north,) = firms.found("north")
     firms.found("unlinked")
     north.set("gateway", grpc_listen="127.0.0.1:0")
     firms.start(first, second, north)
@@ -29,6 +30,7 @@ def test_a_period_closes_beside_a_private_topic_a_narrow_token_and_a_stopped_rel
 
     def verdict(*relays, topics=f"{ORDERS},{PRIVATE}", for_archive=True, **more):
         given = {"relays": ",".join(relays), "subscribe": topics, "members": "north"} | more
+        given["waitForResolved"] = "true"
         if partner in relays:
             given["tokenFile"] = json.dumps({partner: str(token)})
         questions = ResolvedQuestions(SourceOptions.parse(given), for_archive=for_archive)
@@ -43,7 +45,7 @@ def test_a_period_closes_beside_a_private_topic_a_narrow_token_and_a_stopped_rel
     wait_for(lambda: now_ms() > since_ms + 30_000, "the period's end", 90)
     wait_for(lambda: verdict(second.sync).state == "complete", "the period", 60)
     assert verdict(second.sync, for_archive=False).state == "unknown"
-    assert verdict(second.sync, topics=f"{PRIVATE},/shipper/1/*").state == "unknown"
+    assert verdict(second.sync, topics=f"{PRIVATE},{WAGES}").state == "unknown"
     wait_for(lambda: verdict(second.sync, partner).state == "complete", "the partner", 60)
     denied = verdict(second.sync, partner, topics=PRIVATE, for_archive=False, members="[]")
     assert (denied.state, denied.strays) == ("unknown", (partner,))
