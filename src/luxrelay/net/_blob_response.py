@@ -7,7 +7,7 @@ from luxrelay.errors import FrameError
 from luxrelay.net._blob_wire import BLOB_CUT_THROUGH, TOTAL, BlobRequest, BlobStatus
 from luxrelay.net._stats import BlobCounters
 from luxrelay.net.config import COALESCED_BYTES
-from luxrelay.net.streams import FrameDecoder, RelayStream
+from luxrelay.net.streams import FrameCutError, FrameDecoder, RelayStream
 from luxrelay.sync.rpc.uplink import LATER_MAX_S
 
 
@@ -85,6 +85,7 @@ async def open_response(
     """The answer whose status and length have come.
 
     Raises:
+        FrameCutError: the stream ended before them.
         FrameError: they break the protocol.
 
     """
@@ -113,7 +114,8 @@ async def _head(
     """Read a response's head; return the buffer, the blob's offset in it, status and length.
 
     Raises:
-        FrameError: the stream ended before, or it is no answer.
+        FrameCutError: the stream ended before.
+        FrameError: it is no answer.
 
     """
     held = bytearray()
@@ -122,7 +124,7 @@ async def _head(
         while len(held) < size:
             data = await stream.receive_some(COALESCED_BYTES)
             if not data:
-                raise FrameError("The stream ended before its answer")
+                raise FrameCutError("The stream ended before its answer")
             held.extend(data)
 
     if ranges:

@@ -268,12 +268,10 @@ class BlobExchange:
             answer = await open_response(stream, request, ranges=ranges, counters=self.counters)
             done = True
         except trio.BrokenResourceError:
+            # Includes `FrameCutError`. An honest peer ends a stream unanswered if the request came
+            # too late or lost its slot, and so does an earlier version when asked for a sidecar.
             return None
         except FrameError:
-            # A node of an earlier version ends the stream when it is asked for a sidecar.
-            honest = request.kind is CommitmentKind.SIDECAR or not self._host.is_connected(peer)
-            if honest:
-                return None
             done = True
             return BlobAnswerStream(stream, BlobStatus.BROKEN, counters=self.counters)
         finally:

@@ -299,6 +299,25 @@ async def test_lying_answers_are_bounded(world: Any, answer: bytes, status: Blob
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("begun", [b"", bytes([BlobStatus.FOUND, 0])])
+async def test_a_stream_that_ends_before_its_answer_is_no_lie(world: Any, begun: bytes) -> None:
+    """An overloaded peer resets the requests that it cannot finish in time."""
+
+    async def give_up(stream: RelayStream) -> None:
+        await stream.receive_some(64)
+        await stream.send_all(begun)
+        await stream.reset()
+
+    async with trio.open_nursery() as nursery:
+        host = await world.host(nursery, "overloaded")
+        host.handle(BLOB_RANGES, give_up)
+        ours = await asker(nursery, world, host)
+
+        assert (await ours.ask(host.peer_id, request(b"four")))[0] is BlobStatus.FAILED
+        assert (ours.counters.failed, ours.counters.broken) == (1, 0)
+        nursery.cancel_scope.cancel()
+
+
 async def test_questions_to_others_are_bounded(world: Any) -> None:
     """A question above ``asks_max`` fails without being asked."""
     async with trio.open_nursery() as nursery:
