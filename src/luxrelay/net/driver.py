@@ -71,6 +71,7 @@ from luxrelay.net.host import RelayHost
 from luxrelay.net.identity_watch import IdentityWatch
 from luxrelay.net.links import GossipLink
 from luxrelay.net.peer_clocks import PeerClocks
+from luxrelay.net.records import nearness
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.net.streams import (
     FrameCutError,
@@ -87,6 +88,8 @@ _RETRY_S: Final = 0.05
 """The first delay before the gossip stream is reopened, in seconds; it doubles each time."""
 SPARED_CLOCK_TURNS: Final = 6
 """Over a slow link, a peer's clock is queried only once in this many intervals."""
+_DIAL_BACK_TURNS: Final = 6
+"""A peer whose address has not answered is tried again once in this many intervals."""
 _QUEUE_POLL_S: Final = 0.05
 """While waiting for queue space, check this often (seconds) whether a peer has stalled."""
 _SHARE_MIN: Final = 16
@@ -284,6 +287,7 @@ class GossipDriver:
 
     def _note_dial_report(self, peer: PeerId, reached: bool) -> None:
         if peer in self._links:
+            self._links[peer].nearness = nearness(self._host.remote_host(peer)) or 0
             self._links[peer].reached_us = reached
 
     def _greeted(self) -> list[PeerId]:
@@ -637,9 +641,13 @@ class GossipDriver:
         self._progress = trio.Event()
 
     async def _keep_clocks(self) -> None:
-        """Query the clocks of all peers periodically."""
+        """Query the clocks of all peers periodically, and repeat failed dial-backs."""
         for turn in count(1):
             await trio.sleep(self._config.clock_interval_s)
+            if not turn % _DIAL_BACK_TURNS:
+                for link in self._links.values():
+                    if link.dialable is False:  # a passing fault must not leave it `undialable`
+                        self._dial_back(link)
             await self._ask_clocks(turn)
 
     async def _ask_clocks(self, turn: int) -> None:
@@ -811,8 +819,11 @@ class GossipDriver:
         if link.hello.role is not None:
             self._router.peer_role(peer, link.hello.role, now, proof=link.hello.proof)
         link.dialable = link.dialable if link.hello.record else False
+        self._dial_back(link)
+
+    def _dial_back(self, link: GossipLink) -> None:
         share = self._config.exchange or self._config.dht
-        if share and link.hello.record and self._nursery is not None:
+        if share and link.hello is not None and link.hello.record and self._nursery is not None:
             self._host.faults.start(self._nursery, "vouch", self._vouch, link, link.hello.record)
 
     def _greet(self, peer: PeerId, protocol: str) -> bool:

@@ -47,6 +47,8 @@ class GossipLink:
     """Whether the address in its record has taken our connection; None if that was not tried."""
     reached_us: bool | None = None
     """The same of our address, as it says."""
+    nearness: int = 0
+    """The `records.nearness` of its address when it said so."""
     closed: bool = False
     """The peer is gone or speaks no gossip; all waits return."""
     met_at: float | None = None

@@ -4,9 +4,11 @@ import json
 import logging
 import random
 import signal
+import socket
 import time
 
 import pytest
+from ports import held_port
 from relay_pages import get, problems
 from tests.integration.node.test_blocks import metric
 from tests.interop.test_old_node import source_of
@@ -157,7 +159,7 @@ def test_a_cut_off_node_warns_and_reports_its_loss_after_a_kill(new_node, eventu
 def test_a_relay_that_has_only_a_light_node_left_is_cut_off(new_node, eventually, caplog):
     seed = Node(new_node, "seed").start()
     relay = Node(new_node, "relay", seed=seed, store={"ttl_ms": 8_000}).start()
-    light = Node(new_node, "light", "light", relay).start()
+    light = Node(new_node, "light", "light", relay, store={"ttl_ms": 8_000}).start()
     seed.process.kill()
     eventually(lambda: [x.get("role") for x in relay.status()["peers"].values()] == ["light"])
     time.sleep(1)
@@ -167,7 +169,10 @@ def test_a_relay_that_has_only_a_light_node_left_is_cut_off(new_node, eventually
 
     assert any("cut off" in each for each in caplog.messages)
     eventually(lambda: metric(light.at, STORED_BYTES) == 20)
+    light.send(3, 10)
+    eventually(lambda: metric(relay.at, STORED_BYTES) >= 30)
     assert "them: 2 " in eventually(lambda: problems(relay.at).get("only-copy-lost"), 60)
+    assert "them: 3 " in eventually(lambda: problems(light.at).get("only-copy-lost"), 60)
 
 
 @pytest.mark.long
@@ -208,14 +213,18 @@ def test_a_da_operator_gets_small_payloads_past_a_relay_without_any(
 
 
 def test_a_relay_warns_if_its_peers_cannot_dial_it(new_node, eventually):
-    seed, often = Node(new_node, "seed").start(), {"clock_interval_ms": 1_000}
-    closed = {"announce": ["/ip4/127.0.0.1/tcp/1"], **often}
+    often = {"clock_interval_ms": 1_000}
+    seed = Node(new_node, "seed", gossip=often).start()
+    closed = {"announce": [f"/ip4/127.0.0.1/tcp/{(port := held_port())}"], **often}
     hidden = Node(new_node, "hidden", seed=seed, gossip=closed).start()
     reachable = Node(new_node, "reachable", seed=seed, gossip=often).start()
 
     eventually(lambda: "undialable" in problems(hidden.at))
     time.sleep(2)
     assert "undialable" not in problems(reachable.at)
+
+    with socket.create_server(("127.0.0.1", port)):
+        eventually(lambda: "undialable" not in problems(hidden.at))
 
 
 def test_peers_and_doctor_know_the_roles(new_node, eventually, capsys, monkeypatch):

@@ -48,11 +48,18 @@ class PeerConfirmations:
     Args:
         host: Has the connections.
         is_whole: Returns whether the store has a message with its payload; blocks.
+        is_cut_off: Returns whether the node has lost the network. It then confirms nothing, because
+            the light nodes that it still has would take their messages for delivered.
 
     """
 
-    def __init__(self, host: RelayHost, is_whole: Callable[[ContentId], bool]) -> None:
-        self._host, self._is_whole = host, is_whole
+    def __init__(
+        self,
+        host: RelayHost,
+        is_whole: Callable[[ContentId], bool],
+        is_cut_off: Callable[[], bool] = bool,
+    ) -> None:
+        self._host, self._is_whole, self._is_cut_off = host, is_whole, is_cut_off
         self._inbound, self._lookups = InboundStreams(), trio.CapacityLimiter(_LOOKUPS_MAX)
         host.handle(CONFIRMATIONS, self._serve)
 
@@ -81,6 +88,8 @@ class PeerConfirmations:
 
     def _answer(self, question: bytes) -> bytes:
         starts = range(0, len(question), HASH_BYTES)
+        if self._is_cut_off():
+            return bytes(len(starts))
         return bytes(self._is_whole(ContentId(question[at : at + HASH_BYTES])) for at in starts)
 
 

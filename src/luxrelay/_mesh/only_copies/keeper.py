@@ -145,6 +145,10 @@ class OnlyCopyKeeper:
         is_wanted = overdue and (self._should_leave(topic) or self._confirmers.is_followed(topic))
         return UNCONFIRMED if is_wanted else ""
 
+    def is_cut_off(self) -> bool:
+        """Return whether the node has lost the network; any thread."""
+        return self._standing.is_cut_off()
+
     def delay_s(self, topics: Collection[NamespaceId], size_bytes: int) -> float:
         """Return for how long at most the answer to a request waits for peers."""
         if not self._table.topics:

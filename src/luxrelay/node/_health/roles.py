@@ -20,14 +20,18 @@ OVERDUE_S: Final = 30.0
 def dialling_problems(config: NodeConfig, gossip: GossipState) -> Iterator[Problem]:
     """Warn if peers say that they cannot dial this node, and none says that it can.
 
+    The most distant peers decide, because a neighbour behind the same firewall proves nothing.
     A light node needs no address: its peers fetch over the connections that it opens.
     """
     if not config.peering.bootstrap or config.peering.role == NodeRole.LIGHT:
         return
-    reports = [each.reached_us for each in gossip.links.copy().values()]
-    if False in reports and True not in reports:
+    links = [each for each in gossip.links.copy().values() if each.reached_us is not None]
+    farthest = min((each.nearness for each in links), default=0)
+    reports = [each.reached_us for each in links if each.nearness == farthest]
+    if reports and not any(reports):
+        who = "distant peer" if any(each.reached_us for each in links) else "peer"
         text = (
-            f"no peer can dial this node ({reports.count(False):,} have tried), so only those "
+            f"no {who} can dial this node ({len(reports):,} have tried), so only those "
             "that it dials itself get its messages and payloads"
         )
         remedy = (

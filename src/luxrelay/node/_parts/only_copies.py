@@ -16,6 +16,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.gossip import NodeRole, PeerId, topic_for_namespace
 from luxrelay.net import GossipDriver
 from luxrelay.net._blob_wire import CONFIRMATIONS
+from luxrelay.net.addresses import parse_peer_address
 from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._health.network import ALONE_S
 from luxrelay.node._parts.blobs import BlobSide
@@ -32,7 +33,9 @@ def only_copies_of(base: BaseParts, ingest: Ingest, driver: GossipDriver) -> Onl
     lists_peers = bool(config.gossip_peers or config.sync_peers)
     if config.consortium.roster or not silence_max_s or (lists_peers and not is_light):
         return None
-    names_peers, listed = lists_peers or bool(config.peering.bootstrap), listed_peers(config)
+    # If all nodes share one setting, the first relay finds its own address there.
+    seeds = {parse_peer_address(each)[1] for each in config.peering.bootstrap} - {host.peer_id}
+    names_peers, listed = lists_peers or bool(seeds), listed_peers(config)
 
     def silent_s() -> float:
         return (host.steady_ms() - host.heard_ms) / 1000
@@ -76,7 +79,9 @@ def confirming_of(
 ) -> Callable[[], Awaitable[None]]:
     """Return the keeper's background task. Every relay answers its peers' questions from now on."""
     direct = PeerConfirmations(
-        base.host, lambda each: base.store.is_whole(each, base.clock.now_ms())
+        base.host,
+        lambda each: base.store.is_whole(each, base.clock.now_ms()),
+        bool if keeper is None else keeper.is_cut_off,
     )
     if keeper is None:
         return trio.sleep_forever
