@@ -121,6 +121,7 @@ class Cases:
         else:
             is_before_start = lane not in start.lasts and deleted_ms <= since_ms
         dated_ms = min(deleted_ms, self._findings.dates.get(lane, MAX_I64))
+        dated_ms = self._findings.bare_ms.get((case.span.namespace, last), dated_ms)
         is_repeat = bool(deleted) and last <= facts.repeats.get(lane, 0)
         if is_repeat:  # the relays that do not report it as deleted still have it
             case = case._replace(lacking=frozenset(), may_come=False, may_return=False)

@@ -217,10 +217,9 @@ def findings_of(
             whole.append(each.span)
             continue
         whole += (Span(name, *x) for x in of_seqs(each.whole))
-        bare += (
-            Span(name, *x)
-            for x in of_seqs(x for x in each.due if x <= last and x not in each.whole)
-        )
+        headers = [seq for seq in each.due if seq <= last and seq not in each.whole]
+        bare += (Span(name, *x) for x in of_seqs(headers))
+        findings.bare_ms |= {(name, seq): each.measures[seq].signed_ms for seq in headers}
         for relay, spans in each.deleted.items():
             findings.deleted.setdefault(relay, []).extend(spans)
         after = (
