@@ -33,12 +33,17 @@ def test_every_message_is_read(stored, cli):
     )
 
 
+def as_released(messages, page):
+    """Return messages without the fields that later releases have added."""
+    return [{name: each[name] for name in page["rest"][0]} for each in messages]
+
+
 def test_a_kept_cursor_gives_the_same_page(stored, cli):
     """By sender, by namespace and by time; with the same states and proofs."""
     assert len(stored.expected["pages"]) == 3
     for page in stored.expected["pages"]:
         printed = cli(*QUERY, *page["flags"], "--cursor", page["cursor"], "--proof")
-        assert json.loads(printed)["messages"] == page["rest"] != []
+        assert as_released(json.loads(printed)["messages"], page) == page["rest"] != []
 
 
 @pytest.mark.parametrize("stored", ["482efbd"], indirect=True)
@@ -46,8 +51,9 @@ def test_a_kept_cursor_holds_at_the_query_port(stored):
     """The first release gave the same cursors there as on the command line."""
     page = stored.expected["pages"][0]
     question = {"sender": page["flags"][1], "cursor": page["cursor"], "proof": "true"}
+    found = StoreQueryService("archive").answer(question)["messages"]
 
-    assert StoreQueryService("archive").answer(question)["messages"] == page["rest"]
+    assert as_released(found, page) == page["rest"]
 
 
 @pytest.mark.usefixtures("stored")
