@@ -224,6 +224,7 @@ def _asked_of(table: ResolvedTable, source: MarkSource, question: PeriodQuery) -
     since_ms = max(question.since_ms, row.floor_ms) - AHEAD_MS
     # A topic that began to cross after a period could have closed does not reopen it.
     until_ms = max(since_ms, question.until_ms) + LIVE_TOLERANCE_MS
+    since_ms = max(since_ms, table.settled_ms)
     return [each for each in question.ttls_ms if crossed(history, each, since_ms, until_ms)]
 
 

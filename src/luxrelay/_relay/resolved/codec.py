@@ -121,6 +121,7 @@ def encode_records(table: ResolvedTable) -> bytes:
         terms=table.terms,
         peer_terms=table.peer_terms,
         undelivered=_by_source(table.undelivered, _spans),
+        settled=table.settled_ms,
     )
 
 
@@ -129,6 +130,12 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
     with _reading(times) as found, _reading(records) as rest:
         since_ms, taken_ms, whole_ms = map(_time_in, found["times"])
         partly = rest.get("partly", {})
+        shared = {
+            _source_in(key): tuple(map(_sharing_in, each, partly.get(key) or repeat(())))
+            for key, each in rest["shared"].items()
+        }
+        # After a rollback, a table of 0.6.0 also has intervals that a later release has ended.
+        ends = (x.until_ms for each in shared.values() for x in each if x.unstated_ms < x.until_ms)
         return ResolvedTable(
             own=MarkSource(found["own"]),
             since_ms=since_ms,
@@ -139,10 +146,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             cursors={relay: _cursor_in(each) for relay, each in found["cursors"].items()},
             losses=_sources_in(rest["losses"], _spans_in),
             carried=_dates_in(rest["carried"]),
-            shared={
-                _source_in(key): tuple(map(_sharing_in, each, partly.get(key) or repeat(())))
-                for key, each in rest["shared"].items()
-            },
+            shared=shared,
             peer_shares={k: _patterns_in(v) or () for k, v in rest["shares"].items()},
             peer_floors=_sources_in(found["floors"], lambda each: _sources_in(each, _time_in)),
             # A table of 0.6.0 has none of the following.
@@ -156,6 +160,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             },
             undelivered=_sources_in(rest.get("undelivered", {}), _spans_in),
             strangers_ms=_time_in(found.get("strangers", 0)),
+            settled_ms=_time_in(rest.get("settled", max(ends, default=0))),
         )
 
 

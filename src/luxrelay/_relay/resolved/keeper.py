@@ -46,6 +46,7 @@ _RECORDS: Final = attrgetter(
     "terms",
     "peer_terms",
     "undelivered",
+    "settled_ms",
 )
 """The fields of `codec.encode_records`. Each is replaced only when it changes."""
 _LOOK_S: Final = 0.01, 0.25

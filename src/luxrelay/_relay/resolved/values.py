@@ -319,6 +319,9 @@ class ResolvedTable:
     """For each member, this firm's messages that it lacked when their topics stopped crossing."""
     strangers_ms: int = 0
     """Since when unlisted relays have been connected; 0 if none has been lately."""
+    settled_ms: int = 0
+    """The end of the last interval in ``shared`` that 0.6.0 has ended. That release reported a loss
+    at once and did not wait for the member, so waiting now would reopen the periods it closed."""
 
     def is_retired(self, source: MarkSource) -> bool:
         """Return whether a source has delivered all its messages, and acknowledges no more."""

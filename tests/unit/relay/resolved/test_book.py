@@ -328,3 +328,23 @@ def test_a_relays_own_absence_is_no_silence_of_its_peers():
     question = PeriodQuery({ORDERS: MINUTE}, NOW, NOW + 1)
     states = [resolve(table_at(book, back_ms + x), question).state for x in (1000, MINUTE)]
     assert states == ["open", "lost"]
+
+
+def test_only_a_limit_that_0_6_0_has_applied_waits_for_no_absent_member():
+    def limit(book, minute, *closed):
+        terms, now_ms = SharingTerms((FREIGHT.pattern,), closed), NOW + minute * MINUTE
+        book.share(NORTH, Sharing(terms), now_ms)
+        return table_at(book, now_ms)
+
+    def restarted(table, records):
+        return ResolvedBook(OWN, codec.decode_table(codec.encode_times(table), records), NOW)
+
+    table, bills = limit(started(NORTH), 2, ORDERS.name), TopicCover.named("/freight/bills")
+    records = json.loads(codec.encode_records(table))
+    records = {key: records[key] for key in ("losses", "carried", "shared", "shares")}
+    records["shared"]["member north"][0][4] = NOW  # 0.6.0 has saved the member's row there
+    table = limit(restarted(table, json.dumps(records).encode()), 4, ORDERS.name, bills.name)
+    book = restarted(table, codec.encode_records(table))
+
+    assert [state(book, NOW + x * MINUTE) for x in (1, 2)] == ["lost", "complete"]
+    assert state(book, NOW + 4 * MINUTE, topics=bills) == "open"
