@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -67,16 +67,24 @@ def _firms(roster: RosterBranches) -> list[Firm]:
 
 
 class RosterVersions:
-    """Runs on the loop; any thread may read the public attributes, which are replaced whole."""
+    """Runs on the loop; any thread may read the public attributes, which are replaced whole.
 
-    def __init__(self, host: RelayHost, membership: PeerMembership, files: RosterFiles) -> None:
+    ``recent_topics`` returns the names of the topics that have got a message within `DRAIN_S`.
+    """
+
+    def __init__(
+        self,
+        host: RelayHost,
+        membership: PeerMembership,
+        files: RosterFiles,
+        recent_topics: Callable[[], Iterable[str]],
+    ) -> None:
         self._host, self._membership, self._files = host, membership, files
+        self._recent_topics = recent_topics
         self.current = self._seen = files.at_start
         """The roster in force."""
         self._announced = self.current
         """The version that peers are sent; during a drain it is not in force yet."""
-        self.is_busy: Callable[[Callable[[str], bool]], bool] = lambda _: False
-        """Returns whether a topic whose name passes a test has got a message within `DRAIN_S`."""
         self.file_fault: ConfigError | None = None
         """Why the configured file does not count now, or the newest version is not saved."""
         self._offered, self._inbound = LoopWakeup(), InboundStreams()
@@ -132,7 +140,7 @@ class RosterVersions:
         if (roster.share, roster.limits) == (self.current.share, self.current.limits):
             return
         later = known.preview(_firms(roster), roster.share, roster.limits)
-        if self.is_busy(partial(known.stops_sharing, later)):
+        if any(known.stops_sharing(later, each) for each in self._recent_topics()):
             known.upcoming, self._announced = later, roster
             self.peers.refresh()
             with trio.move_on_after(DRAIN_S):

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from luxrelay._cluster.consortium.table import MemberTable
-from luxrelay._cluster.consortium.versions import DRAIN_S
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay.node._parts.foundation import BaseParts
 
@@ -22,12 +19,6 @@ def consortium_of(base: BaseParts, links: PeerLinks) -> MemberTable | None:
         names = map(base.names.name_of, base.store._topics_with_own_messages())  # noqa: SLF001
         return [name for name in names if name and membership.is_limited_to_others(name)]
 
-    def is_busy(is_wanted: Callable[[str], bool]) -> bool:
-        since_ms = base.clock.now_ms() - round(1000 * DRAIN_S)
-        topics = base.store._deliveries.topics_since(since_ms)  # noqa: SLF001  no user needs it
-        return any(is_wanted(base.names.name_of(each)) for each in topics)
-
-    base.roster.is_busy = is_busy
     return MemberTable(
         base.roster,
         links,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from luxrelay._cluster.consortium.files import RosterFiles
-from luxrelay._cluster.consortium.versions import RosterVersions, put_in_force
+from luxrelay._cluster.consortium.versions import DRAIN_S, RosterVersions, put_in_force
 from luxrelay._cluster.link.table import LinkTable
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
@@ -118,7 +118,6 @@ def base_of(
     certificates = Certificates(config, clock.now_ms)
     meters = meters_of(config, membership, sync_refusal)
     host = _host(config, identity, meters.peers, membership, clock.machine_ms)
-    versions: RosterVersions | None = RosterVersions(host, membership, roster) if roster else None
     router = _router(config, rng, host.peer_id, EnvelopeSigner(identity, clock.now_ms))
 
     def peer_follows(namespace: NamespaceId) -> bool:
@@ -128,6 +127,15 @@ def base_of(
     hosted = _hosted(config, store, names, peer_follows)
     policies.attach(hosted)
     directory = TopicDirectory(store, hosted.topics, names)
+
+    def recent_topics() -> Iterable[str]:
+        since_ms = clock.now_ms() - round(1000 * DRAIN_S)
+        topics = store._deliveries.topics_since(since_ms)  # noqa: SLF001  no user needs it
+        return map(directory.name_of, topics)
+
+    versions: RosterVersions | None = (
+        RosterVersions(host, membership, roster, recent_topics) if roster else None
+    )
     known = KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new)
     resolved = resolved_of(
         config,
