@@ -28,6 +28,8 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / "build" / "nightly"
 MUTANT_SHARDS, LAB_SHARDS = 4, 3
+RESOLVED_SEEDS = range(0, 10_000, 2_500)
+"""The first seed of each part of the resolved time's model; a seed takes up to a second of CPU."""
 
 
 class Part(NamedTuple):
@@ -89,9 +91,14 @@ PARTS: dict[str, Part] = {
     "model-reader": Part(
         "one honest relay is enough in every history", "model-reader", "'ARGS=--count 200'"
     ),
-    "model-resolved": Part(
-        "no complete period lacks a message", "model-resolved", "'ARGS=--count 200'"
-    ),
+    **{
+        f"model-resolved-{n}": Part(
+            "no complete period lacks a message, and planned work leaves periods complete",
+            f"model-resolved 'ARGS=--seed {first} --count {RESOLVED_SEEDS.step}'",
+            "'ARGS=--count 200'" if n == 1 else None,
+        )
+        for n, first in enumerate(RESOLVED_SEEDS, 1)
+    },
     "history": Part(
         "nothing acknowledged is lost under faults",
         "history SEEDS=1-15 'ARGS=--workloads messages'",
