@@ -6,6 +6,7 @@ import pytest
 import trio
 import trio.testing
 
+from luxrelay._cluster.link.table import LinkTable
 from luxrelay._cluster.refill import Attempt, StartupRefill
 from luxrelay._cluster.refill_steps import Sequences
 from luxrelay._model.fitness import Service
@@ -56,6 +57,21 @@ def test_a_pass_with_nothing_missing_does_not_wait():
 def test_a_step_is_not_given_up_while_it_progresses():
     ended, warnings = watch(lambda now: Attempt("some" if now < 60 else "", progressed=True))
     assert (ended, any(warnings)) == (61, False)
+
+
+@pytest.mark.parametrize("lacking", [0, 5])
+def test_late_traffic_after_a_links_comparison_does_not_prolong_the_wait_for_another_peer(lacking):
+    table = LinkTable([b"restarted", b"not yet restarted"], b"new")
+    link = table.link(b"restarted")
+    link.linked = True
+
+    def step(now):
+        link.compared, link.lacking = now >= 30, lacking * (30 <= now < 50)
+        link.note_brought(1)
+        return Attempt("no answer")
+
+    ended, _ = watch(step, unheard=table.is_refilling)
+    assert ended == pytest.approx((50 if lacking else 30) + PATIENCE_S, abs=2)
 
 
 def test_a_pass_with_a_deadline_ends_in_spite_of_progress():

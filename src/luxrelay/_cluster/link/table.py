@@ -115,6 +115,14 @@ class LinkTable:
         """Return whether any link brings missed messages, which nothing else should fetch too."""
         return any(each.is_bringing() for each in self.inbound.values())
 
+    def is_refilling(self) -> bool:
+        """Return whether any link brings messages from before this relay's start.
+
+        Once a peer has sent all that it had, its late messages are new traffic. A busy peer has
+        some all the time, so a refill that waited for a pause in them would never end.
+        """
+        return any(x.is_bringing() and (x.lacking or not x.compared) for x in self.inbound.values())
+
     def brought(self) -> int:
         """Return how many missed messages the links have brought."""
         return sum(each.brought for each in self.inbound.values())

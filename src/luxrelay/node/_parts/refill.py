@@ -65,7 +65,7 @@ def refill_of(
         longest_s=UNLISTED_REFILL_S if joins else math.inf,
         patience_s=config.sync_limits.refill_wait_ms / 1000,
         ttl_s=config.longest_ttl_ms / 1000,
-        unheard=lambda: first.unheard() or base.links.is_bringing(),
+        unheard=lambda: first.unheard() or base.links.is_refilling(),
     )
 
     async def clients(stack: ExitStack) -> Sequence[RelaySyncClient]:
