@@ -13,10 +13,12 @@ def seeds(text):
 
 
 def main():
-    from .history import run  # it needs tests/support on the path
+    from .history import History, run  # it needs tests/support on the path
+    from .scripts import SCRIPTS, Script
 
     parser = argparse.ArgumentParser(prog="python -m tests.source_model", description=__doc__)
     parser.add_argument("--seeds", type=seeds, default="0-99", help="such as 0-99 or 7,12")
+    parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, help="written histories instead")
     parser.add_argument("--story", action="store_true", help="print what happens in each")
     parser.add_argument("--verbose", action="store_true", help="with offsets and warnings")
     parser.add_argument("--features", nargs="+", default=(), help="in place of the seed's own")
@@ -28,8 +30,9 @@ def main():
 
         del RULES[given.without]
     failed, seen = [], Counter()
-    for seed in given.seeds:
-        outcome = run(seed, features=given.features, verbose=given.verbose)
+    kind = Script if given.scripts else History
+    for seed in given.scripts or given.seeds:
+        outcome = run(kind, seed, features=given.features, verbose=given.verbose)
         seen.update(outcome.seen)
         failed += [outcome] if outcome.violation else []
         if given.story or given.verbose:
@@ -41,7 +44,7 @@ def main():
     if failed and not (given.story or given.verbose):
         print("The shortest of them:", min(failed, key=lambda each: len(each.story)), sep="\n")
     if failed:
-        print("To see one again: python -m tests.source_model --story --seeds SEED")
+        print("To see one again: python -m tests.source_model --story --seeds SEED, or --scripts")
     rules = Counter(outcome.violation.rule for outcome in failed)
     print(f"{len(failed)} histories fail: {dict(rules)}")
     print(f"seen: {dict(seen)}")

@@ -101,7 +101,7 @@ class Job:
 
 @dataclass
 class Outcome:
-    seed: int
+    seed: int | str
     violation: Violation | None
     story: list
     seen: dict
@@ -110,8 +110,8 @@ class Outcome:
         return "\n".join([*self.story, f"seed {self.seed}: {self.violation or 'passed'}"])
 
 
-def run(seed, *, features=(), verbose=False):
-    """Run a history; ``verbose`` adds the offsets and the source's warnings to its story.
+def run(kind, seed, *, features=(), verbose=False):
+    """Run a `History` or a `Script`; ``verbose`` adds offsets and warnings to its story.
 
     Given ``features`` take the place of those that the seed would choose.
     """
@@ -123,7 +123,7 @@ def run(seed, *, features=(), verbose=False):
         stack.enter_context(_warnings_to(world.tell if verbose else str))
         stack.enter_context(seams.virtual(world))
         stack.callback(lambda: [relay.close() for relay in world.relays])
-        history, found = History(seed, world, folder, verbose=verbose), None
+        history, found = kind(seed, world, folder, verbose=verbose), None
         history.has = {*features} or history.has
         try:
             history.play()
@@ -532,6 +532,10 @@ class History:
                 ),
             ]
         )
+        self.enforce(scope, target, message, covered)
+
+    def enforce(self, scope, target, message, covered):
+        """Erase a message, its lane or its topic at all relays."""
         until_ms = max(each.header.timestamp for each in covered)
         self.tell(f"the {scope} of {message} is erased")
         for relay in self.world.relays:
@@ -577,10 +581,13 @@ class History:
 
     # The query.
 
+    def _draw_run(self):
+        """Return whether a run has an older PySpark, and whether it has availableNow."""
+        return self.rng.random() < 0.3, self.rng.random() < 0.25
+
     def _start(self):
-        rng, job = self.rng, self.job
-        job = replace(job, strict=False) if self._accepts_loss else job
-        older, self._available_now = rng.random() < 0.3, rng.random() < 0.25
+        job = replace(self.job, strict=False) if self._accepts_loss else self.job
+        older, self._available_now = self._draw_run()
         how = ["strict" if job.strict else "lax", *["passErasures"] * job.passes_erasures]
         how += ["PySpark 4.1"] * older + ["availableNow"] * self._available_now
         self.tell(f"the query starts: {job.selection[1]} at {[*job.relays]}, {', '.join(how)}")
@@ -628,6 +635,7 @@ class History:
         law.gone()
         if is_new:
             self._arm()
+            law.will_plan()
             is_planned = query.plan()
             law.has_planned_again()
             if is_planned:
@@ -678,7 +686,7 @@ class History:
             # A lane waits at a hole, and a relay that has hung is left alone for a while.
             self.world.wait(15_000 if self._is_calm else 3_000)
         if self.query.reader and not (self.law.was_impaired or self.query.status.lag):
-            self.law.has_no_lag()
+            self.law.has_no_lag(self.query.status)
         if self._accepts_loss and self.query.reader and self.query.logged is None:
             self._accepts_loss = False
             self.stop()

@@ -6,10 +6,13 @@ relay counts only for what is still within the retention.
 
 1. Conservation. Once faults end, the committed batches have each due message once, or a reported
    loss covers it: `lost` counts it, it lies in `missed`, or `disputed_losses` names its relay.
-2. Loudness. A strict stream fails before it commits past a loss that no relay contradicts.
+2. Loudness. A strict stream fails before it commits past a loss that no relay contradicts. A relay
+   that lacked a message no longer does so once the stream has seen it arrive there.
 3. No false alarm. A query fails only for a fault of an honest relay, or for a message that one of
    them had and none has any more; so no liar or sender can stop it. `lost` counts nothing else
    than unread sequences. A healthy history reports nothing, and `missing` returns to 0.
+   Numbers that nobody has sent leave it healthy if the running stream has seen their sender begin
+   above them, or has heads=latest.
 4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
    own topic's retention and margin.
 
@@ -20,6 +23,8 @@ The exceptions, each for something that the source cannot know:
   and rows that go between their task and the next planning may show as `missed`.
 - `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is an
   older relay, the loss fails nothing; before 0.3 it may stay `missing`.
+- So it may for an erasure or a deleted payload from before the start that the first batch has not
+  reached, since no relay says when that happened. It fails nothing.
 - The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
 - A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
   and some relay cannot confirm it.
@@ -32,7 +37,7 @@ import json
 import traceback
 from collections import Counter
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from luxrelay.errors import LuxRelayError
 
@@ -59,6 +64,8 @@ class Record:
     """Those of them that make it due."""
     concerns_query: bool = False
     """The query could have read it, or seen that it lacks it."""
+    is_unused: bool = False
+    """The running query has seen that its sender has begun above it."""
     erased: bool = False
     delivered: int = 0
     gone_ms: int = 0
@@ -93,6 +100,10 @@ class Law:
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
         self._last_lax_rows, self._may_miss = [], False
+        self._gone_before = []
+        """What was erased or had lost its payload when its topic was selected."""
+        self._waiting = set()
+        """The unread messages that all listed relays had when the last planning began."""
         self._size = None
         """A violation that waits until the end, so that it does not hide a worse one."""
         self.seen = Counter()
@@ -136,7 +147,17 @@ class Law:
                 record.concerns_query = self._is_after_start(message) and (
                     is_there or is_given or not record.had
                 )
+                has_header = any(x.store.has(message.content_id) for x in job.relays)
+                if not is_there and (record.erased or has_header):
+                    self._gone_before.append(message)
         self._selected_until |= dict.fromkeys(self._selected_until.keys() | job.topics)
+
+    def will_plan(self):
+        unread = (x for x, record in self.records.items() if not record.delivered)
+        self._waiting = {x for x in unread if self._is_at_all_relays(x)}
+
+    def _is_at_all_relays(self, message):
+        return len(self.holders(message, self.job)) == len(self.job.relays)
 
     def has_planned_again(self):
         self._may_miss |= any(not self.holders(x, self.job) for x in self._last_lax_rows)
@@ -149,7 +170,14 @@ class Law:
 
     def committed(self, job, rows, status):
         """Check a micro-batch that was planned with the options ``job``."""
-        for message in self._messages_of(rows):
+        messages = [*self._messages_of(rows)]
+        self._note_late(job, messages)
+        self._may_miss |= any(
+            not any(x.lane is gone.lane and x.header.seq > gone.header.seq for x in messages)
+            for gone in self._gone_before
+        )
+        self._gone_before = []
+        for message in messages:
             record = self.records[message]
             record.delivered += 1
             seqs = [each.header.seq for each in message.lane.messages]
@@ -157,7 +185,7 @@ class Law:
                 raise Violation("repeat", f"{message} is delivered again")
             if message.topic not in self._selected_until:
                 raise Violation("foreign row", f"no options have selected {message}")
-        self._last_lax_rows = [] if self.job.strict else [*self._messages_of(rows)]
+        self._last_lax_rows = [] if self.job.strict else messages
         self.seen["rows"] += len(rows)
         self._count(self._pairs(job) & self._pairs(self.job))
         if status.lost < self.lost:
@@ -180,6 +208,19 @@ class Law:
             self._dropped_by_tasks = [x for x in since_plan if x.cause.endswith("planning")]
         self._is_in_batch = False
 
+    def _note_late(self, job, messages):
+        """Note that a batch which takes a part of a filled hole has seen the rest of it."""
+        # A limit in rows also limits how many sequences the planning looks at.
+        if "maxRowsPerTrigger" in job.more or job != self.job or self.was_impaired:
+            return
+        for message in self._waiting.intersection(messages):
+            sent = message.lane.messages
+            read = [i for i, x in enumerate(sent) if self.records[x].delivered]
+            at = sent.index(message)
+            if read and read[0] < at < read[-1] and len(sent) == message.lane.last_seq:
+                for each in takewhile(self._waiting.__contains__, sent[at:]):
+                    self.records[each].is_contradicted &= not self._is_at_all_relays(each)
+
     def _is_unconfirmed(self, message):
         """Return whether a deletion in a topic that is not named is only some relays' word."""
         is_known = all(message.lane.id in x.lanes_of(message.topic) for x in self.job.relays)
@@ -189,10 +230,27 @@ class Law:
             and (len(self.job.relays) > 1)
         )
 
-    def has_no_lag(self):
+    def has_no_lag(self, status):
         for message, record in self.records.items():
             relays = (x for x in record.had_header if (x, message.topic) in self._counted)
             record.is_passed |= any(x.shows(message) for x in relays)
+        if not (status.away or self._has_older_part()):
+            for lane in {message.lane for message in self.records}:
+                for message in self._unused(lane):
+                    self.records[message].is_unused = True
+
+    def _unused(self, lane):
+        """Return what lies below a lane's first message, if that is read, stored and overdue."""
+        below = [*takewhile(lambda x: not self.records[x].had_header, lane.messages)]
+        sent = lane.messages[len(below) :]
+        is_seen = (
+            sent
+            and lane.topic in self.job.topics
+            and self.records[sent[0]].delivered
+            and self._world.now_ms - sent[-1].sent_ms > _SLACK_MS + ACKNOWLEDGED_MS
+            and self._is_at_all_relays(sent[0])
+        )
+        return below if is_seen else []
 
     def failed(self, error):
         """Check that a run of the query has a reason to fail."""
@@ -406,7 +464,7 @@ class Law:
             if (
                 sent
                 and self._world.now_ms - sent[-1].sent_ms > _SLACK_MS + ACKNOWLEDGED_MS
-                and len(self.holders(sent[0], self.job)) == len(self.job.relays)
+                and self._is_at_all_relays(sent[0])
             ):
                 unread = [x for x in unread if x.sent_ms > sent[0].sent_ms]
             most += len(lane.messages) if self._returns(lane) else len(unread)
@@ -446,6 +504,8 @@ class Law:
         self._check_conservation(status)
         self._check_count()
         unread = [x for x in self.records.values() if x.concerns_query and not x.delivered]
+        passes_gaps = self.job.more.get("heads") == "latest"
+        unread = [x for x in unread if x.had_header or not (x.is_unused or passes_gaps)]
         was_gone = any(x.gone_ms and x.concerns_query for x in self.records.values())
         if not (unread or was_gone or self._was_wiped or self._has_liar()):
             self.seen["healthy"] += 1

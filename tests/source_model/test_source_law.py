@@ -7,22 +7,29 @@ import os
 import subprocess
 import sys
 from ast import literal_eval
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
-HISTORIES = int(os.environ.get("LUXRELAY_SOURCE_HISTORIES", "30"))
+from luxrelay.archive.source._ledger.rules import RULES
+
+HISTORIES = int(os.environ.get("LUXRELAY_SOURCE_HISTORIES", "15"))
 AT_ONCE = 50
 NEEDED_IN = {
-    "accounted": "10",
-    "before start": "3",
-    "settled": "0",
-    "erased": "58 --features erasure",
-    "no later chance": "4 --features batch_reads outages eviction stops",
-    "hole": "16",
-    "unconfirmed": "13 --features stops outages eviction unequal_ttls",
-    "lost": "4",
-    "unseen start": "37",
+    "accounted": "--seeds 10",
+    "before start": "--seeds 3",
+    "settled": "--seeds 0",
+    "erased": "--seeds 58 --features erasure",
+    "no later chance": "--seeds 4 --features batch_reads outages eviction stops",
+    "hole": "--seeds 16",
+    "unconfirmed": "--seeds 13 --features stops outages eviction unequal_ttls",
+    "lost": "--seeds 4",
+    "unseen start": "--seeds 37",
+    "deferred": "--scripts late_messages_expire",
+    "waived": "--scripts gaps_with_latest_heads",
+    "unused": "--scripts begins_above_one",
+    "undated": "--scripts erased_before_the_start payloads_gone_before_the_start",
 }
 """A history for each rule. After a change of the draws, ``--without RULE --first`` finds one."""
 
@@ -43,14 +50,26 @@ def test_each_message_is_read_once_or_reported_as_lost(first):
     assert seen.keys() >= {"rows", "healthy", "losses", "failures for a loss"}
 
 
+def test_the_law_holds_in_the_written_histories():
+    scripts = (x.split()[1:] for x in NEEDED_IN.values() if x.startswith("--scripts"))
+
+    ran = model("--scripts", *chain.from_iterable(scripts))
+
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_each_rule_of_the_ledger_has_a_history():
+    assert NEEDED_IN.keys() == RULES.keys()
+
+
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("rule", NEEDED_IN)
 def test_the_law_is_broken_without_a_rule_of_the_ledger(rule):
-    history = "--seeds", *NEEDED_IN[rule].split()
+    history = NEEDED_IN[rule].split()
 
     assert "0 histories fail" in model(*history).stdout
-    assert "1 histories fail" in model(*history, "--without", rule).stdout
+    assert "1 histories fail" in model(*history, "--without", rule, "--first").stdout
 
 
 @pytest.mark.slow

@@ -1,0 +1,110 @@
+"""Written histories, for orders of events that the random ones hardly ever draw.
+
+Each has one honest relay and a strict query of one topic, and ends as every history does.
+"""
+
+from luxrelay.bus._erasure import OrderScope
+
+from .history import MINUTE_MS, A, History, Job
+from .relay import Relay, Setting
+from .world import listed
+
+
+class Script(History):
+    """A history that plays one of `SCRIPTS`, whose name takes the place of a seed."""
+
+    def __init__(self, name, world, folder, *, verbose):
+        super().__init__(0, world, folder, verbose=verbose)
+        self._plot, self.kind, self.has, self._is_calm = SCRIPTS[name], "faulty", set(), True
+        self.ttl_ms = 4 * MINUTE_MS
+
+    def play(self):
+        self._plot(self)
+        self.finish()
+
+    def set_up(self, *, blob_ttl_ms=None, **options):
+        """Open the relay, and return a lane; the query starts with the first trigger."""
+        setting = Setting(self.ttl_ms, blob_ttl_ms=blob_ttl_ms)
+        self.world.relays.append(Relay(self.world, "A", setting, self._folder / "A"))
+        self.world.wait(3 * self.ttl_ms)
+        more = {"holePatienceMs": 1_000, "timeoutMs": 2_000, **options}
+        self.job = Job((*self.world.relays,), ("subscribe", A), strict=True, more=more)
+        return self._new_lane(A)
+
+    def _draw_run(self):
+        return False, False
+
+    def hold_back(self, lane, count):
+        """Return messages that are signed, and not sent."""
+        self.tell(f"{lane} holds {count} back")
+        return [self._sign(lane) for _ in range(count)]
+
+    def send_late(self, messages):
+        self.tell(f"{listed(messages)} arrive")
+        for message in messages:
+            self._copy(message, self.world.relays[0], 0)
+
+
+def _begins_above_one(history):
+    """No relay has had the first numbers when they are overdue, so their expiry is no `missed`."""
+    lane = history.set_up()
+    history.catch_up()
+    history.hold_back(lane, 2)
+    history.send(lane, 2)
+    history.catch_up()
+    history.wait(100_000)
+    history.idle()
+
+
+def _payloads_gone_before_the_start(history):
+    """The first batch has no room for a lane whose payloads went before the query began."""
+    lane = history.set_up(blob_ttl_ms=80_000, maxRowsPerTrigger=3)
+    history.send(lane, 8)
+    history.wait(120_000)
+    history.send(lane, 2)
+
+
+def _erased_before_the_start(history):
+    """The same for an erased message."""
+    lane = history.set_up(maxRowsPerTrigger=3)
+    history.send(lane, 8)
+    message = lane.messages[6]
+    history.enforce(OrderScope.MESSAGE, message.content_id, message, [message])
+    history.wait(120_000)
+
+
+def _late_messages_expire(history):
+    """A batch takes some late messages, and the others expire while the query is stopped."""
+    lane = history.set_up(maxBytesPerTrigger=1_500)
+    history.send(lane, 1)
+    history.catch_up()
+    late = history.hold_back(lane, 20)
+    history.send(lane, 1)
+    history.wait(2_000)
+    history.trigger()
+    history.send_late(late)
+    history.trigger()
+    history.stop()
+    history.wait(2 * history.ttl_ms)
+
+
+def _gaps_with_latest_heads(history):
+    """A stream with heads=latest passes a gap at a lane's start, and one in its middle."""
+    lane = history.set_up(heads="latest")
+    history.catch_up()
+    for _ in range(2):
+        history.hold_back(lane, 2)
+        history.send(lane, 2)
+        history.catch_up()
+
+
+SCRIPTS = {
+    plot.__name__.removeprefix("_"): plot
+    for plot in (
+        _begins_above_one,
+        _payloads_gone_before_the_start,
+        _erased_before_the_start,
+        _late_messages_expire,
+        _gaps_with_latest_heads,
+    )
+}
