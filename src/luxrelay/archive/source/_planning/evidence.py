@@ -62,8 +62,12 @@ def facts_of(
         # A believed head has the corrections for restarts; it lacks what no signature backs.
         own |= {x.namespace_id: x for x in believed if x.namespace_id.hex() not in survey.doubted}
         for head in filter(head_seq, own.values()):
-            if (head.earliest_seq or head.contiguous_seq) < MAX_I64 and is_current(start, head):
-                heads.setdefault(head.namespace_id.hex(), {})[relay] = head
+            lane = head.namespace_id.hex()
+            # The ledger dates the heads of a lane that has had no row, with or without its entry.
+            is_unread = not start.lasts.get(lane) and lane not in start.restarts
+            is_possible = (head.earliest_seq or head.contiguous_seq) < MAX_I64
+            if is_possible and (is_unread or is_current(start, head)):
+                heads.setdefault(lane, {})[relay] = head
         # Of a lane that has begun again, no head shows whether its earlier end was read.
         hidden = (x for x in forgotten if not _continues(own[NamespaceId(x.namespace_id)], x))
         hidden_ms = max((each.arrived_ms for each in hidden), default=0)

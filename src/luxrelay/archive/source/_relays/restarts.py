@@ -22,7 +22,7 @@ from luxrelay.archive.source._relays.contests import Contests
 from luxrelay.archive.source._relays.headers import Slot, firsts_since, headers_at, headers_within
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._relays.verifier import Verifier
-from luxrelay.archive.source.offsets import Span, head_seq
+from luxrelay.archive.source.offsets import Span, deleted_upto, head_seq
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import timestamp_of
 from luxrelay.sync.heads import PeerHead
@@ -86,10 +86,14 @@ def current(position: Position, survey: Survey) -> Survey:
 
     def counts(head: PeerHead) -> bool:
         name = head.namespace_id.hex()
-        if head.earliest_seq or not head.newest_ms or name not in unknown:
+        if head.earliest_seq or name not in unknown:
             return is_current(position, head)
-        return head.newest_ms > position.horizon_of(head.parent_id.hex()) and not any(
-            x.newest_ms > head.newest_ms and head_seq(x) < head_seq(head) for x in unknown[name]
+        horizon_ms, others = position.horizon_of(head.parent_id.hex()), unknown[name]
+        if not head.newest_ms:  # another relay's date of the same messages counts for it
+            dates = (x.newest_ms or x.floor_ms for x in others if deleted_upto(x) >= head_seq(head))
+            return not any(0 < date_ms <= horizon_ms for date_ms in dates)
+        return head.newest_ms > horizon_ms and not any(
+            x.newest_ms > head.newest_ms and head_seq(x) < head_seq(head) for x in others
         )
 
     if not empty and not position.restarts:
