@@ -28,6 +28,8 @@ The exceptions, each for something that the source cannot know:
 - The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
 - A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
   and some relay cannot confirm it.
+- A message that a relay evicts and then gets again may lie in a reported loss.
+- A relay before 0.7 does not name the topic of a forgotten lane, so the longest retention counts.
 - A header that has expired unseen may fail a strict query, even if it never had a payload.
 - So may a liar, in a topic of which no honest relay lists a lane, or by withholding a planned
   message that only it had.
@@ -448,7 +450,8 @@ class Law:
             message
             for message, record in self.records.items()
             if record.due_from and not (record.delivered or record.gone_ms)
-            if record.due_from.intersection(self.holders(message, self.job))
+            for relay in record.due_from.intersection(self.holders(message, self.job))
+            if message.header.seq > relay.store.head(message.header.namespace_id).floor_seq
         ]
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
@@ -487,7 +490,8 @@ class Law:
             if lane.topic not in self.job.topics:
                 continue  # no listing shows when it ends
             ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
-            if status.missing or self.last_lie_ms > lane.messages[0].sent_ms:
+            is_older = any(relay.setting.release for relay in self.job.relays)
+            if status.missing or is_older or self.last_lie_ms > lane.messages[0].sent_ms:
                 # A relay that does not know a topic would keep it for its longest retention.
                 ttl_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
             age_ms = now_ms - max(lane.messages[-1].header.timestamp, self.last_lie_ms)
