@@ -451,7 +451,7 @@ class Law:
             for message, record in self.records.items()
             if record.due_from and not (record.delivered or record.gone_ms)
             for relay in record.due_from.intersection(self.holders(message, self.job))
-            if message.header.seq > relay.store.head(message.header.namespace_id).floor_seq
+            if message.header.seq > relay.store.head(message.header.namespace_id).floor
         ]
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
