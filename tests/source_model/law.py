@@ -446,13 +446,15 @@ class Law:
     def check_caught_up(self):
         """Check that the stream has what honest relays hold, whatever a liar says."""
         self.gone()
-        unread = [
-            message
-            for message, record in self.records.items()
-            if record.due_from and not (record.delivered or record.gone_ms)
-            for relay in record.due_from.intersection(self.holders(message, self.job))
-            if message.header.seq > relay.store.head(message.header.namespace_id).floor
-        ]
+        unread = []
+        for message, record in self.records.items():
+            holders = record.due_from.intersection(self.holders(message, self.job))
+            if holders and not (record.delivered or record.gone_ms):
+                lane, seq = message.header.namespace_id, message.header.seq
+                if any(seq > relay.store.head(lane).floor for relay in holders):
+                    unread.append(message)
+                else:  # the relays have reported it as deleted, and have got it again
+                    record.due_from.clear()
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
 
