@@ -30,6 +30,9 @@ The exceptions, each for something that the source cannot know:
   and some relay cannot confirm it.
 - A message that a relay evicts and then gets again may lie in a reported loss.
 - A relay before 0.7 does not name the topic of a forgotten lane, so the longest retention counts.
+- A lane with missing messages stays until those cannot come, counted from when it passed them.
+- With startingTimestamp, `lost` may count the older messages of a lane that appears later.
+- An added relay's old message repeats, with a warning, if no other relay remembers its lane.
 - A header that has expired unseen may fail a strict query, even if it never had a payload.
 - So may a liar, in a topic of which no honest relay lists a lane, or by withholding a planned
   message that only it had.
@@ -104,6 +107,8 @@ class Law:
         self._last_lax_rows, self._may_miss = [], False
         self._gone_before = []
         """What was erased or had lost its payload when its topic was selected."""
+        self._owing = set()
+        """The lanes for which the stream has asked since it passed them."""
         self._waiting = set()
         """The unread messages that all listed relays had when the last planning began."""
         self._size = None
@@ -183,7 +188,8 @@ class Law:
             record = self.records[message]
             record.delivered += 1
             seqs = [each.header.seq for each in message.lane.messages]
-            if record.delivered > 1 and seqs.count(message.header.seq) == 1:
+            is_repeat = record.delivered > 1 and seqs.count(message.header.seq) == 1
+            if is_repeat and not self._is_forgotten(message, job):
                 raise Violation("repeat", f"{message} is delivered again")
             if message.topic not in self._selected_until:
                 raise Violation("foreign row", f"no options have selected {message}")
@@ -310,6 +316,12 @@ class Law:
         if first.starts_latest and message.topic in first.topics:
             return self._latest_ms is not None and message.sent_ms > self._latest_ms
         return self._is_after_start(message) and message.header.timestamp >= first.starting_ms
+
+    def _is_forgotten(self, message, job):
+        """Return whether only added relays have a message, and the others cannot name its lane."""
+        is_added = not {*self.holders(message, job)} & {*self._first_job.relays}
+        is_old = self._world.now_ms - message.sent_ms > self._ttls_ms(message.topic)[0]
+        return is_added and is_old and (self._has_older_part() or self._may_not_know())
 
     def _ttls_ms(self, topic):
         return sorted(relay.ttl_ms_of(topic) for relay in self._ever_listed)
@@ -491,6 +503,9 @@ class Law:
                 continue
             if lane.topic not in self.job.topics:
                 continue  # no listing shows when it ends
+            if f"owed:{lane.id.hex()}" in text or lane in self._owing:
+                self._owing.add(lane)
+                continue
             ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
             is_older = any(relay.setting.release for relay in self.job.relays)
             if status.missing or is_older or self.last_lie_ms > lane.messages[0].sent_ms:
@@ -512,7 +527,8 @@ class Law:
         unread = [x for x in self.records.values() if x.concerns_query and not x.delivered]
         passes_gaps = self.job.more.get("heads") == "latest"
         unread = [x for x in unread if x.had_header or not (x.is_unused or passes_gaps)]
-        was_gone = any(x.gone_ms and x.concerns_query for x in self.records.values())
+        is_timed = bool(self._first_job.starting_ms)
+        was_gone = any(x.gone_ms and (x.concerns_query or is_timed) for x in self.records.values())
         if not (unread or was_gone or self._was_wiped or self._has_liar()):
             self.seen["healthy"] += 1
             may_miss = self._may_miss or self._has_older_part() or self._may_not_know()
@@ -565,7 +581,9 @@ class Law:
         most = 0
         for lane in {message.lane for message in self.records}:
             records = [self.records[message] for message in lane.messages]
-            unread = sum(x.concerns_query and (not x.delivered or x.gone_ms > 0) for x in records)
+            is_timed = bool(self._first_job.starting_ms)
+            seen = [x for x in records if x.concerns_query or is_timed]
+            unread = sum(not x.delivered or x.gone_ms > 0 for x in seen)
             most += unread and unread + self._returns(lane) * len(records)
         if self.lost > most:
             raise Violation("false alarm", f"lost is {self.lost}, of {most} unread sequences")

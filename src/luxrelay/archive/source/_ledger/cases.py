@@ -10,7 +10,7 @@ from itertools import chain
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
 from luxrelay.archive.source._ledger.rules import RangeCase, RangeVerdict
 from luxrelay.archive.source.offsets import Span, deleted_upto, head_seq, joined
 from luxrelay.bus.answers import Head
@@ -125,10 +125,15 @@ class Cases:
         is_repeat = bool(deleted) and last <= facts.repeats.get(lane, 0)
         if is_repeat:  # the relays that do not report it as deleted still have it
             case = case._replace(lacking=frozenset(), may_come=False, may_return=False)
+        is_accepted = is_erased and facts.pass_erasures
+        is_denied = any(not inside(head.erased, first) for head in deleted.values())
+        if is_accepted and is_denied and facts.reader is ReadKind.STREAM:
+            # Either relay may lie, so the range is counted and fails nothing.
+            case, is_accepted = case._replace(is_attested=False), False
         return case._replace(
             is_settled=is_repeat or deleted_ms <= self._settled_ms(lane, case),
             is_before_start=is_before_start,
-            is_erased=is_erased and facts.pass_erasures,
+            is_erased=is_accepted,
             is_undated=(is_erased or case.is_bare) and not case.was and dated_ms <= since_ms,
         )
 

@@ -265,7 +265,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         start, batch = (
             self._tasks.first_again(end) if is_first else (start, self._tasks.again(start, end))
         )
-        right, down = batch.step.end, batch.survey.down
+        right, down = batch.step.end, (*batch.survey.down, *batch.facts.denying)
         # The next run may be on another machine, so a strict query does not rely on a correction.
         must_wait = self._options.fail_on_data_loss and (down or self._may_be_only)
         if must_wait and (holes := beside(right.owed, [*end.owed, *right.accounted()])):

@@ -119,6 +119,7 @@ class TaskPlanner:
         new, late = end.new_since(begin), end.late_since(begin)
         # Lanes may have begun again since.
         survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
+        view.reporter.unserved(end, survey)  # only the end may name a topic that a token now hides
         begin, survey, facts = view.facts(start, begin, survey, start.complete_ms)
         is_narrowed = not (end.scope <= options.scope and end.patterns <= options.pattern_texts)
         is_narrowed |= bool(options.scope or options.patterns) and not (end.scope or end.patterns)

@@ -527,6 +527,7 @@ class _Readers:
             asked=len(self._trusted),
             earliest=answer.earliest,
             lenient_upto=min(whole, default=MAX_I64) - 1 if is_start else 0,
+            bare=of_seqs(answer.bare.keys() - answer.had if needs_payloads else ()),
             earlier=of_seqs(answer.earlier),
         )
 

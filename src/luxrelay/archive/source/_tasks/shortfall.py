@@ -42,6 +42,8 @@ class TaskShortfall:
     """The lowest sequence that a page has called stored."""
     lenient_upto: int
     """Messages up to this sequence precede the first row of a lane that the read begins."""
+    bare: _Ranges
+    """What relays serve without the payload that the planner saw; they have deleted that."""
     earlier: _Ranges
     """What relays have only from before the lane's restart; that was read earlier."""
 
@@ -75,13 +77,14 @@ class TaskShortfall:
             return []
         # Above a stored message a relay deletes only on purpose: an erasure, or a finished job.
         last = self._deleted_upto if self.is_exact else min(self._deleted_upto, self.earliest - 1)
-        deleted = within(self._unread, self.lenient_upto + 1, last)
+        deleted = union(within(self._unread, 1, last), self.bare)
+        deleted = within(deleted, self.lenient_upto + 1, MAX_I64)
         erased = (head.erased for head in self.heads.values() if self.options.pass_erasures)
         return self._spans(minus(deleted, union(*erased)))
 
     def withheld(self) -> list[Span]:
         """Return what the planner has seen, and the relays neither serve nor call deleted."""
-        unread = within(self._unread, self._deleted_upto + 1, MAX_I64)
+        unread = within(minus(self._unread, self.bare), self._deleted_upto + 1, MAX_I64)
         return self._spans(unread) if self.is_exact else []
 
     @property
