@@ -110,11 +110,27 @@ def test_a_lie_neither_loses_nor_repeats_nor_fails(world, lie, liar_first, caplo
     world.publish(A, 6)
     assert stream.run() == said(A, 6)
     assert is_clean(stream), stream.offset
-    assert stream.position.lasts == {lane_of(A).hex(): 6, lane_of(B).hex(): 3}
+    read = {lane: last for lane, last in stream.position.lasts.items() if last}
+    assert read == {lane_of(A).hex(): 6, lane_of(B).hex(): 3}
     assert stream.position.complete_ms <= world.honest.now_ms + 60_000
     assert world.honest.address not in caplog.text
     assert lie not in BAD_COPIES or world.named(caplog)[0]
     assert world.liar.changes or lie in {"holes closed", "false names"}
+
+
+def test_lanes_that_a_liar_invents_leave_the_offset(world):
+    stream = world.begun()
+    world.lie("invented lanes")
+    world.publish(A, 3)
+    assert stream.run() == said(A, 3)
+    assert len(stream.position.lasts) > 2
+
+    world.lie()
+    for _ in range(2):
+        world.wait(EXPIRED)
+        assert stream.run() == []
+
+    assert not stream.position.lasts, stream.offset
 
 
 @pytest.mark.parametrize(

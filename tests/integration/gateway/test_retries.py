@@ -163,6 +163,7 @@ def test_workers_that_know_no_envelopes_get_the_plain_bytes_until_they_are_upgra
 ):
     shop.client.publish(TOPIC, "order")
     old = shop.relay.socket(window=1, **name)
+    old.until("message")  # a member can reject only what it has been given
     old.send(type="report", reject=[shop.client.history(TOPIC).messages[0].header.content_id.hex()])
     eventually(lambda: shop.run("dead-letters"))
     old.close()

@@ -69,6 +69,7 @@ def test_every_example_is_run() -> None:
     """No example stands here that no test runs."""
     here = Path(__file__)
     text = here.read_text() + here.with_name("test_docs_commands.py").read_text()
+    text += here.with_name("test_whole_network_tutorial.py").read_text()
     text += (here.parents[1] / "cluster" / "test_patterns_carried.py").read_text()
     text += (here.parents[1] / "archive" / "test_spark_versions.py").read_text()
     text += (here.parents[1] / "archive" / "test_fleet.py").read_text()

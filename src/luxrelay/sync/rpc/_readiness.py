@@ -47,18 +47,24 @@ class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library ha
 
 def is_peer(client: RelaySyncClient, peer_id: bytes) -> bool:
     """Return whether a relay says that it has a peer id; raises `LuxRelayError` if it is silent."""
-    return bool(client._unary(partial(_check, PEER + peer_id.hex(), _IDENTITY_S)))  # noqa: SLF001
+    return bool(_serves(client, PEER + peer_id.hex(), _IDENTITY_S))
 
 
-def _check(service: str, timeout_s: float, channel: grpc.Channel) -> bool | None:
+def _serves(client: RelaySyncClient, service: str, timeout_s: float) -> bool | None:
     """Return whether a service is serving; None if the relay does not know it."""
+    status = client._unary(partial(_check, service, timeout_s)).status  # noqa: SLF001
+    if status == HealthCheckResponse.SERVICE_UNKNOWN:
+        return None
+    return bool(status == HealthCheckResponse.SERVING)
+
+
+def _check(service: str, timeout_s: float, channel: grpc.Channel) -> Any:
     try:
-        answer = HealthStub(channel).Check(HealthCheckRequest(service=service), timeout=timeout_s)
+        return HealthStub(channel).Check(HealthCheckRequest(service=service), timeout=timeout_s)
     except grpc.RpcError as error:
         if error.code() in {grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED}:
-            return None
+            return HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
         raise
-    return bool(answer.status == HealthCheckResponse.SERVING)
 
 
 class ReadinessClient(RelaySyncClient):
@@ -71,8 +77,8 @@ class ReadinessClient(RelaySyncClient):
             LuxRelayError: it does not answer.
 
         """
-        return self._unary(partial(_check, READY, self.config.call_s))
+        return _serves(self, READY, self.config.call_s)
 
     def reaches(self, peer_id: bytes) -> bool | None:
         """Return whether it has a connection to a peer that it lists; otherwise as `is_ready`."""
-        return self._unary(partial(_check, REACHES + peer_id.hex(), self.config.call_s))
+        return _serves(self, REACHES + peer_id.hex(), self.config.call_s)
