@@ -80,8 +80,8 @@ def run(*command, **variables):
 
 
 def readme_block(release, language):
-    """Return the one block of a README in a language."""
-    (block,) = re.findall(
+    """Return the first block of a README in a language; a later one needs a Spark session."""
+    block, *_ = re.findall(
         f"```{language}\n(.*?)```", RELEASES[release]["README.md"].decode(), re.DOTALL
     )
     return block

@@ -40,7 +40,6 @@ EXCUSED = {
     "_mesh/catch_up/sink.py: reached": "nothing is deleted from it",
     "_mesh/only_copies/keeper.py: copies.held": "an OrderedDict of another module",
     "_mesh/only_copies/table.py: copies.lost": "an OrderedDict of another class",
-    "_relay/resolved/owed.py: dates": "nothing is deleted from it",
     "_mesh/repair/state.py: declined": "a fresh copy",
     "_api/http/event_ids.py: self._entries": "small: event_id_lanes_max, and copied faster so",
     "_api/http/event_ids.py: self._timestamps": "small: event_id_lanes_max, and copied faster so",

@@ -29,7 +29,7 @@ from luxrelay.sync import RelaySyncClient
 
 from .test_spark_versions import ROOT, WAIT_S, environment, job, log_of
 
-DATA = Path(os.environ.get("LUXRELAY_CHAT_FILE", ROOT.parent / "shared/data/ubuntu-irc.jsonl.gz"))
+DATA = Path(os.environ.get("LUXRELAY_CHAT_FILE", ""))
 LINES = int(os.environ.get("LUXRELAY_CHAT_LINES", "1000000"))
 CHAT, LOGS = "/chat/1/ubuntu", ["/logs/1/web", "/logs/1/mail"]
 CHAT_SENDERS, LOG_SENDERS, LOG_LINES = 6, 30, 400
@@ -38,7 +38,7 @@ pytestmark = [
     pytest.mark.spark,
     pytest.mark.slow,
     pytest.mark.long,
-    pytest.mark.skipif(not DATA.exists(), reason=f"the chat messages are not at {DATA}"),
+    pytest.mark.skipif(not DATA.is_file(), reason="LUXRELAY_CHAT_FILE names no file"),
 ]
 
 
