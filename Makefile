@@ -280,7 +280,7 @@ model-source: $(STAMPS)/packages  ## 1,000 histories of the Spark source in virt
 	LUXRELAY_SOURCE_HISTORIES=$(HISTORIES) $(PYTEST) -n $(JOBS) tests/source_model -m 'not slow'
 
 .PHONY: source-input
-source-input: setup  ## real chat and packed logs into Delta, through a kill, a narrowed token and a long stop
+source-input: setup  ## the chat in LUXRELAY_CHAT_FILE and packed logs into Delta, through a kill, a narrowed token and a long stop
 	$(LONG) -rPs $(INPUT_TESTS)
 
 .PHONY: archive long

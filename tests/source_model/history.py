@@ -728,7 +728,10 @@ class History:
             is_gone = any(y and not self.law.holders(x, job) for x, y in before.items())
             is_gone |= any(not before[message] for message in asked)
             is_loss = error.code == "archive.data_loss"
-            if not (job.strict and is_gone) and (is_loss or not self.law.was_impaired):
+            is_impaired = self.law.was_impaired or (
+                any(relay.is_impaired for relay in job.relays) and not any(before.values())
+            )
+            if not (job.strict and is_gone) and (is_loss or not is_impaired):
                 raise Violation("needless failure", "a batch read fails without a cause") from None
             return
         stored = [x for x, y in before.items() if y.intersection(self.law.holders(x, job))]

@@ -33,6 +33,9 @@ The exceptions, each for something that the source cannot know:
 - A lane with missing messages stays until those cannot come, counted from when it passed them.
 - With startingTimestamp, `lost` may count the older messages of a lane that appears later.
 - An added relay's old message repeats, with a warning, if no other relay remembers its lane.
+  So does one that only a liar still has, if it has hidden the lane and lied about its retention.
+- A read fails if the liar is slow or away while the honest relays have nothing to read, since an
+  honest relay that alone has the messages looks the same.
 - A header that has expired unseen may fail a strict query, even if it never had a payload.
 - So may a liar, in a topic of which no honest relay lists a lane, or by withholding a planned
   message that only it had.
@@ -42,7 +45,7 @@ import json
 import traceback
 from collections import Counter
 from dataclasses import dataclass, field
-from itertools import pairwise, takewhile
+from itertools import accumulate, pairwise, takewhile
 
 from luxrelay.errors import LuxRelayError
 
@@ -275,8 +278,20 @@ class Law:
             self.seen["failures by a liar"] += 1
         elif is_loss:
             raise Violation("needless failure", "it fails for a loss, and nothing is gone unread")
+        elif self._waits_for_liar(error):
+            self.seen["failures by a liar"] += 1
         elif not self.was_impaired:
             raise Violation("needless failure", "it fails although every honest relay answers")
+
+    def _waits_for_liar(self, error):
+        """Return whether the liar is too slow, and the honest relays have only the newest rows."""
+        since_ms = self._world.now_ms - ACKNOWLEDGED_MS
+        unread = (x for x, y in self.records.items() if y.due_from and not y.delivered)
+        return (
+            any(relay.setting.lying for relay in self.job.relays)
+            and "this one is too slow" in str(error)
+            and not any(x.sent_ms < since_ms and self.holders(x, self.job) for x in unread)
+        )
 
     @staticmethod
     def check_error(error):
@@ -321,7 +336,9 @@ class Law:
         """Return whether only added relays have a message, and the others cannot name its lane."""
         is_added = not {*self.holders(message, job)} & {*self._first_job.relays}
         is_old = self._world.now_ms - message.sent_ms > self._ttls_ms(message.topic)[0]
-        return is_added and is_old and (self._has_older_part() or self._may_not_know())
+        is_unknown = self._has_older_part() or self._may_not_know()
+        only_liar = self._has_liar() and not self.holders(message, job)
+        return is_added and is_old and (is_unknown or only_liar)
 
     def _ttls_ms(self, topic):
         return sorted(relay.ttl_ms_of(topic) for relay in self._ever_listed)
@@ -582,7 +599,9 @@ class Law:
         for lane in {message.lane for message in self.records}:
             records = [self.records[message] for message in lane.messages]
             is_timed = bool(self._first_job.starting_ms)
-            seen = [x for x in records if x.concerns_query or is_timed]
+            read = list(accumulate((x.delivered for x in records), max))
+            seen = [x for x, y in zip(records, read, strict=True) if y or x.concerns_query]
+            seen = records if is_timed else seen
             unread = sum(not x.delivered or x.gone_ms > 0 for x in seen)
             most += unread and unread + self._returns(lane) * len(records)
         if self.lost > most:

@@ -145,7 +145,9 @@ class Cases:
         return RangeVerdict.OPEN if inside(self._open.get(lane, ()), seq) else RangeVerdict.OWED
 
     def _has_deleted(self, relay: str, lane: str, head: Head, seq: int) -> bool:
-        return seq <= deleted_upto(head) or inside(self._deleted.get(relay, {}).get(lane, ()), seq)
+        if seq <= deleted_upto(head) or (not head.earliest_seq and inside(head.erased, seq)):
+            return True
+        return inside(self._deleted.get(relay, {}).get(lane, ()), seq)
 
     def _is_blind(self, relay: str, date_ms: int) -> bool:
         """Return whether a relay may have had a message of this date that the stream never saw."""

@@ -87,6 +87,10 @@ class SourceLedger:
         facts, lasts = self._facts, self.start.lasts
         for lane, heads in facts.heads.items():
             last, top = lasts.get(lane, 0), max(map(deleted_upto, heads.values()))
+            if lane in facts.reach and not facts.reach[lane].held:
+                # A hole below an erased range keeps the head from calling that range deleted.
+                erased = (x for head in heads.values() for x in head.erased)
+                top = max([top, *(end for first, end in erased if first <= last + 1)])
             if lane in facts.added and lane in facts.reach:
                 top = max(top, facts.reach[lane].earliest - 1)
             if top > last:
