@@ -136,7 +136,7 @@ class OnlyCopyKeeper:
         self._added.tell()
 
     def warning(self, topic: NamespaceId) -> str:
-        """Return what a publisher is told with a receipt, if anything; any thread."""
+        """Return the warning that goes with a receipt, if there is one; any thread."""
         if topic not in self._table.topics or not self._standing.is_open():
             return ""
         if self._standing.is_cut_off():

@@ -50,7 +50,7 @@ class OnlyCopyGuard(Protocol):
     """Knows which of the clients' messages no peer has yet."""
 
     def warning(self, topic: NamespaceId) -> str:
-        """Return what a publisher is told with a receipt, if anything; any thread."""
+        """Return the warning that goes with a receipt, if there is one; any thread."""
 
     def delay_s(self, topics: Collection[NamespaceId], size_bytes: int) -> float:
         """Return for how long at most the answer to a request waits for peers."""

@@ -112,7 +112,7 @@ class ResolvedTime:
         self.crosses = self.exchange.crosses
         self._divided: Sequence[str] = ()
         self._divide()
-        # A restart that adds a relay to the cluster explains the strangers of the last run.
+        # A restart that adds a relay to the cluster explains the unknown peers of the last run.
         is_grown = any(not x.is_member and x not in book.table.rows for x, _ in self.links.values())
         self._strangers_ms = 0 if is_grown else book.table.strangers_ms
         self._strangers_seen_ms, self.has_strangers = now_ms, False
