@@ -101,7 +101,8 @@ class SourceClient(RelaySyncClient):
             if not self._is_denied(error):
                 raise
             self._require_topics()
-            # The refusal does not say which. A head is never refused, and is empty if denied.
+            # The refusal does not say which lane is denied. So ask for each lane's head: the relay
+            # never refuses that call, and returns an empty head for a denied lane.
             names = (x.namespace_id for x in allowed)
             if not (denied := [x for x in names if not self.get_head(x).earliest_seq]):
                 raise
@@ -147,7 +148,8 @@ class SourceClient(RelaySyncClient):
         flow: PageFlow | None,
         scope: CallScope | None,
     ) -> None:
-        # At a limited rate even a page of headers waits until the payloads before it are paid for.
+        # A relay that limits the byte rate delays even a page of headers, until the payloads that
+        # it sent earlier fit into that rate.
         flow = flow and replace(flow, silence_s=self.config.page_s)
         try:
             super()._run(request, check, deadline_s, flow, scope)
@@ -185,7 +187,11 @@ class SourceClient(RelaySyncClient):
         return super()._list_displaced(*wanted, held=held and self.config.held, **more)
 
     def _beside_token(self) -> Sequence[tuple[str, str]]:
-        """Name the topics, for a token with a prefix at a relay that does not know their names."""
+        """Return call metadata that names the topics being read.
+
+        A token may allow a prefix such as ``/shop/``. A relay that knows a topic only by its id
+        needs the name to check that prefix.
+        """
         text = ",".join(quote(name, safe="") for name in self._source.topics)
         if len(text) > _NAMES_BYTES_MAX:
             text = text[:_NAMES_BYTES_MAX].rpartition(",")[0]
@@ -257,7 +263,8 @@ class _Reported:
     def is_due(self, relay: str, error: LuxRelayError) -> bool:
         """Record a fault; return whether it is worth a warning now."""
         now, kind = time.monotonic(), (relay, error.code)
-        # Only a page is refused with the name of a limit; other calls just time out behind it.
+        # Keep a "busy" error in preference to a later timeout. Only the refusal of a page names the
+        # relay's limit; other calls just time out while that limit holds.
         if is_busy(error) or not is_busy(self.faults.get(relay)):
             # Without its traceback, which would keep a reader and its connections alive.
             self.faults[relay] = copy(error)

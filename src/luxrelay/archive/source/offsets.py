@@ -103,9 +103,11 @@ class Reach:
     """Lowest sequence that a relay with messages of the namespace is still waiting for."""
 
     def believed(self, start: int) -> int:
-        """Return how far a read from ``start`` goes: up to the first leap that others do not make.
+        """Return the last sequence that a read from ``start`` may reach.
 
-        With nobody near ``start`` the nearest there are count: the window has passed it by.
+        The read stops before a jump of more than ``LEAP_MAX``, which one relay may have invented.
+        If no relay is near ``start``, those messages have expired, and the read continues at the
+        nearest relay's range.
         """
         points = [*self.held, *((last, last) for last in self.said)]
         reached, near = start, False
@@ -174,7 +176,7 @@ def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
             if (head.earliest_seq or head.contiguous_seq) > MAX_I64:
                 continue  # a sender may begin a lane where no column can follow
             name = head.namespace_id.hex()
-            # A store that was restored begins where it does, with nothing below.
+            # Count from the first stored message too: a restored store has nothing below that.
             near = max(head.contiguous_seq, head.earliest_seq) + LEAP_MAX
             last = min(head_seq(head), near)
             lasts[name] = max(lasts.get(name, 0), last)

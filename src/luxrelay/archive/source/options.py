@@ -106,7 +106,7 @@ class SourceOptions:
     fail_on_data_loss: bool = True
     """``failOnDataLoss``: stop when every relay has forgotten what was not read yet."""
     partitions: int = 2
-    """``numPartitions``: parallel tasks of one read, 1 to 1,024; if not given, at least these."""
+    """``numPartitions``: parallel tasks of one read, 1 to 1,024; the default is only a minimum."""
     timeout_ms: int | None = None
     """``timeoutMs``: how long a relay may take for one call, 100 ms to ten minutes; when not
     given, ten seconds for heads and thirty for a page."""
@@ -144,7 +144,7 @@ class SourceOptions:
     pass_erasures: bool = False
     """``passErasures``: with ``failOnDataLoss``, go on where the relays have erased messages."""
     ending_position: Position = field(default_factory=Position)
-    """The same of ``endingOffsets``."""
+    """The dates, restarts and horizon of a stream's offset in ``endingOffsets``."""
     include_attributes: bool = False
     """``includeAttributes``: messages have the columns ``attributes``, ``id`` and ``delay_s``."""
     token_file: str = ""
@@ -476,7 +476,7 @@ def _timestamp(option: str, value: str) -> dict[str, object]:
     else:
         try:
             since = datetime.fromisoformat(value) - datetime.fromtimestamp(0, UTC)
-        except (ValueError, TypeError):  # the latter without a zone
+        except (ValueError, TypeError):  # TypeError: the time has no zone
             raise _wrong(option, value, expected) from None
         time_ms = since // timedelta(milliseconds=1)
     if time_ms < 0:

@@ -28,7 +28,7 @@ SURVEY_THREADS: Final = 8
 """Relays asked for their heads at once."""
 
 _BUSY_CALLS: Final = 6
-"""For so many timeouts of a call, a read waits for its only relay while that says it is busy."""
+"""A read waits for its only relay, while that is busy, for this many times a call's timeout."""
 _NO_PAYLOAD: Final = bytes(4)
 
 Served = tuple[list[WireMessage], list[int]]

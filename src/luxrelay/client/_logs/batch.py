@@ -56,7 +56,7 @@ class SpoolBatch:
     state: dict[str, Any] | None = None
     """The lane's messages; None until they are first saved."""
     is_private: bool = False
-    """The state could not be saved, so this process keeps the turn: another would send it again."""
+    """The batch could not be saved, so this process keeps the turn: another would resend it."""
 
     @classmethod
     def left_in(cls, folder: Path) -> SpoolBatch | None:
@@ -90,7 +90,7 @@ class SpoolBatch:
                 self.is_private = False
 
     def rows(self) -> tuple[list[Row], list[Row]]:
-        """Return the records that a relay may have, and the others."""
+        """Return the records that were signed, which a relay may have, and the unsigned ones."""
         signed, unsigned = (
             [row for each in messages for row in rows_of(each.payload) or ()]
             for messages in decode_state(self.state, 1)[1:]
@@ -181,7 +181,7 @@ class BatchRecorder(Recorder):
         return max(super().remembered(), lock.last_seq(with_own=not has_mark) if lock else 0)
 
     def settled(self, spent_seq: int) -> None:
-        """Note the sequence for other spools too."""
+        """Record the last used sequence, also in the lane's lock for spools that share the key."""
         if spent_seq and self._lane_lock is not None:
             spent_seq = max(spent_seq, self.remembered())  # a restored batch may be older
             self._lane_lock.note(spent_seq)

@@ -54,7 +54,8 @@ class LogDestination:
         """Equal for the handlers that share a spool."""
         relays = sorted(relay_places(self.relays))
         identity: list[object] = [_VERSION, self.topic, relays, self.sender]
-        # Whoever has the turn ships with its own settings, which must not weaken another's.
+        # The process with the turn ships all records with its own settings. So a handler with
+        # ``replicas=2`` must not share a spool with one that has ``replicas=1``.
         identity += [self.replicas, sorted(self.trusted_relays)]
         identity += [self.withhold_topics, self.bound_network]
         return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]

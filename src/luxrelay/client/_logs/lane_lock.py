@@ -79,7 +79,10 @@ class LaneLock:
                 return
 
     def last_seq(self, *, with_own: bool) -> int:
-        """Return the noted sequence, or 0. Our own state folder's counts only ``with_own``."""
+        """Return the sequence in the lock file, or 0.
+
+        A sequence that our own state folder has written is returned only if ``with_own`` is set.
+        """
         if self._held is not None and HAS_FLOCK:
             with suppress(OSError, ValueError):
                 lane, writer, seq = read_bounded(self._held[1], _BYTES_MAX).decode().split()
@@ -89,7 +92,8 @@ class LaneLock:
 
     def note(self, seq: int) -> None:
         """Record a sequence that is used up."""
-        if self._held is not None and HAS_FLOCK:  # SQLite's lock needs an empty file
+        # Without flock the lock is SQLite's, which needs the file to be empty.
+        if self._held is not None and HAS_FLOCK:
             with suppress(OSError):
                 write_private(self._held[1], f"{self._lane} {self._writer} {seq}".encode())
 

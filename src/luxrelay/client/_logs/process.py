@@ -22,7 +22,7 @@ from luxrelay.client._logs.reports import SHIPPING
 from luxrelay.client._logs.stranded import StrandedReport
 
 _SHORT_WAIT_S: Final = 1.0
-"""The wait of an exit that has already waited in vain, or that has no records of its own."""
+"""How long an exit waits after a wait has timed out, or if the process has no records queued."""
 _WEB_SERVERS: Final = ("gunicorn.arbiter", "uwsgi")
 """Modules of servers whose forked workers run exit hooks."""
 _IMPORTING_PID: Final = os.getpid()
@@ -75,7 +75,7 @@ class LoggingProcess:
         return min(queue.wait_s, _SHORT_WAIT_S) if is_short else queue.wait_s
 
     def note_wait(self, queue: LogQueue, *, in_time: bool) -> None:
-        """Note how a wait has ended: an exit waits in vain only once."""
+        """Record how a wait has ended; after one timeout during an exit, later waits are short."""
         self._gave_up |= self.is_exiting and not in_time and self._has_own_records(queue)
 
     def exit(self) -> None:

@@ -106,7 +106,8 @@ class LogQueue:
         """Queue a record, or count it as dropped; None stands for one that could not be made."""
         writer, fits = self.writer, False
         try:
-            # Not checked again: another log call may take the room that this one has waited for.
+            # The room is not checked again after the wait. Another log call may have taken it, and
+            # this record would then be dropped although it has waited.
             fits = row is not None and (writer.has_room() or self._wait_for_room(block_s))
         finally:  # also when a signal handler ends the wait with an exception
             if row is not None and fits:
@@ -114,7 +115,8 @@ class LogQueue:
             else:
                 writer.drop(full=row is not None)
         self.has_logged = self._logged = True
-        if self.ended:  # after the put, so that either this or the task's end sees the record
+        # Checked after the put, so that this call or the ending task releases the record.
+        if self.ended:
             self._release([], 0)
         elif self._is_idle:
             self._wake()
@@ -124,7 +126,8 @@ class LogQueue:
     def _wait_for_room(self, block_s: float) -> bool:
         if not block_s:
             return False
-        if self._blocked_at <= self._progress_at():  # so `block_s` counts once for all calls
+        # All calls share one wait of `block_s`, which begins again only after progress.
+        if self._blocked_at <= self._progress_at():
             self._blocked_at = time.monotonic()
         return self._wait(self.writer.has_room, block_s, self._blocked_at) or self.ended
 
@@ -169,7 +172,8 @@ class LogQueue:
             if (turn := self.spool.lock_turn()) is None:
                 return
             turn.release()
-            write_private(stalled, b"%g" % wait_s)  # first, in case this process is killed
+            # Written before the wait, because this process may be killed during it.
+            write_private(stalled, b"%g" % wait_s)
         self._wait(lambda: reached() or bool(self.trouble) or time.monotonic() > due, wait_s, due)
         if time.monotonic() <= due or self.spool.progress_stamp() != stamp:
             with suppress(OSError):
@@ -208,7 +212,7 @@ class LogQueue:
         self._end([], 0)
 
     def prepare_for_fork(self) -> None:
-        """Keep no lock, and end the threads if a wait has started them."""
+        """Release the slot's lock, and end the threads if a wait has started them."""
         if self._thread is None:
             self.writer.release()
         else:
@@ -238,7 +242,8 @@ class LogQueue:
 
         def reached() -> bool:
             nonlocal ends
-            if self.writer.memory_settled < memory_total:  # it may yet move to a file
+            # Records in memory may still move to a file.
+            if self.writer.memory_settled < memory_total:
                 return False
             ends = self.spool.pending() if ends is None else ends
             return self.spool.has_stored(ends)
@@ -274,7 +279,7 @@ class LogQueue:
         if self._thread is not None:
             self._thread.soon(lambda: self._woken.set())  # noqa: PLW0108  the flag is replaced
 
-    # The task.
+    # The shipping task.
 
     async def _run(self) -> None:
         lost: tuple[list[Row], int] = [], 0
@@ -294,7 +299,8 @@ class LogQueue:
         is_synced = False
         while True:
             await anyio.sleep(_WATCH_S)
-            if self._serving is not None and not is_synced:  # here, because no log call may wait
+            # The shipping task does this sync, because a log call must not wait for the disk.
+            if self._serving is not None and not is_synced:
                 is_synced = True
                 sync_description(self.spool.folder)
             self.writer.maintain()
@@ -316,7 +322,8 @@ class LogQueue:
             self._logged, seen = False, self.spool.pending()
             self._note_serving(is_serving=bool(seen))
             if not (self.writer.has_memory or (is_due and seen)):
-                self._is_idle = True  # before the check, so that a later record ends the pause
+                # Set before the check, so that a later log call ends the pause.
+                self._is_idle = True
                 await self._pause(0 if self._logged else _WATCH_S)
                 self._is_idle = False
             elif await self.shipper.take_turn():
@@ -361,7 +368,7 @@ class LogQueue:
                 return 2 * _FOLLOW_S
         return _RETRY_S
 
-    # The end.
+    # Shutting down.
 
     def _end(self, lost: list[Row], doubtful: int) -> None:
         self.on_end()

@@ -88,7 +88,7 @@ class RecordEncoder:
     def row(self, record: logging.LogRecord, text: str) -> Row:
         """Return the payload and the attributes of a record with this formatted text."""
         payload, more = text.encode(errors="backslashreplace"), self._host.copy()
-        if len(payload) > TEXT_BYTES_MAX:  # or a huge input would keep its record out of the log
+        if len(payload) > TEXT_BYTES_MAX:  # the relay would refuse a larger record
             more.append(_attribute("truncated", len(payload)))
             payload = _cut(payload, TEXT_BYTES_MAX)
         for name, bytes_max in self._fields:

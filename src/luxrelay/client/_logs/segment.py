@@ -230,7 +230,8 @@ class SpoolSegment(NamedTuple):
 
     def missing_bytes(self) -> int:
         """Return how much the file has lost of what was written to it."""
-        noted = self._noted_length()  # first, because both files may grow meanwhile
+        # Read the length file first, because a writer may extend both files meanwhile.
+        noted = self._noted_length()
         try:
             return max(0, noted - self.path.stat().st_size)
         except FileNotFoundError:
@@ -246,7 +247,8 @@ class SpoolSegment(NamedTuple):
                 raise
             return SegmentPosition(0), SegmentPosition(noted)
         if written.offset < _COUNTER.size and self.missing_bytes():
-            stored = SegmentPosition(0)  # so that a file counts which a power cut has emptied
+            # A power cut has emptied the file. Offset 0 makes it count as having lost records.
+            stored = SegmentPosition(0)
         return stored, SegmentPosition(max(written.offset, self._noted_length()), written.drops)
 
     def frames(self, offset: int) -> Iterator[Frame]:
@@ -263,7 +265,8 @@ class SpoolSegment(NamedTuple):
             with _open(self.path, "r+") as file:
                 file.write(_counters(*position))
         except FileNotFoundError:
-            if position.offset >= self._noted_length():  # the relay has the notice of the loss
+            # The relay has stored the notice of the lost records.
+            if position.offset >= self._noted_length():
                 self.length_path.unlink(missing_ok=True)
 
     def delete(self) -> None:

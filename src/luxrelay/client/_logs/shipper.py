@@ -165,7 +165,7 @@ class LogShipper:
             if batch is self._batch:
                 await self._send(batch, [])
             elif self._spool.has_stored(batch.ends, or_lost=False):
-                batch.delete()  # its process was killed just before this step
+                batch.delete()  # its process was killed after storing the batch, before deleting it
             else:
                 await self._resume(batch)
             return True
@@ -231,11 +231,15 @@ class LogShipper:
             why = message.receipt.reason if message.receipt else ""
             is_erased = message.receipt is not None and message.receipt.code == Code.ERASED
             if message.outcome == "refused" and len(rows) > 1 and not is_erased:
-                again += rows  # a later message is stored, so only new packs can split it
+                # A later message is stored, so this pack cannot be split in place. Pack its records
+                # again.
+                again += rows
             elif message.outcome == "refused" or is_erased:
                 counts = list(map(dropped_in, rows))
                 count = sum(each or 1 for each in counts)
-                if all(counts):  # only notices were refused, and a further one would be too
+                # The refused message had only drop notices, and another notice would be refused
+                # too.
+                if all(counts):
                     report(f"{count} log records for {topic} were dropped: {why}")
                 else:
                     again.append(drop_notice(count, why))
@@ -263,7 +267,8 @@ class LogShipper:
             try:
                 return sender_key(path)
             except KeyFileError as error:
-                if self._own_key is None and path.exists():  # else the writer reports a full disk
+                # Without the file the disk is full, which the writer reports.
+                if self._own_key is None and path.exists():
                     report(f"{path}: {error.what}; this process signs with a key of its own")
         self._own_key = self._own_key or SigningKey.generate()
         return self._own_key

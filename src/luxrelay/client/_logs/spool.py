@@ -131,7 +131,8 @@ class LogSpool:
         for other in others[_IDLE_SPOOLS_MAX:]:
             idle_s = time.time() - (other.progress_stamp() or time.time_ns()) / 1e9
             with suppress(OSError):
-                files = list(other.folder.iterdir())  # first, so that no new segment is among them
+                # List before the check, so that a segment which is created after it is not deleted.
+                files = list(other.folder.iterdir())
                 if idle_s > _IDLE_S and not other.has_unstored():
                     for each in files:
                         each.unlink()
@@ -212,7 +213,8 @@ class LogSpool:
 
         That release deletes a stored segment but not its length file, which would look like a loss.
         """
-        stamp = self.progress_stamp()  # first, because `mark_stored` touches that file last
+        # Read this stamp first, because `mark_stored` touches its file last.
+        stamp = self.progress_stamp()
         return (
             0 < self._touched(_STORED) < stamp
             and self._touched(segment.length_path.name) <= stamp
@@ -239,7 +241,8 @@ class LogSpool:
         except (FileNotFoundError, NotADirectoryError):
             return {}
         except OSError as error:
-            if self._was_listed or error.errno in _TEMPORARY:  # else the writer reports it
+            # For a folder that was never listed, the writer reports the error.
+            if self._was_listed or error.errno in _TEMPORARY:
                 self._report(f"log records may still be queued in {self.folder}: {error.strerror}")
             return None if error.errno in _TEMPORARY else {}
 
@@ -279,7 +282,7 @@ class LogSpool:
     def has_stored(
         self, ends: Mapping[str, SegmentPosition] | None, *, or_lost: bool = True
     ) -> bool:
-        """Return whether all is stored that was `pending`.
+        """Return whether all records up to ``ends``, a result of `pending`, are stored.
 
         Without ``or_lost``, a position beyond the end of a shortened file does not count as stored.
         """
@@ -360,7 +363,8 @@ class LogSpool:
                 self._unmarked[name] = end
                 self._report(f"log records in {segment.path} may be sent twice: {error.strerror}")
         slots = self._readable_slots().values()
-        if self._touched(_STORED) < self.progress_stamp():  # the touch below ends that evidence
+        # Delete what 0.6.0 has shipped now: touching the stamps below removes the sign of it.
+        if self._touched(_STORED) < self.progress_stamp():
             for segment in chain.from_iterable(slots):
                 with suppress(OSError):
                     if self._was_shipped_by_older(segment):

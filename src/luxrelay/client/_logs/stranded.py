@@ -104,7 +104,7 @@ class StrandedReport:
         self._looked_at = time.monotonic()
         self._named: set[Path] = set()
         self.pending: list[Path] = []
-        """The `spools_folder` to report on; a list, so that one caller takes it in one step."""
+        """The `spools_folder` to report on, in a list: `pop` is atomic, so one caller gets it."""
 
     def postpone(self) -> None:
         """Hold the report back while a handler starts, which may take seconds."""
@@ -173,7 +173,8 @@ def note_if_empty(own: Path) -> None:
             with suppress(OSError, AttributeError):  # the user must be able to remove root's marker
                 os.fchown(handle, own.stat().st_uid, -1)
             os.close(handle)
-            # A writer removes the marker after it has made a segment, which may be before this.
+            # Check again: a writer may have made a segment and removed the marker before this
+            # process created it.
             has_stayed_empty = False
             try:
                 has_stayed_empty = is_empty()

@@ -89,7 +89,8 @@ class SpoolWriter:
                     self._spill()
                 if self._memory or not self._write(row, nested=nested):
                     size = row_bytes(row)
-                    self.memory_total += size  # no call here: a signal handler could run in it
+                    # No function call in this line: a signal handler could run during one.
+                    self.memory_total += size
                     self._memory.append(row)
             finally:
                 self._busy = nested
@@ -109,7 +110,7 @@ class SpoolWriter:
         self._exclusively(self._spill, wait=False)
         self._exclusively(self._close, wait=False)
 
-    # The task.
+    # Calls of the shipping task.
 
     @property
     def memory_settled(self) -> int:
@@ -140,7 +141,7 @@ class SpoolWriter:
         """Retry a spool that has failed, and delete the slot's files if they are stored."""
         self._exclusively(self._maintain, wait=False)
 
-    # With the lock.
+    # Methods that run under the lock.
 
     def _exclusively(self, work: Callable[[], object], *, wait: bool = True) -> None:
         if wait:
@@ -271,7 +272,8 @@ class SpoolWriter:
         if file is not None:
             if file.was_deleted():
                 report(f"files of {self._spool.folder} were deleted: any records in them are lost")
-                self._unlock()  # the lock file may be gone too, and then it excludes nobody
+                # The lock file may be deleted too, and would then exclude no other process.
+                self._unlock()
             file.close()
 
     def _close(self) -> None:

@@ -96,15 +96,24 @@ class Position:
     lasts: Mapping[str, int] = field(default_factory=dict)
     owed: tuple[Span, ...] = ()
     scope: frozenset[str] = frozenset()
-    """Empty in a query of all namespaces, and in a checkpoint of an earlier release."""
+    """The topics and namespaces that the options name.
+
+    Empty in a query of all namespaces, and in a checkpoint of an earlier release.
+    """
     late: Mapping[Content, int] = field(default_factory=dict)
     read: Mapping[Content, int] = field(default_factory=dict)
     lost: int = 0
     patterns: frozenset[str] = frozenset()
     left: frozenset[str] = frozenset()
-    """With patterns, all other lanes are known to match, whether or not their name still is."""
+    """Lanes that were read before, and that no pattern of the options matches now.
+
+    All other lanes count as matching, even if the relays have forgotten their topics' names.
+    """
     dates: Mapping[str, int] = field(default_factory=dict)
-    """A checkpoint of an earlier release has none, and a lane may lose its own."""
+    """By lane, a timestamp that no message which was read exceeds.
+
+    A checkpoint of an earlier release has no dates, and a lane's date may be removed.
+    """
     restarts: Mapping[str, Restart] = field(default_factory=dict)
     horizon_ms: int = 0
     complete_ms: int = 0
@@ -218,7 +227,10 @@ class Position:
         return overlap(self.owed, spans_between({}, self.began))
 
     def restarted(self, restarts: Mapping[str, Restart]) -> Position:
-        """Return it with these lanes set to where they are read from, unless they were before."""
+        """Return the position with each restarted lane set back to where it is read again.
+
+        A restart that the position has already changes nothing.
+        """
         new = {name: x for name, x in restarts.items() if self.restarts.get(name) != x}
         if not new:
             return self
@@ -232,12 +244,12 @@ class Position:
         )
 
     def may_repeat(self, start: Position) -> bool:
-        """Return whether a batch from ``start`` to here reads sequences for a second time."""
+        """Return whether the batch from ``start`` to this position reads a sequence again."""
         lasts = start.restarted(self.restarts).lasts
         return any(lasts[x] < min(each.upto, self.lasts[x]) for x, each in self.restarts.items())
 
     def without(self, lanes: AbstractSet[str]) -> Position:
-        """Return it without the entries of some lanes, to which nothing is owed."""
+        """Return the position without some lanes, which must have no owed ranges."""
         return replace(
             self,
             lasts={name: last for name, last in self.lasts.items() if name not in lanes},
@@ -249,16 +261,16 @@ class Position:
         )
 
     def new_since(self, start: Position) -> list[Span]:
-        """Return what a batch from ``start`` to here reads in order."""
+        """Return the ranges that the batch from ``start`` to this position reads in order."""
         return beside(spans_between(start.lasts, self.lasts), self.owed)
 
     def late_since(self, start: Position) -> list[Span]:
-        """Return what such a batch reads late, or gives up."""
+        """Return the owed ranges of ``start`` that the batch to this position reads or gives up."""
         behind = spans_between(self.lasts, start.lasts)
         return beside(start.owed, [*self.owed, *behind])
 
     def has_rows_since(self, start: Position) -> bool:
-        """Return whether such a batch has anything to read."""
+        """Return whether the batch from ``start`` to this position has anything to read."""
         begin = start.restarted(self.restarts)
         return bool(
             self.new_since(begin) or self.late_since(begin) or self.late.keys() - start.late.keys()
@@ -273,7 +285,7 @@ class Position:
     def selecting(
         self, scope: frozenset[str], patterns: frozenset[str], listed: AbstractSet[str]
     ) -> Position:
-        """Return it for a query with these options, which selects the ``listed`` lanes now."""
+        """Return the position with a query's present selection; ``listed`` are its lanes now."""
         left = self.lasts.keys() - listed - self.matching(patterns) if patterns else ()
         return replace(self, scope=scope, patterns=patterns, left=frozenset(left))
 

@@ -83,7 +83,8 @@ class Cases:
             if len(facts.listed) > 1 and not self._is_blind(relay, date_ms):
                 has_topic = not heads or facts.relays[relay].carries(heads.values())
                 (lacking if has_topic else bystanders).add(relay)
-        if is_planned:  # a relay that is behind the saved end has lost its store, or has lied
+        # A relay whose head is below the batch's saved end has lost its store, or has lied.
+        if is_planned:
             lacking = bystanders = set()
             is_planned = bool(heads) or not facts.is_narrowed
         is_over = date_ms <= facts.horizon_ms(lane) and not is_bare
@@ -128,7 +129,7 @@ class Cases:
         is_accepted = is_erased and facts.pass_erasures
         is_denied = any(not inside(head.erased, first) for head in deleted.values())
         if is_accepted and is_denied and facts.reader is ReadKind.STREAM:
-            # Either relay may lie, so the range is counted and fails nothing.
+            # Either relay may be lying, so the range counts as lost but does not fail the query.
             case, is_accepted = case._replace(is_attested=False), False
         return case._replace(
             is_settled=is_repeat or deleted_ms <= self._settled_ms(lane, case),
@@ -166,7 +167,11 @@ class Cases:
         return {*facts.scope, *seen}
 
     def _settled_ms(self, lane: str, case: RangeCase) -> int:
-        """Return the date up to which a deleted range was read before its lane was dropped."""
+        """Return the date up to which a lane's deleted messages count as read.
+
+        The position may have read the lane and then dropped it. If a relay lists that lane again,
+        its messages up to the topic's horizon are no loss.
+        """
         start = self._start
         horizon_ms = start.horizon_of(self._facts.topics.get(lane, lane))
         if lane not in start.lasts:

@@ -42,7 +42,7 @@ class RelayFacts(NamedTuple):
     forgotten_ms: int = 0
     """The latest arrival in a lane that it has forgotten and cannot name."""
     unread_ms: int = 0
-    """The same, leaving out what an archive's holds have covered."""
+    """As `forgotten_ms`, without the lanes that an archive's holds have covered."""
     store_since_ms: int = 0
     """When its store was made or last restored."""
 
@@ -52,7 +52,7 @@ class RelayFacts(NamedTuple):
 
     @property
     def blind_ms(self) -> int:
-        """The time up to which it may have had messages of which it knows nothing now."""
+        """Until when the relay may have had messages of which it now has no record."""
         return max(self.forgotten_ms, self.store_since_ms)
 
 
@@ -82,13 +82,13 @@ class Facts:
     added: AbstractSet[str] = frozenset()
     """The lanes that are read for the first time because the query, topic or relay is new."""
     since: Mapping[str, int] = field(default_factory=dict)
-    """By topic, the date before which it was not selected."""
+    """By topic, the date at which it was added to the query's selection."""
     repeats: Mapping[str, int] = field(default_factory=dict)
     """By lane, up to which sequence stored messages are no newer than the position's horizon."""
     denying: AbstractSet[str] = frozenset()
     """The relays whose token hides a topic that they have served."""
     is_narrowed: bool = False
-    """The options may no longer select a lane of the batch that Spark repeats."""
+    """Spark repeats a batch, and the options may no longer select one of that batch's lanes."""
     pass_erasures: bool = False
 
     @property

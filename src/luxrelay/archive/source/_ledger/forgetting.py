@@ -34,7 +34,11 @@ _KEPT_PERCENT: Final = 90
 
 
 def complete_ms(position: Position, facts: Facts) -> int:
-    """Return up to when the position has seen every lane, and has read those that may go first."""
+    """Return the time up to which no lane has an unseen or unread message.
+
+    That is the present, unless a lane has unread messages. Then it is just before the date of the
+    oldest such lane, which relays will forget first.
+    """
     lasts = position.lasts
     ahead = {name: x for name, x in facts.reach.items() if x.last > lasts.get(name, 0)}
     behind = (name for name, last in end_offsets(ahead, lasts).items() if last > lasts.get(name, 0))
@@ -74,7 +78,10 @@ def blind_relays(start: Position, known_ms: int, facts: Facts, *, holds: bool) -
 def missed_until(
     blind: Mapping[str, int], listed: Collection[str], servers: Mapping[str, Collection[str]]
 ) -> int:
-    """Return until when all relays of some topic were blind; 0 if each has one that was not."""
+    """Return until when a whole topic may have lost lanes unseen; 0 if no topic may have.
+
+    That needs all of the topic's relays to be among the `blind_relays`.
+    """
     groups = (x for x in (listed, *servers.values()) if x and blind.keys() >= {*x})
     return max((min(blind[relay] for relay in group) for group in groups), default=0)
 
@@ -154,13 +161,14 @@ def _with_horizons(
     end: Position, facts: Facts, idle: AbstractSet[str], general_ms: int
 ) -> tuple[Position, set[str]]:
     """Return a position with later horizons, and the idle lanes that those cover."""
-    # No listing shows whether relays have a lane that the options leave out.
+    # The listings do not cover lanes that the options no longer select. Such a lane may still be
+    # stored, so without a date of its own it gets the present.
     dates = {**dict.fromkeys(end.left, facts.now_ms), **end.dates}
     over, horizon_ms, horizons = set[str](), max(end.horizon_ms, general_ms), dict(end.horizons)
     by_topic: dict[str, int] = {}
     for lane in idle:
         date_ms = max(dates.get(lane, 0), end.passed.get(lane, 0))
-        if end.lasts[lane] and lane not in dates:  # of an earlier release
+        if end.lasts[lane] and lane not in dates:  # a checkpoint of an earlier release has no dates
             horizon_ms = max(horizon_ms, facts.now_ms)
         elif date_ms > general_ms:
             if (topic := facts.topics.get(lane)) is None:
@@ -178,7 +186,7 @@ def _with_horizons(
 
 
 def _is_spent(start: Position, name: str, upto: int, since_ms: int) -> bool:
-    """Return whether a restart of an earlier batch decides nothing any more."""
+    """Return whether a restart that an earlier batch has recorded can be removed."""
     if name not in start.restarts or start.restarts[name][1:] != (upto, since_ms):
         return False
     return since_ms <= start.horizon_ms if since_ms else start.lasts[name] >= upto
@@ -189,7 +197,8 @@ def _idle(start: Position, end: Position, facts: Facts) -> set[str]:
     busy = {span.namespace.hex() for span in (*start.owed, *end.owed)}
     busy.update(content.namespace.hex() for content in (*end.late, *end.read))
     busy.update(name for name, x in end.restarts.items() if start.restarts.get(name) != x)
-    busy.update(facts.added)  # their heads leave out expired messages that are still stored
+    # The heads of an added lane leave out expired messages that the relay still stores.
+    busy.update(facts.added)
     busy.update(lane for lane, last in start.gone.items() if end.gone.get(lane) != last)
     busy.update(x for x, y in facts.reach.items() if y.held or y.last > start.lasts.get(x, 0))
     return {x for x, last in start.lasts.items() if end.lasts.get(x) == last and x not in busy}

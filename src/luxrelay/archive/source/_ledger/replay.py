@@ -18,9 +18,12 @@ from luxrelay.archive.source.offsets import Span, beside, deleted_upto, joined, 
 def corrected(start: Position, end: Position, again: Step) -> Position:
     """Return the saved end of a batch as it should have been, given the step of its repetition."""
     kept = [each for each in again.entries if each.is_kept]
-    if end.lost > start.lost:  # what was deleted, owed or never there is probably that loss
+    # The saved end already counts a loss. Ranges that were deleted, owed or never there are
+    # probably that loss, so keep only those that a silent relay may have.
+    if end.lost > start.lost:
         kept = [x for x in kept if x.case and x.case.silent and not (x.case.deleted or x.case.was)]
-    # A range that was excused or counted stays so only if no plain owed range lies below it.
+    # ``began`` is one number for each lane. So an excused or counted range can stay marked as such
+    # only if its lane has no owed range that is still expected.
     plain = {span.namespace for span in beside(end.owed, end.accounted())}
     accounted = [
         x.span for x in kept if x.verdict not in EXPECTED and x.span.namespace not in plain
@@ -50,10 +53,11 @@ def stored_count(start: Position, end: Position, facts: Facts) -> int:
 
 
 def with_lost_start(end: Position, count: int, awaited: Sequence[Span]) -> Position:
-    """Return the end of a repeated first batch, of whose start ``count`` messages are gone.
+    """Return the end of a repeated first batch whose first ``count`` messages are gone.
 
-    Spark does not save where a first batch begins, so only its size shows that. If a relay is
-    away, all below the new start is ``awaited`` instead.
+    Spark does not save where a first batch begins, so only the batch's size shows the loss. While a
+    relay is away, nothing is counted yet: the position owes the ``awaited`` ranges, which are all
+    that lies below the new start.
     """
     if not awaited:
         return replace(end, lost=end.lost + count)

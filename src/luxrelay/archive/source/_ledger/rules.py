@@ -43,7 +43,7 @@ class RangeVerdict(Enum):
     LOST = auto()
     """Deleted unread; it is counted, and fails a strict read."""
     GIVEN_UP = auto()
-    """Expected in vain; it is counted, and fails nothing."""
+    """It was expected, and no relay can get it any more. It is counted, and fails no read."""
     MISSED = auto()
     """It may or may not be a loss, as with the start of a lane that nobody has seen."""
 
@@ -76,9 +76,9 @@ class RangeCase(NamedTuple):
     lacking: AbstractSet[str]
     silent: AbstractSet[str]
     may_come: bool
-    """A relay that lacks it or is silent may still serve it."""
+    """A relay that lacks the range or is silent may still get it and serve it."""
     may_return: bool
-    """Such a relay, or one that does not carry the topic now."""
+    """As `may_come`, but a relay that does not carry the topic now counts too."""
     is_held: bool = False
     """A relay has it whole, but the batch has no room."""
     is_bare: bool = False
@@ -100,7 +100,7 @@ class RangeCase(NamedTuple):
 
 
 class RangeEntry(NamedTuple):
-    """The ledger's word on a range."""
+    """The ledger's verdict on a range."""
 
     span: Span
     verdict: RangeVerdict
@@ -163,7 +163,8 @@ RULES: Final[Mapping[str, tuple[Callable[[RangeCase], object], RangeVerdict]]] =
 def judge(case: RangeCase) -> RangeEntry:
     """Return the entry of a range that is not read."""
     verdict = next((then for when, then in RULES.values() if when(case)), RangeVerdict.GIVEN_UP)
-    # A relay's word never hides a message that another relay serves later.
+    # A range stays owed while any relay may still serve it. Otherwise one relay's claim of a
+    # deletion would hide a message that another relay serves later.
     if verdict in {RangeVerdict.LOST, RangeVerdict.ACCOUNTED}:
         is_kept = case.may_return or case.is_held
     else:

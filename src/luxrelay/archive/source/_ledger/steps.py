@@ -83,7 +83,10 @@ class SourceLedger:
         return found
 
     def _unserved_starts(self) -> Iterator[Span]:
-        """Yield what some relay has deleted, or an added lane lacks, right above a position."""
+        """Yield the ranges that no relay serves directly above each lane's position.
+
+        Some relay has deleted such a range, or it lies below the first message of an added lane.
+        """
         facts, lasts = self._facts, self.start.lasts
         for lane, heads in facts.heads.items():
             last, top = lasts.get(lane, 0), max(map(deleted_upto, heads.values()))
@@ -130,7 +133,7 @@ class SourceLedger:
         entries += [judge(case) for span in beside(judged, read) for case in cases.of(span)]
         entries = _within_bounds(entries, beside(start.owed, judged), start)
         end = _with_owed(replace(start, lasts=lasts), entries, judged, cases)
-        # A sender that has begun again will not send what its earlier sequence lacks.
+        # A sender that has restarted its sequence will never fill the holes of the earlier one.
         void = beside(self._saved.owed, [*start.owed, *self._saved.accounted()])
         void += spans_between(self._saved.lasts, _only_in(self._saved.gone, start.gone))
         claims = [RangeEntry(span, RangeVerdict.GIVEN_UP) for span in void]
@@ -140,7 +143,8 @@ class SourceLedger:
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
         for lane in {x.span.namespace.hex() for x in entries if x.verdict is RangeVerdict.MISSED}:
-            # Relays would have taken such a message for one retention after its date.
+            # The missed period begins one retention before the lane's date, because relays accept a
+            # message for that long after it was signed.
             date_ms, retention_ms = cases.date_ms(lane), facts.now_ms - facts.horizon_ms(lane)
             end = with_missed(end, max(0, date_ms - retention_ms), date_ms + SKEW_MS)
         disputed = self._disputed([*entries, *claims], is_whole=not beside(start.owed, judged))
@@ -161,7 +165,11 @@ class SourceLedger:
                         yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
 
     def _stands(self, lane: str) -> bool:
-        """Return whether a claim that no relay repeats was forgotten, and not withdrawn."""
+        """Return whether to keep a claimed deletion that no relay reports any more.
+
+        It is kept if the relay that claimed it may be silent, or may have forgotten the lane.
+        Otherwise that relay has withdrawn the claim.
+        """
         facts, date_ms = self._facts, self.start.passed.get(lane, 0)
         others = (y for x, y in facts.relays.items() if x not in facts.heads.get(lane, ()))
         return bool(facts.silent) or any(x.blind_ms > max(0, date_ms - SKEW_MS) for x in others)
@@ -173,7 +181,8 @@ class SourceLedger:
         }
         if not (gone or end.gone):
             return end
-        # A date changes only with its claim, or one in the future would make a batch each time.
+        # Update a lane's date only when its claim changes. A date in the future is capped by the
+        # clock, so it would differ at each planning, and each difference makes a batch.
         passed = {x: end.passed[x] for x in gone if x in end.passed and gone[x] == end.gone.get(x)}
         for lane in gone.keys() - passed.keys():
             passed[lane] = max(self._stated_ms(lane), end.passed.get(lane, 0)) or cases.date_ms(
@@ -192,7 +201,10 @@ class SourceLedger:
         return min(max(dates, default=0), now_ms + SKEW_MS)
 
     def _with_settled_starts(self, end: Position, entries: Iterable[RangeEntry]) -> Position:
-        """Return a position that says where returning lanes begin, for a repeated batch."""
+        """Return a position that records where each dropped lane begins that is listed again.
+
+        Without that record, a repeated batch would read the lane from sequence 1.
+        """
         starts: Offsets = {}
         for (name, first, last), verdict, *_ in sorted(entries, key=lambda each: each.span):
             lane = name.hex()
@@ -271,7 +283,8 @@ def _within_bounds(
     """Return entries that a position can keep; it gives up a lane's oldest ranges."""
     if not any(each.is_kept for each in entries):
         return entries
-    # One number says which owed ranges of a lane are accounted for, so they must be its lowest.
+    # ``began`` is one number for each lane, so the owed ranges that are excused or counted must lie
+    # below all ranges that are still expected.
     plain = [x.span for x in entries if x.is_kept and x.verdict in EXPECTED]
     plain = joined([*plain, *beside(unexamined, start.accounted())])
     lowest = {span.namespace: span.first for span in reversed(plain)}

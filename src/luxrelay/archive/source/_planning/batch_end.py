@@ -72,7 +72,8 @@ class BatchEnd:
         lasts, passed = self._advance(first, target)
         if ends := self._earlier_ends(first, target, passed):
             lasts = {name: last for name, last in (lasts | ends).items() if last or name in begin}
-            self.waiting -= ends.keys()  # they have not reached their obstacles
+            # These lanes now end before the hole or the missing payload at which they would wait.
+            self.waiting -= ends.keys()
         in_order = spans_between(first, lasts)
         findings = findings_of(self.options, self.survey, in_order, late, self._found)
         findings.failed = self.finder.faults.keys()
@@ -82,10 +83,11 @@ class BatchEnd:
         return min(self.survey.reach[name].earliest - 1, last)
 
     def _owed(self, owed: Sequence[Span], lasts: Offsets) -> tuple[list[Span], list[Span], Offsets]:
-        """Return what was looked at, what is read late, and lanes that go on from further below.
+        """Return the owed ranges that were examined, those to read late, and lanes to set back.
 
-        Those have read nothing above an owed range. Its messages may be newer than the backlog of
-        other lanes, so they take their turn in time, and do not move Spark's watermark ahead.
+        A lane is set back if it has read nothing above an owed range whose messages have come.
+        Those messages may be newer than the backlog of other lanes. So they are read in time order
+        with that backlog, and do not move Spark's watermark ahead.
         """
         examined, late, below, enough = list[Span](), list[Span](), Offsets(), self.room
         for found in self.finder.arrivals(owed, enough=enough):
@@ -125,7 +127,9 @@ class BatchEnd:
         if self.until_ms is not None:
             if self.waiting and self.finder.faults:  # no lane may overtake one that was not listed
                 return {name: begin.get(name, 0) for name in self._measures}
-            for name, lane in self._measures.items():  # a relay may have hidden these from `target`
+            # Check the timestamps again: a relay may have hidden a newer message when `target` was
+            # computed.
+            for name, lane in self._measures.items():
                 if newer := [seq for seq, x in lane.items() if x.signed_ms >= self.until_ms]:
                     last = ends[name] = min(newer) - 1
                     self._measures[name] = {seq: x for seq, x in lane.items() if seq <= last}

@@ -149,13 +149,15 @@ class RelayBatchReader(DataSourceReader):
         finally:
             if surveyor.awaits_token:
                 outage.allow(options.outage_ms)
-        outage.allow(options.outage_ms)  # before any answer, the addresses may be wrong
+        # Only after a first answer: until then an outage looks like a wrong address.
+        outage.allow(options.outage_ms)
         if not survey.reach:
             surveyor.refuse_stalled(survey.down, {})
         if options.fail_on_data_loss:
             if error := Coverage(options, survey, surveyor.denied).unserved({}, surveyor.faults):
                 raise error
-            # Expired lanes say nothing of the messages at an absent relay; a resolved time does.
+            # If the answering relays have only expired lanes, an absent relay may have all the
+            # messages. A read of a period need not fail for that: the resolved time covers it.
             is_period = bool(options.parents) and options.ending_ms is not None
             is_open = options.starting == "earliest" and not is_period
             if survey.down and is_open and not any(each.held for each in survey.reach.values()):

@@ -81,7 +81,9 @@ def first_offsets(options: SourceOptions, reach: Mapping[str, Reach], heads: Hea
         raise ArchiveArgumentError(what, where=_WHERE, hint="give a time in the past")
     offsets = end_offsets(reach)
     firsts, faults = firsts_at_relays(options, heads, offsets.keys(), options.starting_ms)
-    if faults:  # the times of what only those relays have are unknown, so it is read
+    # The timestamps of messages that only the failed relays have are unknown, so those messages are
+    # read.
+    if faults:
         shown = end_offsets(union_reach(heads[x] for x in heads.keys() - faults.keys()))
         offsets = {x: max(shown.get(x, 0), each.earliest - 1) for x, each in reach.items()}
     return offsets | {name: min(x.seq for x in found) - 1 for name, found in firsts.items()}
@@ -177,7 +179,8 @@ def last_offsets(
         first, last = start.get(name, 0), doubted.get(name, heads.get(name))
         if name in copied and last is None:
             continue
-        # What has expired before `earliest` was not asked for; only a given start can be wrong.
+        # An end below the first stored message is an error only if the user gave the start. Under
+        # `earliest`, those expired messages were never asked for.
         low = 0 if isinstance(options.starting, str) else first
         if last is None or not low <= seq <= last:
             held = "is not among those that are read" if last is None else f"has {low} to {last}"

@@ -28,7 +28,7 @@ _LOG: Final = logging.getLogger("luxrelay.archive")
 
 
 class Corrections:
-    """Those of one query, which has at most one at a time."""
+    """The correction of one query; a query has at most one at a time."""
 
     def __init__(self, relays: Sequence[str]) -> None:
         self._relays = relays
@@ -51,7 +51,9 @@ class Corrections:
         if holes := beside(right.owed, Position.parse(logged).owed):
             text = "source luxrelay: a planned micro-batch goes without %s, which no relay has now"
             _LOG.warning(text, described(holes))
-        if not right.complete_ms:  # relays of 0.2.0 state no time, and queries may be confused
+        # Relays of 0.2.0 state no time. Two queries could then have equal offsets, and take each
+        # other's file.
+        if not right.complete_ms:
             return
         try:
             (path := _path_of(logged)).parent.mkdir(0o700, parents=True, exist_ok=True)

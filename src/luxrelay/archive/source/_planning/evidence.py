@@ -59,16 +59,19 @@ def facts_of(
         ]
         names |= {each.parent_id: each.topic for each in forgotten if each.topic}
         own = {x.namespace_id: x for x in (*map(_head_of, forgotten), *survey.stated[relay])}
-        # A believed head has the corrections for restarts; it lacks what no signature backs.
+        # Prefer the believed head, which is corrected for restarts. In a doubted lane keep the
+        # stated head, because the believed one lacks the sequences without a signature.
         own |= {x.namespace_id: x for x in believed if x.namespace_id.hex() not in survey.doubted}
         for head in filter(head_seq, own.values()):
             lane = head.namespace_id.hex()
-            # The ledger dates the heads of a lane that has had no row, with or without its entry.
+            # Pass on every head of a lane that has had no row, also an outdated one: the ledger
+            # judges those by their dates.
             is_unread = not start.lasts.get(lane) and lane not in start.restarts
             is_possible = (head.earliest_seq or head.contiguous_seq) < MAX_I64
             if is_possible and (is_unread or is_current(start, head)):
                 heads.setdefault(lane, {})[relay] = head
-        # Of a lane that has begun again, no head shows whether its earlier end was read.
+        # If a forgotten lane has restarted, its new head does not show whether the stream had read
+        # the earlier messages to their end.
         hidden = (x for x in forgotten if not _continues(own[NamespaceId(x.namespace_id)], x))
         hidden_ms = max((each.arrived_ms for each in hidden), default=0)
         served = (bytes.fromhex(x) for x, y in start.status.servers.items() if relay in y)
@@ -105,7 +108,8 @@ def recalled_ms(start: Position, relay: str, known_ms: int) -> int:
     """Return after which arrival a lane that a relay has forgotten may be new to a position."""
     if relay not in start.status.away:
         return known_ms
-    # The relay may have been away long before the stream noticed. The horizon has waited for it.
+    # The relay may have been away long before the stream noticed. The position's horizon does not
+    # advance while a relay is away, so it is a safe lower bound.
     return min(known_ms, start.horizon_ms or start.relays.get(relay) or start.status.away[relay])
 
 

@@ -84,7 +84,8 @@ class Period:
     def _continued(self, survey: Survey, ends: Mapping[str, int]) -> set[str]:
         """Return the lanes that may have messages of the period above their ends.
 
-        A sender that has lost its state signs 1, 2, 3 today, below the 50 and 51 of yesterday.
+        For example, a sender that has lost its state signs 1, 2 and 3 today. Yesterday's messages
+        50 and 51 then lie above the first message of today.
         """
 
         def ask(relay: str, client: RelaySyncClient) -> set[str]:
@@ -99,12 +100,13 @@ class Period:
         return {*ends} if faults else set[str]().union(*found.values())
 
     def check(self, survey: Survey) -> None:
-        """Fail or warn unless the period is whole; last, since messages expire all the time.
+        """Fail or warn unless the relays have the whole period.
+
+        Call this last, because messages expire all the time.
 
         Raises:
             ArchiveError: ``archive.data_loss``.
             SyncUnreachableError: no relay answers.
-
         """
         relays = [relay for relay in survey.heads if relay in self._closed_at]
         periods = dict.fromkeys([self._judged, (self._since_ms, self._until_ms)])

@@ -67,7 +67,7 @@ class ResolvedBound:
         is_away = bool(resting or said.faults) and bool(found.resolved_ms)
         if found.untimed and (self._options.fail_on_data_loss or not is_away):
             raise said.error("a topic has no resolved time", found.untimed)
-        # A partner's word ends no stream; only a read of a period fails for it.
+        # A partner's reported loss is only logged. It fails a read of a period, but no stream.
         known = {(x.source, x.topic, x.since_ms) for x in self._losses}
         for loss in found.losses:
             if (loss.source, loss.topic, loss.since_ms) not in known:
@@ -94,7 +94,9 @@ class ResolvedBound:
         if not found or (found.untimed and (is_strict or not found.resolved_ms)):
             return {}, 0  # the relay that stated the time has gone since
         until_ms = min(found.resolved_ms or 0, MAX_I64)
-        if found.strays and is_strict:  # the rows of their cluster would come behind the watermark
+        # An absent relay may be of another cluster. If the time moved on, that cluster's rows would
+        # later arrive behind Spark's watermark.
+        if found.strays and is_strict:
             until_ms = min(until_ms, start.status.resolved_ms)
         self.resolved_ms = until_ms
         unread = (name for name, last in target.items() if last > start.lasts.get(name, 0))

@@ -17,7 +17,10 @@ from luxrelay.bus._patterns import TopicPattern
 
 
 def added_at_first(options: SourceOptions, start: Position, lanes: Iterable[str]) -> set[str]:
-    """Return the lanes that a first read takes as it finds them: all but those of a given start."""
+    """Return the lanes that a first read begins at whatever message the relays still have.
+
+    These are all lanes but those for which the options fix a start.
+    """
     is_period = options.starting_ms is not None and options.ending_ms is not None
     is_given = options.starting != "earliest" or is_period
     return {lane for lane in lanes if not (is_given and lane in start.lasts)}
@@ -49,7 +52,7 @@ def added_relays(options: SourceOptions, start: Position) -> set[str]:
 
 def of_added_relays(options: SourceOptions, start: Position, facts: Facts) -> set[str]:
     """Return the new lanes that only added relays know."""
-    # If a relay has left the list too, a new address may be that relay's.
+    # If a relay was also removed from the list, the added address may be that same relay.
     if not (added := added_relays(options, start)) or start.relays.keys() - {*options.relays}:
         return set()
     return {x for x, heads in facts.heads.items() if x not in start.lasts and heads.keys() <= added}
@@ -65,7 +68,9 @@ def with_selection(
     if not (
         any(x.horizon_ms for x in facts.relays.values()) or facts.heads.keys() - facts.reach.keys()
     ):
-        return selected  # these relays forget no lane, and none claims what the others lack
+        # Relays without a horizon forget no lane, and none of them claims a deletion, so the
+        # position needs no dates.
+        return selected
     if is_first:
         return replace(selected, relays=dict.fromkeys(options.relays, since_ms))
     removed = [date_ms for relay, date_ms in start.relays.items() if relay not in options.relays]

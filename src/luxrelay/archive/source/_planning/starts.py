@@ -33,7 +33,10 @@ def warning_of_doubts(survey: Survey, lasts: Mapping[str, int]) -> str:
 
 
 def warning_of_starts(survey: Survey, start: Mapping[str, int]) -> str:
-    """Return a batch read's warning of the holes before the first rows, which it cannot owe."""
+    """Return a batch read's warning of holes below the first row of some lanes.
+
+    A stream would keep those holes as owed ranges, but a batch read has no later chance.
+    """
     lanes = {x: y for x, y in survey.reach.items() if start.get(x) == y.earliest - 1}
     below = {name: reach.before_first for name, reach in lanes.items()}
     if not (spans := spans_between(below, {name: start[name] for name in lanes})):
@@ -46,7 +49,8 @@ def warning_of_starts(survey: Survey, start: Mapping[str, int]) -> str:
 
 def first_position(options: SourceOptions, survey: Survey) -> Position:
     """Return where a first read begins."""
-    given = replace(options.starting_position, lanes=frozenset())  # a user may have added some
+    # The user writes `startingOffsets`, so its marks of proven lanes are not trusted.
+    given = replace(options.starting_position, lanes=frozenset())
     survey = current(given, survey)
     lasts = first_offsets(options, survey.reach, survey.heads)
     named = lasts.keys() if not isinstance(options.starting, str) else set()
@@ -54,10 +58,11 @@ def first_position(options: SourceOptions, survey: Survey) -> Position:
 
 
 def unseen_starts(options: SourceOptions, survey: Survey, begin: Mapping[str, int]) -> list[Span]:
-    """Return what a stream that begins is owed below the oldest known message of some lanes.
+    """Return the ranges below the first known messages that a new stream records as owed.
 
-    A relay that is away may keep messages for longer than the others, and one that catches up gets
-    the newest messages first.
+    For example, if the relays have 5 to 9 of a lane, then 1 to 4 may still come. A relay that is
+    away may keep messages for longer than the others, and one that catches up gets the newest
+    messages first.
     """
     if (options.heads, options.deliver) != ("contiguous", "rows"):
         return []
@@ -74,7 +79,7 @@ def holes_at_time(options: SourceOptions, survey: Survey, begin: Mapping[str, in
 
 
 def unseen_added(survey: Survey, start: Position, added: AbstractSet[str]) -> list[Span]:
-    """Return the same for the account of ``ingest``, for the lanes that a batch adds."""
+    """Return what `unseen_starts` does, for the lanes that a batch of ``ingest`` adds."""
     new = (name for name in added if name in survey.reach and not start.lasts.get(name))
     return may_still_come(survey, {name: survey.reach[name].earliest - 1 for name in new})
 

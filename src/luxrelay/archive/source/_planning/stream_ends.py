@@ -60,8 +60,11 @@ _SLOW_BATCH_S: Final = 1.0
 """After a batch that took this long, what has arrived meanwhile counts as lag."""
 _QUICK_S: Final = 0.05
 _RETRY_MAX_S: Final = 5.0
-"""After a planning that took longer than the first, lanes that wait and ranges that are owed are
-left alone for ``REST_TIMES`` as long, up to the second: Spark plans a hundred times a second."""
+"""The longest pause before waiting lanes and owed ranges are examined again.
+
+Spark plans a hundred times a second. So after a planning that took longer than `_QUICK_S`, they are
+left alone for ``REST_TIMES`` times its duration.
+"""
 _FORGOTTEN_BY_SOME: Final = (
     "messages may have been missed: not all relays confirm it, but one reports that it has deleted"
     " lanes which this query has not seen"
@@ -98,12 +101,13 @@ class EndPlanner:
         self.available: Offsets | None = None
         self.behind = self.first_size = 0
         self.left_out: list[str] = []
-        """The relays that it has gone without."""
+        """The relays that the last planning has gone without."""
         self.unreadable: Collection[str] = ()
         """The relays that list heads, but fail to show messages."""
 
-        self._idle: _Idle | None = None  # while it holds, only a change needs another planning
-        self._complete_ms = 0  # the offset has this only as of the last batch
+        # While this is set, plan again only if something has changed.
+        self._idle: _Idle | None = None
+        self._complete_ms = 0  # newer than the offset's value, which changes only with a batch
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
         self._recalled_ms = MAX_I64
@@ -129,7 +133,7 @@ class EndPlanner:
         return replace(first, owed=tuple(unseen), began=began)
 
     def latest_position(self, survey: Survey) -> Position:
-        """Return the same for ``startingOffsets=latest``."""
+        """Return where a new query with ``startingOffsets=latest`` begins."""
         with carried():
             require_known(self._options, survey.stated)
         survey, surveyor = current(Position(), survey), self._view.surveyor
@@ -156,7 +160,8 @@ class EndPlanner:
         """Return the end of the next batch, and the heads that count for it."""
         view, idle = self._view, self._idle if self._idle and self._idle.start is start else None
         if not idle and view.surveyor.keep(start) and self.fixed:
-            self.fix_end()  # it was fixed before Spark named the start
+            # The end was fixed before Spark passed the start, which selects more topics.
+            self.fix_end()
         listed, known_ms = self.fixed or view.resolved_survey(), self._known_ms(start)
         if not (idle and idle.listed is listed):
             horizon_ms = view.surveyor.horizon.horizon_ms if view.surveyor.horizon else 0
@@ -181,7 +186,7 @@ class EndPlanner:
         return max(start.complete_ms, self._complete_ms)
 
     def _news(self, start: Position) -> object:
-        """Return what relays say of unlisted lanes that a position may not have seen."""
+        """Return the times of forgotten lanes and new stores that are later than a position."""
         known_ms, found = self._known_ms(start), []
         for relay, each in self._view.surveyor.horizons.items():
             times = (
@@ -230,14 +235,15 @@ class EndPlanner:
         retry &= not self.keeps_owed
         finder, (room, bytes_max) = view.finder(survey), _limits(options, limit)
         if retry:
-            self.unreadable = finder.faults  # filled below, also if the planning then fails
+            # The finder adds to this dictionary below, also if the planning then fails.
+            self.unreadable = finder.faults
         waiting = set() if retry else self._waiting
         planner = BatchEnd(options, survey, finder, view.now_ms(), room, waiting, bytes_max)
         allowed, planner.until_ms = self._allowed(begin, target, listed, survey)
         proposal = planner.propose(begin, ledger.skips(), allowed, retry=retry)
         step = ledger.settle(*proposal)
         refuse_loss(options, step, facts)
-        if not planner.waiting:  # the other relays had everything
+        if not planner.waiting:  # no lane waits, so the relays that answered had everything
             self.unreadable = ()
         self.left_out = [*finder.faults, *survey.down]
         view.rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
@@ -257,10 +263,11 @@ class EndPlanner:
     def _measure(self, start: Position, end: Position, facts: Facts, target: Offsets) -> None:
         """Set the figures of the status."""
         before, self.available = self.available, target
-        if self._options.deliver != "rows":  # `ingest` has its audit
+        if self._options.deliver != "rows":  # `ingest` reports its lag in the audit
             return
         self.behind = backlog(facts.reach, end.lasts)
-        # Each batch may take all that there is, and the job still be slower than the senders.
+        # A job can be slower than its senders although every batch takes the whole backlog. So what
+        # has arrived during a slow batch counts as lag too.
         is_slow = self._ran and self._view.monotonic() - self._ran_at >= _SLOW_BATCH_S
         if is_slow and before and not self.fixed:
             self.behind = max(self.behind, backlog(facts.reach, {**start.lasts, **before}))
@@ -270,7 +277,7 @@ class EndPlanner:
     def _finished(
         self, start: Position, begin: Position, step: Step, survey: Survey, facts: Facts
     ) -> Step:
-        """Return a step with all else that its offset has, checked; warn of what it leaves out."""
+        """Return the step with its complete offset, checked, and warn of what it leaves out."""
         options, view = self._options, self._view
         end = self._with_contests(start, self._after_last_batch(step.end, survey, facts), survey)
         end, now_ms = self._with_unseen_lanes(begin, end, facts)
@@ -334,7 +341,9 @@ class EndPlanner:
             return with_missed(end, since_ms, until_ms), max(now_ms, until_ms)
         if blind and known_ms:
             self._view.warn_once("forgotten", _FORGOTTEN_BY_SOME)
-            if blind.keys() == facts.relays.keys():  # that time is judged when all relays answer
+            # Every answering relay may have lost lanes, but an absent one may know them. Keep the
+            # old time, so that this period is judged when all relays answer.
+            if blind.keys() == facts.relays.keys():
                 return end, known_ms
         return end, now_ms
 
@@ -350,7 +359,8 @@ class EndPlanner:
         return self._view.bound.limit(start, target, survey, listed.down, self._view.now_ms())
 
     def _with_contests(self, start: Position, end: Position, survey: Survey) -> Position:
-        if self._options.deliver == "tasks":  # `ingest` knows which contents it has
+        # `ingest` removes duplicates by content, and needs no record of contests.
+        if self._options.deliver == "tasks":
             return end
         began = self._view.monotonic()
         self._view.contests.poll(survey.heads, survey.versions)
@@ -375,7 +385,8 @@ class EndPlanner:
         )
         found = {x: y for x, y in begin.restarts.items() if after.dates.get(x, 0) > y.since_ms}
         for name in after.lasts.keys() - before.lasts.keys() - survey.reach.keys():
-            if after.dates.get(name, MAX_I64) <= before.horizon_ms:  # read and dropped
+            # The lane was read, and then dropped from the offset.
+            if after.dates.get(name, MAX_I64) <= before.horizon_ms:
                 found[name] = Restart(after.lasts[name])
         return replace(after, restarts={**after.restarts, **found})
 

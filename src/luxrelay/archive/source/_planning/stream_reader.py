@@ -72,7 +72,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._initial: dict[str, int] | None = None
         self._parsed: tuple[dict[str, int], Position] = {}, Position()
         self._proposed = self._parsed
-        self._batch: JudgedBatch | None = None  # that of the proposed end
+        self._batch: JudgedBatch | None = None  # the batch that ends at the proposed offset
         self._rests_at: Position | None = None  # where the last planning found nothing to read
         self._unserved = Outage(options.outage_ms)
         self._has_planned = self._has_read = self._has_failed = False
@@ -113,7 +113,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             self._parsed = dict(start), self._position(start)
             self._view.resolved_ms = self._parsed[1].status.resolved_ms
         logged, right = self._parsed[1], self._corrections.of(self._parsed[0])
-        # A batch must not read what only the correction owes: its logged start does not say so.
+        # While a correction is pending, no batch may read owed ranges. The start that Spark has
+        # logged lacks the correction's ranges, so a repeated batch would differ.
         begin, self._ends.keeps_owed = right or logged, right is not None
         # Spark 4.2 drops the limit for a run of one batch, as with the trigger `once`.
         is_only = isinstance(limit, ReadAllAvailable) and not (
@@ -122,7 +123,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         is_only, self._has_planned = is_only or self._may_be_only, True
         self._ends.batch = None
         if right and not is_only:
-            end = right  # an empty batch takes it into the checkpoint at once
+            end = right  # an empty batch saves the correction in the checkpoint at once
         elif self._ends.fixed or is_only:  # "nothing is new" would end such a run as a success
             end = self._view.outlast(lambda: self._next_of_run(begin, limit))
             if end is begin or is_only:
@@ -185,7 +186,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         unserved = self._view.unserved(start, self._ends.fixed or survey)
         unserved = unserved or self._view.unserved(start, survey)
         end = self._with_status(start, end, survey.down)
-        if unserved and (end is start or not self._ends.fixed):  # all else has been read by then
+        # A topic has no relay. Fail only now, after the other topics have been read.
+        if unserved and (end is start or not self._ends.fixed):
             raise unserved
         self._has_failed = False
         return end
@@ -203,7 +205,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _with_status(self, start: Position, end: Position, down: Collection[str]) -> Position:
         """Return the end of a batch with the stream's status; ``start`` itself for no batch."""
         has_batch = end is not start and end != start
-        if self._options.deliver == "tasks":  # `ingest` has its own report of all else
+        if self._options.deliver == "tasks":  # `ingest` reports the rest of the status itself
             servers = self._view.reporter.status(start.status, (), 0).servers
             return replace(end, status=Status(servers=servers)) if has_batch else start
         if self._ends.fixed and self._notices and not has_batch:
@@ -260,13 +262,14 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self, start: Position, offset: dict[str, int], logged: Position, *, is_first: bool
     ) -> tuple[Position, JudgedBatch]:
         """Return the start of a batch that an earlier run has planned, and the batch."""
-        # A sink may have kept the rows of an earlier attempt, so its correction stays.
+        # A sink may have kept the rows of an earlier attempt, so keep that attempt's correction.
         end = self._corrections.of(offset) or logged
         start, batch = (
             self._tasks.first_again(end) if is_first else (start, self._tasks.again(start, end))
         )
         right, down = batch.step.end, (*batch.survey.down, *batch.facts.denying)
-        # The next run may be on another machine, so a strict query does not rely on a correction.
+        # A correction is a local file, and the next run may be on another machine. So a strict
+        # query waits for the absent relays instead of relying on a correction.
         must_wait = self._options.fail_on_data_loss and (down or self._may_be_only)
         if must_wait and (holes := beside(right.owed, [*end.owed, *right.accounted()])):
             raise held_back(holes, down)

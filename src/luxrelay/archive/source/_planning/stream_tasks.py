@@ -79,7 +79,10 @@ class TaskPlanner:
         return end.has_rows_since(start) or bool(self._unseen_at_first(start))
 
     def first_again(self, end: Position) -> tuple[Position, JudgedBatch]:
-        """Return the start of an interrupted first batch, which is not saved, and `again`."""
+        """Return the start of an interrupted first batch, and the batch as `again` judges it.
+
+        Spark does not save the start of a first batch, so it is computed again.
+        """
         self._view.resting.clear()
         options, survey = self._options, self._view.survey()
         survey = without_hidden(options, survey, survey.reach.keys())
@@ -89,7 +92,7 @@ class TaskPlanner:
         if (count := end.status.planned - stored_count(start, end, facts)) > 0:
             awaited = self._awaited_start(start, end, batch, count)
             right = with_lost_start(replace(right, lost=end.lost), count, awaited)
-        # A further attempt compares with the size that is left, and so counts nothing twice.
+        # Save the batch's remaining size, so that a third attempt does not count this loss again.
         status = replace(end.status, planned=stored_count(start, right, facts))
         return start, batch._replace(step=batch.step._replace(end=replace(right, status=status)))
 
@@ -119,7 +122,8 @@ class TaskPlanner:
         new, late = end.new_since(begin), end.late_since(begin)
         # Lanes may have begun again since.
         survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
-        view.reporter.unserved(end, survey)  # only the end may name a topic that a token now hides
+        # The end may be the only record of a topic that the token now hides.
+        view.reporter.unserved(end, survey)
         begin, survey, facts = view.facts(start, begin, survey, start.complete_ms)
         is_narrowed = not (end.scope <= options.scope and end.patterns <= options.pattern_texts)
         is_narrowed |= bool(options.scope or options.patterns) and not (end.scope or end.patterns)
@@ -159,7 +163,8 @@ class TaskPlanner:
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
-        self._view.policies(start, end, survey)  # an earlier run may have planned it
+        # Fetch the policies again, because an earlier run may have planned this batch.
+        self._view.policies(start, end, survey)
         return with_policies(with_offers(tasks, survey, offers, apart), self._view.owners)
 
     def _survey_for(self, spans: list[Span], end: Position) -> Survey:
@@ -172,7 +177,7 @@ class TaskPlanner:
         return survey
 
     def _unseen_at_first(self, start: Position) -> list[Span]:
-        """Return what the first batch of ``ingest`` begins above, if it may still come."""
+        """Return the ranges below the first batch of ``ingest`` that may still come."""
         reads_all = (self._options.deliver, self._options.starting) == ("tasks", "earliest")
         away, survey = self._view.first, self._view.surveyor.last
         if not reads_all or away is None or survey is None:
@@ -184,7 +189,8 @@ class TaskPlanner:
         contents = end.late.keys() - start.late.keys() - start.read.keys()
         if not contents:
             return []
-        self._view.contests.poll(survey.heads)  # after a restart nothing is known of them
+        # A restarted driver knows no contests yet.
+        self._view.contests.poll(survey.heads)
         offers = offers_of(self._view.contests, contents)
         if gone := sorted(contents - {offer.content for offer in offers}):
             spans = [Span(name, seq, seq) for name, seq, _ in gone]

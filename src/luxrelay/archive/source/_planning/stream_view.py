@@ -40,7 +40,10 @@ SLOW_S: Final = 1.0
 """A survey that takes longer than this and misses relays has waited for them."""
 REST_TIMES: Final = 5
 REST_MAX_S: Final = 60.0
-"""Such relays are left out of surveys for so many times the wait, and so long at most."""
+"""The longest time for which a slow relay is left out of surveys.
+
+Below that, it is left out for `REST_TIMES` times as long as the survey has waited for it.
+"""
 WATCH_S: Final = 60.0
 """Seconds between a stream's checks whether relays are behind its checkpoint."""
 _LOG: Final = logging.getLogger("luxrelay.archive")
@@ -147,7 +150,7 @@ class StreamView:
 
     def finder(self, survey: Survey) -> ArrivalFinder:
         """Return the finder for one batch."""
-        # `ingest` needs no proof of each message: its account finds what a batch has lacked.
+        # `ingest` needs no proof of each message: its table of gaps finds what a batch has lacked.
         verifies = len(self._options.relays) > 1 and self._options.deliver == "rows"
         return ArrivalFinder(
             self._options, survey.heads, self.surveyor.verifier if verifies else None

@@ -81,7 +81,8 @@ class _UnreadRange:
 
     def up_to(self, pivot: _Key, low: Slots, high: Slots) -> dict[str, int]:
         """Return how many messages of each lane come no later than ``pivot``, within the bounds."""
-        own = {pivot[2]: pivot[1]}  # settled, even if times in its lane do not rise
+        # The pivot fixes the count of its own lane, even if the times in that lane do not rise.
+        own = {pivot[2]: pivot[1]}
         low, high = {**low, **own}, {**high, **own}
         while middles := {x: (low[x] + high[x] + 1) // 2 for x in low if low[x] < high[x]}:
             for key in self._keys(middles):

@@ -56,7 +56,8 @@ class Coverage:
         self._options, self._survey, self._denied = options, survey, denied
         self._listing: dict[str, set[str]] = {}
         self._stored: set[str] = set()
-        self._seen_ms: dict[tuple[str, str], int] = {}  # the maximum while a relay has messages
+        # By topic and relay, the newest date; the largest integer while the relay stores messages.
+        self._seen_ms: dict[tuple[str, str], int] = {}
         self._stated_ms: dict[tuple[str, str], int] = {}
         for relay, heads in survey.stated.items():
             for head in filter(head_seq, heads):
@@ -115,7 +116,7 @@ class Coverage:
             if topic in self._named:
                 known = listed - former | listing or (before & _ANY if self._survey.down else _ANY)
             elif not listing and listed - absent - former:
-                known = frozenset()  # it has gone quiet at a relay that serves it
+                known = frozenset()  # the topic is quiet, and a relay that serves it answers
             elif (before or topic in self._stored) and listing - behind != {*self._survey.stated}:
                 known = before & absent | listing
             else:
@@ -125,7 +126,7 @@ class Coverage:
         return found
 
     def _behind(self, topic: str, date_ms: int, horizons_ms: Mapping[str, int]) -> set[str]:
-        """Return the relays that list a topic, and have had no message of it near a date."""
+        """Return the relays whose newest message of a topic is well before ``date_ms``."""
         return {
             relay
             for relay in self._listing.get(topic, ())
@@ -138,7 +139,8 @@ class Coverage:
     ) -> set[str]:
         """Return the relays that store nothing of a topic, and have not had its newest message."""
         absent = self._absent(topic)
-        # While the relays that had it are away, only a stored message brings another one back.
+        # While all relays that had the topic are away, another relay serves it only if it stores
+        # one of its messages.
         is_away = before and before <= absent
         newest_ms = MAX_I64 if is_away else self._newest_ms.get(topic, 0) - SKEW_MS
         return {

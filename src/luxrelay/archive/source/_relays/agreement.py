@@ -69,7 +69,8 @@ def believed(
         # A lane's id is the hash of its parent and its key, so at most one parent can be proven.
         parent = next((stated[x].parent_id for x in shown if stated[x].parent_id != name), None)
         if parent and any(stated[x].parent_id != parent for x in shown):
-            # The others have proven messages of any key, as if the namespace were no lane.
+            # Ignore the proofs of relays that name no parent or another one. Their messages were
+            # checked as if any key could sign in this namespace.
             shown = {x: proof for x, proof in shown.items() if stated[x].parent_id == parent}
             last = max(proof.last for proof in shown.values())
             date_ms = max(proof.newest_ms for proof in shown.values())

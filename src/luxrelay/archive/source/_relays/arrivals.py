@@ -74,11 +74,14 @@ class Arrivals:
     span: Span
     whole: set[int] = field(default_factory=set)
     due: dict[int, int] = field(default_factory=dict)
-    """For each header seen, also above the range: when the wait for it, or below it, ends."""
+    """By sequence, when the wait ends for that header's payload or for a hole below it.
+
+    It includes the headers that were seen above the range.
+    """
     gone: int = 0
     """Messages that are missing up to this sequence will never arrive."""
     bare_due: dict[int, list[int]] = field(default_factory=dict)
-    """For each header without a payload: that time by its sender's clock, and by each relay's."""
+    """For each header without a payload, the end of the wait by the sender's and relays' clocks."""
     measures: dict[int, Measures] = field(default_factory=dict)
     stripped: set[int] = field(default_factory=set)
     """In one relay's answer: the headers whose payloads it has had and deleted."""
@@ -359,7 +362,7 @@ class _RelayProbe:
 
     def _ask(self, questions: list[_Question]) -> list[_Question]:
         """Return the questions that one call has left open."""
-        # Once a relay has served a bad copy, its marks show nothing.
+        # After a bad copy, fetch this relay's payloads whole: their first bytes prove nothing.
         whole = self.room > 0 or bool(self.verifier and self.client.address in self.verifier.named)
         pages = self._pages(questions, whole=whole)
         if not pages:

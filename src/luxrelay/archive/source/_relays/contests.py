@@ -106,7 +106,7 @@ class Contests:
         return filter(self._is_shown, self._contests.values())
 
     def _is_shown(self, contest: Contest) -> bool:
-        """Return whether it has two signed messages, or every relay lists it."""
+        """Return whether a contest has two signed messages, or every relay lists it."""
         return len(contest.offers) > 1 or len(contest.received) == len(self._options.relays)
 
     def poll(self, relays: Iterable[str], versions: Mapping[str, int] | None = None) -> list[str]:
@@ -124,7 +124,7 @@ class Contests:
         waiting = [relay for relay in listed if self._winners.get(relay)]
         winners, faults = ask_each(self._options, waiting, self._fetch_winners, _LISTED)
         for relay, found in winners.items():
-            # One that is absent has been displaced, and is listed itself.
+            # A winner that the relay does not return has been displaced too, and is in the list.
             contests = self._winners.pop(relay)
             for header, message, whole in found:
                 contest = contests.get(header.content_id)
@@ -178,7 +178,7 @@ class Contests:
         for message, parent, winner, held in page.messages:
             if (header := _decoded(message)) and self._reads(header.namespace_id, parent):
                 if not self._is_valid(relay, parent, message):
-                    return  # the rest of a liar's page is not worth its signature checks
+                    return  # do not spend signature checks on the rest of a dishonest relay's page
                 key = (
                     Span(bytes(header.namespace_id), header.seq, header.seq),
                     header.sender_pub_key,

@@ -89,7 +89,8 @@ def firsts_since(
                 yield name.hex(), First(first.seq, timestamp_of(first), first)
             elif page.status.has_more and (empty := empty + 1) < _PAGES_MAX:
                 lanes.insert(0, replace(lane, cursor=page.status.next_cursor))
-            elif page.status.has_more:  # rather too much than too little
+            # The search has given up, so read the whole lane rather than miss a message.
+            elif page.status.has_more:
                 yield name.hex(), First(earliest[name], time_ms)
 
 

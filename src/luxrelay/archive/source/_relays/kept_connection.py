@@ -16,7 +16,10 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.faults import is_timeout, is_unauthenticated
 
 KEPT_S: Final = 60.0
-"""Then it is replaced, so that renewed TLS files count, and before a router forgets an idle one."""
+"""The age at which a connection is replaced.
+
+Renewed TLS files then take effect, and a router has not yet dropped an idle connection.
+"""
 
 
 class KeptConnection:

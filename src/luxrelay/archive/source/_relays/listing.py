@@ -48,7 +48,7 @@ class Listing:
         self.unnamed: set[bytes] = set()
         """The topics of `heads` that are not among them."""
         self.seeks_names = False
-        """Whether to ask for new names although its heads need none, since another relay's do."""
+        """Whether to ask this relay for new topic names because another relay lacks some."""
         self.heads: list[PeerHead] = []
         """The heads of the namespaces that the options name, or of all that they may select."""
         self.version = 0
@@ -77,7 +77,7 @@ class Listing:
     def _refresh(self, client: RelaySyncClient) -> None:
         try:
             self._list_heads(client)
-            # Second: a name is stored before its messages.
+            # Names after heads: a relay stores a topic's name before its messages.
             lacks_names = self._named is None or self.unnamed or self.seeks_names
             if self._options.needs_names and lacks_names:
                 self._list_names(client)
@@ -98,7 +98,9 @@ class Listing:
         listings = self._mirror.listings
         try:
             self._mirror.refresh(client)
-        finally:  # a failure may follow a complete list, which is then not asked for again
+        # Keep the denied topics even after a failure, because the listing that found them may be
+        # complete, and is then not repeated.
+        finally:
             if isinstance(client, SourceClient):
                 denied = client.take_denied()
                 self.denied = self.denied if self._mirror.listings == listings else denied

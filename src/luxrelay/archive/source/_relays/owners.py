@@ -73,7 +73,7 @@ class OwnerPolicies:
         }
         self.faults: Faults = {}
         self.absent: frozenset[str] = frozenset()
-        """Both are of the last `refresh`; an absent relay was not asked, or not reached."""
+        """The relays that the last `refresh` did not ask or did not reach."""
 
     @property
     def awaited_ms(self) -> int:
@@ -141,7 +141,8 @@ class OwnerPolicies:
         network = self._options.bound_network or (votes[0][0] if votes else "")
         documents = dict.fromkeys(each for found in said.values() for each in found.documents)
         policy = self.policies[topic] = self.policies[topic].merged(documents, network)
-        # What was ignored for its network is asked for again, since the vote may change.
+        # Advance only the cursors of relays of the chosen network. The others are asked for their
+        # documents again, because the relays may later agree on their network.
         self._cursors |= {(x, topic): y.cursor for x, y in said.items() if y.network == network}
         return policy
 

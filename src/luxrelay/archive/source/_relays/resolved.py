@@ -39,11 +39,11 @@ class Said(NamedTuple):
     question: PeriodQuestion
     answers: Answers
     peers: Mapping[str, str]
-    """Every listed address, with its last peer id, else its sync address, else nothing."""
+    """For each listed address, the relay's last known peer id or sync address, if any."""
     faults: Faults
 
     def verdict(self, among: Collection[str] | None = None) -> PeriodVerdict:
-        """Return it by all answers, or by those of some relays; the others count as absent."""
+        """Return the verdict of all relays, or of those in ``among`` with the rest as absent."""
         answers = {
             subject: {x: y for x, y in by_relay.items() if among is None or x in among}
             for subject, by_relay in self.answers.items()
@@ -135,7 +135,8 @@ class ResolvedQuestions:
             found = about([selection], named)
             if not (self._for_archive and named and found.topics and found.resolved_ms is None):
                 return found
-            # Some named member may not share it. Only an answer with a time says who does.
+            # One of the named members may not share these topics. So ask about all members: an
+            # answer that has a resolved time lists those that do share them.
             if (for_all := about([selection], None)).resolved_ms is None:
                 return found
             found = about([selection], [x.name for x in for_all.members if x.name in named])

@@ -33,7 +33,11 @@ _NO_RESTART: Final = Restart(0)
 
 
 class Renewal(NamedTuple):
-    """What one relay has of a lane that is newer than the entry, at or below its sequence."""
+    """One relay's evidence that a sender has restarted its sequence.
+
+    These are messages at or below the lane's offset that are newer than the lane's date. For
+    example, the stream read up to 50 yesterday, and the relay has a message 1 of today.
+    """
 
     after: int
     first_ms: int
@@ -69,7 +73,8 @@ def view_of(options: SourceOptions, start: Position, survey: Survey) -> View:
             head_seq(x) > last and x.newest_ms < first_ms and (x.earliest_seq or survey.listed == 1)
             for x in heads
         ):
-            # The earlier messages first, or their loss: afterwards their heads no longer count.
+            # Postpone the restart until the earlier messages are read or counted as lost. After the
+            # restart, the heads that show them no longer count.
             postponed |= {(relay, name) for relay in relays}
         else:
             restarts[name] = Restart(after, last, start.dates[name])
@@ -89,7 +94,8 @@ def current(position: Position, survey: Survey) -> Survey:
         if head.earliest_seq or name not in unknown:
             return is_current(position, head)
         horizon_ms, others = position.horizon_of(head.parent_id.hex()), unknown[name]
-        if not head.newest_ms:  # another relay's date of the same messages counts for it
+        # This head has no date, so use another relay's date of the same messages.
+        if not head.newest_ms:
             dates = (x.newest_ms or x.floor_ms for x in others if deleted_upto(x) >= head_seq(head))
             return not any(0 < date_ms <= horizon_ms for date_ms in dates)
         return head.newest_ms > horizon_ms and not any(
@@ -102,7 +108,11 @@ def current(position: Position, survey: Survey) -> Survey:
 
 
 def is_current(position: Position, head: PeerHead) -> bool:
-    """Return whether a head is no older than its lane's restart, or if empty than its date."""
+    """Return whether a head applies to the position.
+
+    A head from before the lane's restart does not, nor does an empty head that is older than the
+    lane's date.
+    """
     name = head.namespace_id.hex()
     _, upto, since_ms = position.restarts.get(name, _NO_RESTART)
     if not head.newest_ms:
@@ -213,7 +223,8 @@ def _renewed(
             first_ms = first.timestamp if first else head.newest_ms
             shown = first.message if first else None
             yield name, Renewal(min(floor, last), first_ms, bool(head.newest_timestamp), shown)
-        # A namespace of many senders has no order in time, nor has a hole that was signed late.
+        # Timestamps show no restart in a namespace of many senders, whose times do not rise, or for
+        # a message that was signed late to fill a hole.
         elif head.namespace_id != head.parent_id and (
             not head.newest_timestamp or first.timestamp > head.latest_timestamp
         ):
@@ -228,11 +239,12 @@ def _renewed(
 def _suspects(
     client: RelaySyncClient, position: Position, heads: Sequence[PeerHead]
 ) -> Iterator[PeerHead]:
-    """Yield those that are not simply further than their entries."""
+    """Yield the heads that may show a restart, and not just further messages."""
     further, fallen = [], []
     for head in heads:
         last = position.lasts.get(head.namespace_id.hex(), 0)
-        # Only a floor that has fallen puts new messages below older ones that are still stored.
+        # New messages can lie below older stored ones only if the relay has lowered its floor, the
+        # sequence up to which it has deleted the lane.
         may_have_fallen = head.floor_ms and 0 < head.earliest_seq <= last
         if head.newest_timestamp:
             if may_have_fallen:
@@ -260,7 +272,7 @@ def _restarted_and_deleted(
         and head.floor_seq <= position.lasts.get(name, 0) < head.earliest_seq
     ]
     for (head, _), page in headers_at(client, slots):
-        # A floor that was imported without a date has that of the newest message.
+        # An import without a date gives the floor the newest message's date, so check the header.
         if min(map(timestamp_of, page.messages), default=0) > head.floor_ms:
             yield head
 
@@ -272,14 +284,16 @@ def _newer_at(
         if page.messages:
             if min(map(timestamp_of, page.messages)) > position.dates[head.namespace_id.hex()]:
                 yield head
-        elif head.contiguous_seq < seq:  # a hole; below it a message has just expired
+        # The slot is a hole; in a contiguous range its message has just expired.
+        elif head.contiguous_seq < seq:
             yield head
 
 
 def _undated(options: SourceOptions, start: Position, survey: Survey) -> dict[str, Restart]:
-    """Return a restart for each entry of an earlier release that all relays are behind.
+    """Return a restart for each undated lane in which all relays are behind the offset.
 
-    Without a date it cannot be told whether the lane has begun again, so it is repeated.
+    A checkpoint of an earlier release has no dates. It cannot show whether the sender has restarted
+    its sequence, so the lane is read again.
     """
     if survey.down or not survey.tell_horizons or len(start.dates) == len(start.lasts):
         return {}
@@ -372,7 +386,8 @@ def _with_old_messages(
             if not is_old(head, min(map(timestamp_of, page.messages), default=0))
         }
 
-    newer, _ = ask_each(options, firsts, ask, len(lanes))  # a task may still reach one that fails
+    # The lanes of a relay that fails here are returned too, because a task may still reach it.
+    newer, _ = ask_each(options, firsts, ask, len(lanes))
     for relay, slots in firsts.items():
         found |= {head.namespace_id.hex() for head, _ in slots} - newer.get(relay, set())
     return found

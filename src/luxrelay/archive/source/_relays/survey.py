@@ -69,11 +69,11 @@ class Survey(NamedTuple):
     """For some relays, a number that changes whenever they have a new displaced message."""
 
     def as_stated(self) -> Survey:
-        """Return it with all that any relay states, for a report of what may be missing."""
+        """Return the survey with the unverified heads, for a report of what may be missing."""
         return self.with_heads(dict(self.stated))
 
     def with_heads(self, heads: dict[str, list[PeerHead]]) -> Survey:
-        """Return it with other heads; a relay that has none there is down."""
+        """Return the survey with other heads; a relay that is not in ``heads`` counts as down."""
         if heads.keys() == self.heads.keys() and all(heads[x] == self.heads[x] for x in heads):
             return self
         down = *self.down, *(relay for relay in self.heads if relay not in heads)
@@ -149,7 +149,8 @@ class Surveyor:
         self.faults: Faults = {}
         """The error of each relay that failed in the last survey."""
         self.verifier, self._prover = Verifier(options), Prover(options)
-        self._stated: dict[str, list[PeerHead]] = {}  # also of relays that failed to back them
+        # The heads as stated, also by relays that then failed to prove them.
+        self._stated: dict[str, list[PeerHead]] = {}
         self.horizons: dict[str, HorizonFields] = {}
         """What each relay has reported in the last survey."""
         self.now_ms = 0

@@ -39,7 +39,7 @@ def token_topics(
     if options.scope or not with_token:
         return {}, {}
     listed = {
-        name: relay  # the last one counts, which is one without a token if there is any
+        name: relay  # the last relay wins, and those without a token sort last
         for relay in sorted(survey.heads, key=lambda relay: relay not in with_token)
         for head in survey.heads[relay]
         if (name := survey.topics.get(head.parent_id))
@@ -67,7 +67,7 @@ def token_topics(
 
 
 def _token_in_file(options: SourceOptions, relay: str) -> str:
-    """Return a relay's token; nothing for that of a variable, which cannot change."""
+    """Return the token in a relay's file; empty for a variable, whose token cannot change."""
     path = None if value_for(options.token_variable, relay) else file_for(options.token_file, relay)
     return token_file(path, "source luxrelay").read() if path else ""
 

@@ -104,9 +104,10 @@ def without(rows: pa.RecordBatch, contents: Collection[Content]) -> pa.RecordBat
 
 
 class NewContests:
-    """Keeps a task to what it would have read before the contests that began after its plan.
+    """Makes a task ignore the contests that began after its batch was planned.
 
-    The next plan takes the contents that relays received first for read, and delivers the others.
+    The task delivers the message that the relays received first. The next planning assumes that
+    this one was read, and delivers the other messages of that sequence.
     """
 
     def __init__(
@@ -119,7 +120,7 @@ class NewContests:
 
     def undo(self, rows: pa.RecordBatch) -> tuple[pa.RecordBatch, list[Offer]]:
         """Return rows without the later contents, and the first ones that those have displaced."""
-        # After the rows were read, so that no displacement before that is missed.
+        # Poll after the rows were read, so that every displacement before the read is seen.
         self._relays = self._contests.poll(self._relays)
         new = [x for x in self._contests if not any(each in self._known for each in x.offers)]
         if not new:

@@ -136,7 +136,7 @@ class _Copies:
             yield from _new(rows, self._seen)
 
     def spoilt(self, listed: int) -> set[tuple[_Slot, frozenset[str]]]:
-        """Return the sequences that another relay may have whole, each with its bad relays."""
+        """Return the sequences to ask other relays for, each with the relays whose copy was bad."""
         lacking = self._invalid.keys() - self._whole
         return {(x, frozenset(self._invalid[x])) for x in lacking if len(self._invalid[x]) < listed}
 

@@ -30,7 +30,7 @@ class ListedHeaders(NamedTuple):
     statuses: dict[bytes, SyncStatus]
 
     def beside(self, served: AbstractSet[bytes]) -> Ranges:
-        """Return the range of each namespace in which it has headers that are not among these."""
+        """Return, by namespace, the range of this relay's headers that are not in ``served``."""
         seqs: dict[bytes, list[int]] = {}
         for header in self.headers - served:
             name, seq = SLOT.unpack_from(header, c.OFFSET_NAMESPACE)

@@ -56,7 +56,7 @@ class RelayPartition(InputPartition):
     exact: bool = False
     """The planner has seen each message."""
     late: bool = False
-    """Their lanes have gone on without them."""
+    """The ranges were owed: the stream has already read later messages of their lanes."""
     planned: Planned = field(default_factory=Planned)
     """See `task_source.ReadTask`."""
     contested: frozenset[Content] = frozenset()

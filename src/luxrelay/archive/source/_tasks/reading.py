@@ -209,7 +209,7 @@ class _ChunkResult:
 
     def holes(self) -> list[SeqRange]:
         """Return the sequences that no relay has served yet."""
-        if len(self.seen) == self.chunk.size:  # nothing else is ever noted
+        if len(self.seen) == self.chunk.size:  # `seen` has only sequences of the chunk
             return []
         return holes_between(self.chunk.first, self.chunk.last, self.seen)
 
@@ -273,7 +273,8 @@ class _Readers:
         """
         outage, each_relay = Outage(self._options.outage_ms), self._options.read_mode == "all"
         windows = self._lanes.windows
-        given: dict[str, list[bytes]] = {}  # headers, by relay where copies count
+        # The headers that were yielded; by relay if each relay's copy is a row.
+        given: dict[str, list[bytes]] = {}
         had: dict[bytes, set[int]] = {}  # what an attempt has yielded may expire before the next
         while True:
             before = {source: set(headers) for source, headers in given.items()}
@@ -321,7 +322,8 @@ class _Readers:
         if holed and self._down:
             if any(x and x.is_serious for x in map(self._shortfall, holed.values())):
                 self._recall()
-            yield from self._fetch(holed)  # also what has reached the others meanwhile
+            # This also gets what has reached the other relays meanwhile.
+            yield from self._fetch(holed)
 
     def _planned_copies(
         self, answers: Mapping[bytes, _ChunkResult]
@@ -501,7 +503,7 @@ class _Readers:
             and not self._clients
             and isinstance(error, SyncUnreachableError)
         ):
-            raise error  # no relay is left for the rest: `read` waits
+            raise error  # no relay is left for the remaining messages; `read` waits for one
 
     def _shortfall(self, answer: _ChunkResult) -> TaskShortfall | None:
         """Return what a chunk lacks of its plan, if anything."""

@@ -99,7 +99,7 @@ class TaskShortfall:
 
     @property
     def is_serious(self) -> bool:
-        """Whether it is more than holes, and so worth asking the relays that were down."""
+        """Whether the task lacks more than holes, so that the relays that were down are asked."""
         return self.is_exact or bool(self.absent() or self.lost())
 
     @property
