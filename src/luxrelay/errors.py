@@ -70,7 +70,7 @@ _ENTRIES: Final = (
     ),
     ErrorEntry(
         "bus.proof",
-        "The file is not a message proof, or it fails verification.",
+        "The file is not a proof, or it fails verification.",
         "Do not rely on it; ask its maker for the unchanged file.",
     ),
     ErrorEntry(
@@ -585,7 +585,7 @@ class HeaderError(RemoteError):
 
 
 class ProofError(RemoteError):
-    """A message proof is malformed or fails verification."""
+    """A proof or a seal is malformed or fails verification."""
 
     default_code = "bus.proof"
 

@@ -47,7 +47,7 @@ _SECTIONS: Final = {
     "For analysts and auditors": (
         Command("resolved", "_resolved", "say whether a period is complete, or wait for that"),
         Command("archive", "archive", "archive the relays' messages; query and audit the archive"),
-        Command("verify", "verify", "verify a file from `archive prove` offline"),
+        Command("verify", "verify", "verify the proof of a message or of a period offline"),
     ),
     "For developers of clients and chains": (
         Command("publish", "publish", "low-level pub: by namespace id, or over gRPC"),

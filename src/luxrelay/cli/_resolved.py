@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from luxrelay._model.resolution import PossibleLoss, Resolution
-from luxrelay.cli._dates import moment_ms, utc_text
+from luxrelay.cli._dates import add_period, utc_text
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json
@@ -33,17 +33,7 @@ def register(commands: SubParsers) -> None:
         _run,
     )
     parser.add_argument("topic", metavar="TOPIC", help="a name, or a pattern such as '/freight/**'")
-    parser.add_argument(
-        "--since",
-        type=moment_ms,
-        required=True,
-        metavar="TIME",
-        help="start of the period, such as yesterday, 'yesterday Europe/Oslo' or "
-        "2026-12-24T18:00+01:00; UTC unless it says",
-    )
-    parser.add_argument(
-        "--until", type=moment_ms, metavar="TIME", help="its end, exclusive (default: now)"
-    )
+    add_period(parser, required=True, end="now")
     parser.add_argument(
         "--member",
         action="append",

@@ -1,15 +1,19 @@
-"""verify: check the proof of a message offline; the client's wheel is enough."""
+"""verify: check the proof of a message or of a period offline; the client's wheel is enough."""
 
 from __future__ import annotations
 
 import argparse
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Final
 
 from luxrelay._parsing.textfile import read_utf8
 from luxrelay._parsing.wire import to_hex
+from luxrelay.bus._seals.lines import FORMAT
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
+from luxrelay.cli._dates import add_period
 from luxrelay.cli._envelope import labelled
+from luxrelay.cli._verify_period import verify_period
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import InputError, ProofError
@@ -22,8 +26,10 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "verify",
-        "verify a message's proof offline; exit 1 if it is invalid",
-        "luxrelay verify proof.json",
+        "verify a proof offline; exit 1 if it is invalid, and for a period 3 (open), 4 (lost), "
+        "5 (unknown) or 6 (content left out)",
+        "luxrelay verify day.proof --topic /orders --since 2027-03-01 --until 2027-03-02 "
+        "--stored-by PEER_ID",
         _verify,
     )
     parser.add_argument("file", type=local_path, metavar="FILE", help="the proof")
@@ -36,15 +42,31 @@ def register(commands: SubParsers) -> None:
         action="append",
         default=[],
         metavar="PEER_ID",
-        help="a relay that must have signed for the message; repeatable",
+        help="a relay that must have signed; repeatable. For a period, commas separate the relays "
+        "or former keys of one firm, of which any will do",
+    )
+    parser.add_argument("--topic", help="verify the export of a period of this topic")
+    add_period(parser, required=False)
+    parser.add_argument(
+        "--seals",
+        action="append",
+        default=[],
+        type=local_path,
+        metavar="FILE",
+        help="an earlier export, whose seals this one must satisfy too; repeatable",
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def _verify(arguments: argparse.Namespace) -> int:
+    if arguments.seals or {arguments.topic, arguments.since, arguments.until} != {None}:
+        return verify_period(arguments)
     root = None if arguments.root is None else hex_bytes(arguments.root, 32, "--root")
     sender = None if arguments.sender is None else hex_bytes(arguments.sender, None, "--sender")
     try:
+        if _is_export(arguments.file):
+            hint = "give --topic, --since, --until and --stored-by"
+            raise ProofError("this file is the export of a period", hint=hint)
         proof = MessageProof.decode(read_utf8(arguments.file, FILE_BYTES_MAX))
     except OSError as error:
         raise InputError(
@@ -78,6 +100,13 @@ def _verify(arguments: argparse.Namespace) -> int:
         }
     )
     return 0
+
+
+def _is_export(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return FORMAT.encode() in file.read(128).replace(b"\0", b"")  # also in UTF-16
 
 
 def _print(proof: MessageProof, *, compared: bool) -> None:

@@ -1,0 +1,57 @@
+"""Collects the seals of all relays that have a topic, through the one relay that is asked."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from luxrelay.bus._seals.seal import Period, Seal, read_seal
+from luxrelay.errors import ProofError
+
+PARTS_MAX: Final = 256
+"""Of one seal, so that a lying relay cannot answer for ever. That is a million runs."""
+
+
+class SealRequest(NamedTuple):
+    """A request for one part of a seal."""
+
+    topic: bytes
+    """Its id."""
+    period: Period
+    """Within one UTC day."""
+    signer: str = ""
+    """The peer id of the relay that is to sign; empty for the one that is asked."""
+    start: bytes = b""
+    """`Seal.stop` of the part before."""
+
+
+class SealAnswer(NamedTuple):
+    """One part of a seal."""
+
+    note: str
+    signers: Mapping[str, str]
+    """The peer ids of the relays of the cluster and of the members that share the topic, each with
+    its member's name; that is empty without a consortium."""
+
+
+def seal_parts(
+    ask: Callable[[SealRequest], SealAnswer], request: SealRequest
+) -> Iterator[tuple[SealAnswer, str, Seal]]:
+    """Yield each part of one relay's seal, with its signer, once it is verified.
+
+    Raises:
+        ProofError: an answer is invalid, or is not the part that was asked for.
+
+    """
+    before: Seal | None = None
+    for _ in range(PARTS_MAX):
+        signer, part = read_seal((answer := ask(request)).note)
+        asked = request.topic, request.period, request.signer or signer, request.start
+        is_next = before is None or part.continues(before)
+        if not is_next or (part.topic, part.period, signer, part.start) != asked:
+            raise ProofError("the relay has answered with another seal", where=signer)
+        yield answer, signer, part
+        if not part.stop:
+            return
+        before, request = part, request._replace(signer=signer, start=part.stop)
+    raise ProofError(f"the seal has more than {PARTS_MAX} parts", where=request.signer)

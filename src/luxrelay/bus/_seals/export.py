@@ -1,0 +1,88 @@
+"""Writes an export from the seals and the messages of a relay or an archive."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Protocol
+
+from luxrelay.bus import seq_ranges
+from luxrelay.bus._seals import lines
+from luxrelay.bus._seals.lines import ErasedRange
+from luxrelay.bus._seals.seal import Period, read_seal
+from luxrelay.bus._seals.tally import RunTally
+from luxrelay.bus.header import MsgHeader
+from luxrelay.bus.seq_ranges import SeqRanges
+
+
+class TopicRecords(Protocol):
+    """What a relay or an archive has of one topic. Each period lies within one UTC day."""
+
+    def seals(self, period: Period) -> Iterable[str]:
+        """Yield the notes of the seals that reach into a period, the parts of each in order."""
+
+    def messages(self, period: Period) -> Iterable[tuple[MsgHeader, bytes | None]]:
+        """Yield each message once, the displaced ones too, ascending by `lines.order_of`."""
+
+    def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
+        """Return which sequences were erased, at least among the missing ones of some lanes."""
+
+
+def export_lines(
+    topic: str,
+    period: Period,
+    records: TopicRecords,
+    *,
+    messages: bool = True,
+    payloads: bool = True,
+) -> Iterator[bytes]:
+    """Yield the lines of an export, with their ends; only `verify_export` says if it is whole.
+
+    Args:
+        topic: Its name.
+        period: Of any length.
+        records: Where seals and messages come from.
+        messages: False for the seals alone.
+        payloads: False for the headers alone.
+
+    """
+    yield lines.head_line(topic, period)
+    for day in period.days():
+        yield lines.day_line(day)
+        tallies: list[RunTally] = []
+        for note in records.seals(day):
+            if messages:
+                _, part = read_seal(note)
+                if not part.start:
+                    tallies.append(RunTally(day))
+                tallies[-1].add(part.runs)
+            yield lines.seal_line(note)
+        if messages:
+            yield from _messages(day, records, tallies, payloads=payloads)
+            yield from _erased(records, tallies)
+    yield lines.end_line()
+
+
+def _messages(
+    day: Period, records: TopicRecords, tallies: list[RunTally], *, payloads: bool
+) -> Iterator[bytes]:
+    since, until = zip(day, *(each.reach for each in tallies), strict=True)
+    for header, blob in records.messages(Period(min(since), max(until))):
+        is_listed = any([each.take(header) for each in tallies])  # noqa: C419  each must see it
+        if not day.meets(header.timestamp, header.timestamp):
+            if is_listed:  # it only completes a run, so the auditor needs no payload
+                yield lines.message_line(header, None)
+        elif not header.blob_len:
+            yield lines.message_line(header, b"")
+        elif is_listed or blob is not None:  # no relay seals a header without its payload
+            yield lines.message_line(header, blob if payloads else None)
+
+
+def _erased(records: TopicRecords, tallies: list[RunTally]) -> Iterator[bytes]:
+    found: dict[bytes, list[tuple[int, int]]] = {}
+    for run, ranges in (each for tally in tallies for each in tally.mismatches()):
+        found.setdefault(run.lane, []).extend(ranges)
+    missing = {lane: seq_ranges.union(ranges) for lane, ranges in sorted(found.items()) if ranges}
+    for lane, erased in (records.erased(missing) if missing else {}).items():
+        wanted = missing.get(lane, [])
+        for first, last in seq_ranges.minus(wanted, seq_ranges.minus(wanted, erased)):
+            yield lines.erased_line(ErasedRange(lane, first, last))

@@ -1,0 +1,212 @@
+"""The lines of an export, and `ExportReader`, which checks their form and their order."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from datetime import date, timedelta
+from typing import Any, Final, NamedTuple
+
+from luxrelay._os.formats import check_version
+from luxrelay._parsing.text import clean, parse_json
+from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay.bus import constants as c
+from luxrelay.bus._seals.seal import TIME_MAX_MS, Period, Seal, read_seal
+from luxrelay.bus.header import MsgHeader
+from luxrelay.errors import HeaderError, ProofError
+
+FORMAT: Final = "luxrelay-proof/3"
+LINE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
+"""The largest payload in hex, and the rest."""
+_FORMAT: Final = re.compile("luxrelay-proof/([1-9][0-9]{0,8})")
+_MEMBERS: Final[dict[str, dict[str, Any]]] = {
+    "format": {"format": str, "topic": str, "sinceMs": int, "untilMs": int},
+    "day": {"day": str},
+    "seal": {"seal": str},
+    "header": {"header": str, "blob": str | None},
+    "erased": {"erased": str, "first": int, "last": int},
+    "end": {"end": bool},
+}
+"""For each kind of line, its members with their types."""
+_ONE_MESSAGE: Final = "this file is the proof of one message, or no export of a period"
+_SAVED_AGAIN: Final = (
+    "if a mail program or an editor has wrapped or changed its lines, get the file again, as an "
+    "attachment or compressed"
+)
+
+
+class ErasedRange(NamedTuple):
+    """Sequences of a lane that were erased, by the word of the export's owner."""
+
+    lane: bytes
+    first: int
+    last: int
+
+
+def head_line(topic: str, period: Period) -> bytes:
+    """Return the first line."""
+    return _line(format=FORMAT, topic=topic, sinceMs=period.since_ms, untilMs=period.until_ms)
+
+
+def day_line(period: Period) -> bytes:
+    """Return the line that begins a day."""
+    return _line(day=day_text(period))
+
+
+def seal_line(note: str) -> bytes:
+    """Return the line of one part of a seal."""
+    return _line(seal=note)
+
+
+def message_line(header: MsgHeader, blob: bytes | None) -> bytes:
+    """Return the line of a message; None leaves its payload out."""
+    payload = b"null" if blob is None else b'"0x%b"' % blob.hex().encode()
+    return b'{"header":"0x%b","blob":%b}\n' % (header.encode().hex().encode(), payload)
+
+
+def erased_line(erased: ErasedRange) -> bytes:
+    """Return the line of erased messages."""
+    return _line(erased=to_hex(erased.lane), first=erased.first, last=erased.last)
+
+
+def end_line() -> bytes:
+    """Return the last line."""
+    return _line(end=True)
+
+
+def day_text(period: Period) -> str:
+    """Return the UTC date on which a period begins."""
+    return (date(1970, 1, 1) + timedelta(days=period.day)).isoformat()
+
+
+def _line(**members: object) -> bytes:
+    # Only ASCII, which no change of a file's encoding can damage.
+    return json.dumps(members, separators=(",", ":")).encode() + b"\n"
+
+
+class ExportReader:
+    """Reads an export in its order: for each of its `days`, `seals`, `messages` and `erased`.
+
+    All raise `ProofError` for a line that is malformed or out of place.
+
+    Args:
+        lines: Those of the file, without their ends.
+        name: The file's name in errors.
+
+    """
+
+    def __init__(self, lines: Iterable[bytes], name: str) -> None:
+        self._lines, self.name, self._number = enumerate(lines, 1), name, 0
+        self._kind, self._members = "", dict[str, Any]()
+        self._advance()
+        if self._kind != "format":
+            raise self.error(_ONE_MESSAGE)
+        self.topic: str = self._members["topic"]
+        self.period = Period(self._members["sinceMs"], self._members["untilMs"])
+        if not 0 <= self.period.since_ms < self.period.until_ms <= TIME_MAX_MS:
+            raise self.error("its period is impossible")
+
+    def days(self) -> Iterator[Period]:
+        """Yield each day's part of the period; what the caller leaves of a day is skipped."""
+        self._advance()
+        for each in self.period.days():
+            if (self._kind, self._members.get("day")) != ("day", day_text(each)):
+                raise self.error(f"the day {day_text(each)} should begin here")
+            self._advance()
+            yield each
+            for kind in "seal", "header", "erased":
+                while self._kind == kind:
+                    self._advance()
+        if self._kind != "end" or not self._members["end"]:
+            raise self.error("this line is out of place")
+        if self._next_line():
+            raise self.error("something follows the last line", _SAVED_AGAIN)
+
+    def seals(self) -> Iterator[tuple[str, Seal]]:
+        """Yield the parts of the day's seals with their signers, whose signatures are valid."""
+        before: tuple[str, Seal] | None = None
+        for members in self._each("seal"):
+            try:
+                signer, part = read_seal(members["seal"])
+            except ProofError as error:
+                raise self.error(error.what, error.hint) from error
+            is_next = before is not None and signer == before[0] and part.continues(before[1])
+            if (part.start or before is not None) and not is_next:
+                raise self.error(f"a part of the seal of {(before or [signer])[0]} is missing")
+            before = (signer, part) if part.stop else None
+            yield signer, part
+        if before is not None:
+            raise self.error(f"the last part of the seal of {before[0]} is missing")
+
+    def messages(self) -> Iterator[tuple[MsgHeader, bytes | None]]:
+        """Yield the day's headers with their payloads; nothing but their order is verified."""
+        before: tuple[int, bytes, int, bytes] = (0, b"", 0, b"")
+        for members in self._each("header"):
+            try:
+                header = MsgHeader.decode(from_hex(members["header"]))
+                blob = None if members["blob"] is None else from_hex(members["blob"])
+            except (HeaderError, ValueError) as error:
+                raise self.error(f"this is no message: {error}") from error
+            if (place := order_of(header)) <= before:
+                raise self.error("this message is repeated, or out of order")
+            before = place
+            yield header, blob
+
+    def erased(self) -> Iterator[ErasedRange]:
+        """Yield what the export declares as erased on the day."""
+        for members in self._each("erased"):
+            try:
+                lane = from_hex(members["erased"], c.NAMESPACE_BYTES)
+            except ValueError as error:
+                raise self.error(f"this is no lane: {error}") from error
+            if not 0 < members["first"] <= members["last"] <= c.MAX_U64:
+                raise self.error("these are no sequences")
+            yield ErasedRange(lane, members["first"], members["last"])
+
+    def error(self, what: str, hint: str | None = None) -> ProofError:
+        """Return an error at the present line."""
+        return ProofError(what, where=f"{self.name}, line {self._number:,}", hint=hint)
+
+    def _each(self, kind: str) -> Iterator[dict[str, Any]]:
+        while self._kind == kind:
+            yield self._members
+            self._advance()
+
+    def _next_line(self) -> bytes:
+        self._number, line = next((x for x in self._lines if x[1].strip()), (self._number, b""))
+        return line
+
+    def _advance(self) -> None:
+        if not (line := self._next_line()):
+            raise self.error("the file ends too early", "it was cut short; get it again")
+        try:
+            value = parse_json(line, depth_max=4)
+        except ValueError as error:
+            if not self._kind and line.strip() == b"{":
+                raise self.error(_ONE_MESSAGE) from error
+            what = f"this line is not one JSON object: {clean(error, 100)}"
+            raise self.error(what, _SAVED_AGAIN) from error
+        self._members = value if isinstance(value, dict) else {}
+        if "format" in self._members:
+            self._check_format(self._members["format"])
+        self._kind = next((each for each in _MEMBERS if each in self._members), "")
+        types = _MEMBERS.get(self._kind, {})
+        if not types or types.keys() != self._members.keys():
+            raise self.error("this is no line of an export")
+        for name, kind in types.items():
+            found = self._members[name]
+            if not isinstance(found, kind) or isinstance(found, bool) != (kind is bool):
+                raise self.error(f"its member {name} has the wrong type")
+
+    def _check_format(self, stated: object) -> None:
+        if found := isinstance(stated, str) and _FORMAT.fullmatch(stated):
+            version = int(found[1])
+            check_version(version, supported=3, name="the file", where=self.name, error=ProofError)
+        if stated != FORMAT:
+            raise self.error(_ONE_MESSAGE)
+
+
+def order_of(header: MsgHeader) -> tuple[int, bytes, int, bytes]:
+    """Return the key by which the messages of an export ascend."""
+    return header.timestamp, header.namespace_id, header.seq, header.content_id

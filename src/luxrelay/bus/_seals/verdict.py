@@ -1,0 +1,102 @@
+"""`PeriodVerdict`: what the verifier has found. It is bounded, whatever the export has."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+from luxrelay.bus import seq_ranges
+from luxrelay.bus._seals.seal import Doubt, Period
+
+FaultKind = Literal["missing", "different", "unlisted", "invalid"]
+VerdictState = Literal["failed", "unknown", "open", "lost", "partial", "verified"]
+SHOWN_MAX: Final = 100
+"""Faults, doubts and times without a seal that a verdict lists."""
+_RANGES_MAX: Final = 16
+
+
+class Fault(NamedTuple):
+    """One way in which the messages of a sender are wrong."""
+
+    kind: FaultKind
+    signer: str
+    """Whose seal shows it; empty for an invalid message."""
+    sender: bytes
+    lane: bytes
+    cause: str = ""
+
+
+class SealSummary(NamedTuple):
+    """A seal that counts."""
+
+    signer: str
+    period: Period
+    issued_ms: int
+    sources: tuple[str, ...]
+    has_retries: bool
+    is_kept: bool
+    """Whether the verifier had it before, and not from the export."""
+
+
+@dataclass(slots=True)
+class PeriodVerdict:
+    """Filled by `verify_export`."""
+
+    network: str = ""
+    seals: list[SealSummary] = field(default_factory=list)
+    other_signers: set[str] = field(default_factory=set)
+    """Whose seals are in the export, and do not count."""
+    messages: int = 0
+    """Of the period."""
+    faults: dict[Fault, list[tuple[int, int]]] = field(default_factory=dict)
+    """Each with its sequences."""
+    unshown: int = 0
+    """Further ranges of sequences with a fault."""
+    unsealed: list[tuple[str, Period]] = field(default_factory=list)
+    """The required signers, each with a time for which it has no seal."""
+    doubts: list[tuple[str, Doubt]] = field(default_factory=list)
+    """Those that count, with their signers."""
+    erased: int = 0
+    """Messages that a seal lists, and that the export declares as erased."""
+    uncompared: int = 0
+    """The other messages of their runs, which only their senders' signatures vouch for."""
+    without_payload: int = 0
+    retries: int = 0
+    """Messages that a partner's seal need not list."""
+    _doubted: set[str] = field(default_factory=set)
+
+    @property
+    def state(self) -> VerdictState:
+        """The worst finding."""
+        if self.faults or self.unsealed:
+            return "failed"
+        for kind in "unknown", "open", "lost":
+            if kind in self._doubted:
+                return kind
+        return "partial" if self.erased or self.without_payload else "verified"
+
+    def add_fault(self, fault: Fault, first: int, last: int) -> None:
+        """Record wrong sequences."""
+        joined = seq_ranges.union(self.faults.get(fault, ()), [(first, last)])
+        if len(joined) > _RANGES_MAX or (
+            fault not in self.faults and len(self.faults) >= SHOWN_MAX
+        ):
+            self.unshown += 1
+        else:
+            self.faults[fault] = joined
+
+    def add_doubt(self, signer: str, doubt: Doubt) -> None:
+        """Record a doubt; the first of each kind is always listed."""
+        is_new = len(self.doubts) < SHOWN_MAX and (signer, doubt) not in self.doubts
+        if is_new or doubt.kind not in self._doubted:
+            self.doubts.append((signer, doubt))
+        self._doubted.add(doubt.kind)
+
+    def add_unsealed(self, signer: str, period: Period) -> None:
+        """Record a time without a seal, and join it to that of the day before."""
+        for at, (other, before) in enumerate(self.unsealed):
+            if (other, before.until_ms) == (signer, period.since_ms):
+                self.unsealed[at] = signer, Period(before.since_ms, period.until_ms)
+                return
+        if len(self.unsealed) < SHOWN_MAX:
+            self.unsealed.append((signer, period))

@@ -1,0 +1,337 @@
+"""Verifies an export against the seals of the signers that its reader requires.
+
+The promise: if the state is ``verified`` and one required signer is honest, the export has every
+message of the topic and the period that this signer had stored when it signed, and the signer then
+expected no more. So topic, period and signers come from the caller, and never from the file.
+
+A *witness* is one required signer, with all keys that may sign for it. For each day:
+
+1. Its seals cover the period, and for each instant one of them has no doubt.
+2. Every run of every one of its seals is rebuilt from the export.
+3. Every message is valid, and one of its seals lists it.
+
+Seals that the reader has kept from earlier are witnesses of their own in rules 2 and 3. Otherwise a
+later seal could vouch for a message that was added since.
+
+Memory grows with the runs of one day, and not with the messages or the days.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from luxrelay._parsing.text import clean
+from luxrelay.bus import seq_ranges
+from luxrelay.bus._envelope import RETRY_MARKS
+from luxrelay.bus._seals.lines import ExportReader
+from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, RUN_MESSAGES_MAX, Doubt, Period, Seal
+from luxrelay.bus._seals.tally import RunTally
+from luxrelay.bus._seals.verdict import SHOWN_MAX, Fault, PeriodVerdict, SealSummary
+from luxrelay.bus._signatures import verify_headers
+from luxrelay.bus.header import MsgHeader, NamespaceId, check_blob
+from luxrelay.bus.namespace import lane, topic_namespace
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.errors import BusArgumentError, ProofError
+
+SEALS_MAX: Final = 256
+"""That count on one day; each is compared with each message."""
+RUNS_MAX: Final = 4 * 1024 * 1024
+"""In all those seals together, and likewise the erased ranges of a day."""
+_BATCH: Final = 256
+"""Headers whose signatures are verified together."""
+
+
+class PeriodQuestion(NamedTuple):
+    """What the reader wants proven."""
+
+    topic: str
+    period: Period
+    signers: Sequence[Collection[str]]
+    """Each entry is required, and any of its peer ids may sign for it."""
+
+
+@dataclass(slots=True)
+class _Whole:
+    """A seal with all its parts. Its times are inclusive ranges within the day's period."""
+
+    summary: SealSummary
+    tally: RunTally
+    doubts: set[Doubt] = field(default_factory=set)
+    certain: SeqRanges = ()
+    """The times without a doubt."""
+
+    def times(self, day: Period, *, without: Collection[str] = ()) -> SeqRanges:
+        """Return the times that it covers, less those with some kinds of doubt."""
+        doubted = seq_ranges.union(_span(x) for x in self.doubts if x.kind in without)
+        return seq_ranges.minus(
+            seq_ranges.within([_span(self.summary.period)], *_span(day)), doubted
+        )
+
+
+def _span(times: Period | Doubt) -> tuple[int, int]:
+    return times.since_ms, times.until_ms - 1
+
+
+def verify_export(
+    question: PeriodQuestion,
+    export: ExportReader,
+    kept: Sequence[ExportReader] = (),
+    *,
+    runs: bool = True,
+) -> PeriodVerdict:
+    """Return what an export proves.
+
+    Args:
+        question: From the reader.
+        export: The file.
+        kept: Earlier exports of the topic, of any periods, of which only the seals are read.
+        runs: False applies rule 1 alone, for the maker of a file that has only seals.
+
+    Raises:
+        ProofError: a file is malformed, or of another topic or period.
+        BusArgumentError: no signer is required.
+
+    """
+    if not question.signers or not all(question.signers):
+        raise BusArgumentError("at least one signer must be required", where="verify_export")
+    for each in export, *kept:
+        if each.topic != question.topic:
+            raise ProofError(f"it is of the topic {clean(each.topic, 200)}", where=each.name)
+    if export.period != question.period:
+        since_ms, until_ms = export.period
+        raise ProofError(f"it is of another period, {since_ms} to {until_ms}", where=export.name)
+    verdict, earlier = PeriodVerdict(), [_KeptFile(each) for each in kept]
+    for period in export.days():
+        day = _Day(question, period, verdict)
+        for file in earlier:
+            if file.go_to(period):
+                file.seals += day.add_seals(file.reader, is_kept=True)
+        day.add_seals(export, is_kept=False)
+        day.check_times()
+        if runs:
+            day.check_messages(export)
+            day.check_runs(export)
+    for file in earlier:
+        file.finish()
+    return verdict
+
+
+class _KeptFile:
+    """An earlier export, which is read along with the days of the present one."""
+
+    def __init__(self, reader: ExportReader) -> None:
+        self.reader, self._days, self.seals = reader, reader.days(), 0
+        self._present = next(self._days, None)
+
+    def go_to(self, period: Period) -> bool:
+        """Skip to the seals of a day; False if the file lacks that day."""
+        while self._present is not None and self._present.day < period.day:
+            self._present = next(self._days, None)
+        return self._present is not None and self._present.day == period.day
+
+    def finish(self) -> None:
+        """Refuse a file that has constrained nothing: its reader believes that it has."""
+        for _ in self._days:
+            pass
+        if not self.seals:
+            raise ProofError("it has no seal of the period", where=self.reader.name)
+
+
+class _Day:
+    """The three rules on one UTC day."""
+
+    def __init__(self, question: PeriodQuestion, period: Period, verdict: PeriodVerdict) -> None:
+        self._signers, self._period, self._verdict = question.signers, period, verdict
+        self._topic: NamespaceId = topic_namespace(question.topic)
+        self._seals: list[_Whole] = []
+        self._runs = 0
+        self._signing: tuple[str, bool] | None = None
+
+    def add_seals(self, reader: ExportReader, *, is_kept: bool) -> int:
+        """Take the seals of a file that count; return their number."""
+        before = len(self._seals)
+        for signer, part in reader.seals():
+            if part.topic != self._topic or part.period.day != self._period.day:
+                raise reader.error("this seal is of another topic or day")
+            if not self._period.meets(*_span(part.period)):
+                continue
+            if is_kept or any(signer in each for each in self._signers):
+                self._add_part(reader, signer, part, is_kept=is_kept)
+            elif len(self._verdict.other_signers) < SHOWN_MAX:
+                self._verdict.other_signers.add(signer)
+        return len(self._seals) - before
+
+    def _add_part(self, reader: ExportReader, signer: str, part: Seal, *, is_kept: bool) -> None:
+        self._signing = self._signing or (part.network, part.is_bound)
+        if self._signing != (part.network, part.is_bound):
+            raise reader.error("this seal is of another network than the one before")
+        if not part.start:
+            first = SealSummary(signer, part.period, part.issued_ms, (), part.has_retries, is_kept)
+            self._seals.append(_Whole(first, RunTally(self._period)))
+        seal, self._runs = self._seals[-1], self._runs + len(part.runs)
+        if len(self._seals) > SEALS_MAX or self._runs > RUNS_MAX:
+            raise reader.error(f"a day has more than {SEALS_MAX} seals, or {RUNS_MAX:,} runs")
+        seal.tally.add(part.runs)
+        seal.doubts.update(x for x in part.doubts if self._period.meets(*_span(x)))
+        if len(seal.doubts) > 16 * DOUBTS_MAX:
+            raise reader.error("this seal has too many doubts")
+        # The parts are signed one after another, and the whole holds for the earliest of them.
+        sources = set(part.sources) & set(seal.summary.sources) if part.start else part.sources
+        seal.summary = seal.summary._replace(
+            issued_ms=min(seal.summary.issued_ms, part.issued_ms),
+            sources=tuple(sorted(sources)),
+        )
+
+    def _of(self, keys: Collection[str]) -> list[_Whole]:
+        return [each for each in self._seals if each.summary.signer in keys]
+
+    def check_times(self) -> None:
+        """Rule 1. Another seal can clear a time that is open or unknown, but never a loss."""
+        day, verdict = self._period, self._verdict
+        verdict.seals += (each.summary for each in self._seals)
+        verdict.network = self._signing[0] if self._signing else verdict.network
+        for seal in self._seals:
+            seal.certain = seal.times(day, without={"open", "unknown", "lost"})
+            self._report([seal], "lost", [_span(day)])
+        for keys in self._signers:
+            seals = self._of(keys)
+            covered, known, closed = (
+                seq_ranges.union(*(x.times(day, without=kinds) for x in seals))
+                for kinds in ((), {"unknown"}, {"unknown", "open"})
+            )
+            for first, last in seq_ranges.minus([_span(day)], covered):
+                verdict.add_unsealed(",".join(keys), Period(first, last + 1))
+            self._report(seals, "unknown", seq_ranges.minus(covered, known))
+            self._report(seals, "open", seq_ranges.minus(known, closed))
+
+    def _report(self, seals: Iterable[_Whole], kind: str, times: SeqRanges) -> None:
+        for seal in seals if times else ():
+            for doubt in sorted(each for each in seal.doubts if each.kind == kind):
+                if parts := seq_ranges.within(times, *_span(doubt)):
+                    shown = doubt._replace(since_ms=parts[0][0], until_ms=parts[-1][1] + 1)
+                    self._verdict.add_doubt(seal.summary.signer, shown)
+
+    def _witnesses(self) -> Iterator[list[int]]:
+        """Yield the places of the seals of each witness."""
+        named = {key for keys in self._signers for key in keys}
+        others = ({x} for x in sorted({each.summary.signer for each in self._seals} - named))
+        for keys in *self._signers, *others:
+            for is_kept in False, True:
+                yield [
+                    at
+                    for at, each in enumerate(self._seals)
+                    if each.summary.signer in keys and each.summary.is_kept == is_kept
+                ]
+
+    def check_messages(self, export: ExportReader) -> None:
+        """Rule 3."""
+        headers = self._headers(export, [each for each in self._witnesses() if each])
+        network, is_bound = self._signing or ("", False)
+        while batch := list(islice(headers, _BATCH)):
+            # Without a seal the kind of signature is unknown, and the day has failed already.
+            valid = verify_headers(batch, network * is_bound) if self._signing else ()
+            for header in (x for x, is_valid in zip(batch, valid, strict=False) if not is_valid):
+                self._invalid(header, "the sender's signature is invalid")
+
+    def _headers(self, export: ExportReader, witnesses: list[list[int]]) -> Iterator[MsgHeader]:
+        """Check all of each message but its signature, and yield its header."""
+        for header, blob in export.messages():
+            if header.timestamp // DAY_MS != self._period.day:
+                raise export.error("this message is of another day")
+            if header.namespace_id not in {self._topic, lane(self._topic, header.sender_pub_key)}:
+                self._invalid(header, "it is of another topic")
+            listed = [each.tally.take(header) for each in self._seals]
+            if self._period.meets(header.timestamp, header.timestamp):
+                self._verdict.messages += 1
+                self._check_payload(header, blob)
+                if not all(listed):
+                    self._check_listed(header, blob, listed, witnesses)
+            elif blob is not None:
+                self._invalid(header, "it is not of the period")
+            yield header
+
+    def _check_payload(self, header: MsgHeader, blob: bytes | None) -> None:
+        if blob is None:
+            self._verdict.without_payload += 1
+        elif not (verdict := check_blob(header, blob)).accepted:
+            self._invalid(header, verdict.reason)
+
+    def _check_listed(
+        self, header: MsgHeader, blob: bytes | None, listed: list[bool], witnesses: list[list[int]]
+    ) -> None:
+        may_be_retry, is_excused = blob is None or blob.startswith(RETRY_MARKS), False
+        for places in witnesses:
+            seals = (self._seals[at] for at in places)
+            certain = [x.summary for x in seals if seq_ranges.inside(x.certain, header.timestamp)]
+            if not certain or any(listed[at] for at in places):
+                continue
+            is_retry = may_be_retry and not any(each.has_retries for each in certain)
+            # Anybody can make a payload look like a retry, so some signer must still list it.
+            if is_retry and any(listed):
+                is_excused = True
+                continue
+            cause = "it is a retry, which only the relays of its own firm seal"
+            cause = cause if is_retry and blob else "in the kept seal" * certain[0].is_kept
+            fault = Fault(
+                "unlisted", certain[0].signer, _sender(header), header.namespace_id, cause
+            )
+            self._verdict.add_fault(fault, header.seq, header.seq)
+        self._verdict.retries += is_excused
+
+    def _invalid(self, header: MsgHeader, cause: str) -> None:
+        fault = Fault("invalid", "", _sender(header), header.namespace_id, cause)
+        self._verdict.add_fault(fault, header.seq, header.seq)
+
+    def check_runs(self, export: ExportReader) -> None:
+        """Rule 2."""
+        declared: dict[bytes, list[tuple[int, int]]] = {}
+        for count, (name, first, last) in enumerate(export.erased()):
+            if count >= RUNS_MAX:
+                raise export.error(f"a day has more than {RUNS_MAX:,} erased ranges")
+            declared.setdefault(name, []).append((first, last))
+        declared = {name: seq_ranges.union(ranges) for name, ranges in declared.items()}
+        verdict, counts = self._verdict, [(0, 0)]
+        for seal in self._seals:
+            signer, erased, uncompared = seal.summary.signer, 0, 0
+            cause = "in the kept seal" * seal.summary.is_kept
+            for run, missing in seal.tally.mismatches():
+                lacking = _without(missing, declared.get(run.lane, []))
+                fault = Fault(
+                    "missing" if missing else "different", signer, run.sender, run.lane, cause
+                )
+                for first, last in lacking if missing else [(run.first, run.last)]:
+                    verdict.add_fault(fault, first, last)
+                if excused := _count(missing) - _count(lacking):
+                    erased += excused
+                    uncompared += run.last - run.first + 1 - _count(missing)
+            counts.append((erased, uncompared))
+        # Signers mostly list the same messages, which must not count once for each.
+        erased, uncompared = map(max, zip(*counts, strict=True))
+        verdict.erased, verdict.uncompared = (
+            verdict.erased + erased,
+            verdict.uncompared + uncompared,
+        )
+
+
+def _without(missing: SeqRanges, erased: SeqRanges) -> SeqRanges:
+    """Return the missing sequences that are not erased, without reading all erased ranges."""
+    if not missing:
+        return []
+    start = bisect_left(erased, missing[0][0], key=itemgetter(1))
+    return seq_ranges.minus(missing, erased[start : start + RUN_MESSAGES_MAX])
+
+
+def _count(ranges: SeqRanges) -> int:
+    return sum(last - first + 1 for first, last in ranges)
+
+
+def _sender(header: MsgHeader) -> bytes:
+    try:
+        return header.sender_address
+    except BusArgumentError:  # no point of the curve, so its signature is invalid too
+        return bytes(20)

@@ -1,0 +1,194 @@
+"""verify, for the export of a period; and the verdict that the exporting commands print."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+from luxrelay._parsing.textfile import chunks_of, read_lines
+from luxrelay._parsing.wire import to_hex
+from luxrelay.bus._seals.lines import LINE_BYTES_MAX, ExportReader
+from luxrelay.bus._seals.seal import TIME_MAX_MS, Period
+from luxrelay.bus._seals.verdict import Fault, PeriodVerdict, SealSummary
+from luxrelay.bus._seals.verifier import PeriodQuestion, verify_export
+from luxrelay.bus._storage_receipt import peer_key
+from luxrelay.cli._dates import utc_text
+from luxrelay.cli.output import print_json, printable
+from luxrelay.errors import BusArgumentError, InputError
+
+EXIT_CODES: Final = {"verified": 0, "failed": 1, "open": 3, "lost": 4, "unknown": 5, "partial": 6}
+_SUMMARIES: Final = {
+    "verified": "the export has every message that the signers have stored, and no other",
+    "failed": "the export does not prove the period",
+    "open": "a signer was still expecting messages when it signed",
+    "lost": "the export has what the signers have stored, but messages may not have reached them",
+    "unknown": "a signer cannot tell whether it has every message",
+    "partial": "the export leaves out content, for which there is only its owner's word",
+}
+_FAULTS: Final = {
+    "missing": "{signer} lists {which} of sender {sender}; the export lacks {them}",
+    "different": "{signer} lists other content for {which} of sender {sender}",
+    "unlisted": "{signer} does not list {which} of sender {sender}",
+    "invalid": "{which} of sender {sender}",
+}
+_SIGNERS_MAX: Final = 256
+
+
+def period_of(since_ms: int, until_ms: int) -> Period:
+    """Return the period of --since and --until; raises `BusArgumentError`."""
+    if not since_ms < until_ms <= TIME_MAX_MS:
+        raise BusArgumentError("the period must end after its start", where="--until")
+    return Period(since_ms, until_ms)
+
+
+def verify_period(arguments: argparse.Namespace) -> int:
+    """Run `verify` with a topic and a period."""
+    needed = {"--topic": arguments.topic, "--since": arguments.since, "--until": arguments.until}
+    needed["--stored-by"] = arguments.stored_by or None
+    if lacking := [flag for flag, value in needed.items() if value is None]:
+        what = f"to verify a period, also give {' and '.join(lacking)}"
+        raise BusArgumentError(
+            what, hint="take them from a source that you trust, not from the file"
+        )
+    if arguments.root is not None or arguments.sender is not None:
+        raise BusArgumentError("--root and --sender are for the proof of one message")
+    period = period_of(arguments.since, arguments.until)
+    question = PeriodQuestion(arguments.topic, period, _signers(arguments.stored_by))
+    with ExitStack() as files:
+        export, *kept = (open_export(x, files) for x in (arguments.file, *arguments.seals))
+        verdict = verify_export(question, export, kept)
+    if arguments.json:
+        print_json(_json(question, verdict))
+    else:
+        print(*verdict_lines(question, verdict), sep="\n")
+    return EXIT_CODES[verdict.state]
+
+
+def _signers(given: Sequence[str]) -> list[list[str]]:
+    signers = [[key.strip() for key in each.split(",")] for each in given]
+    try:
+        if sum(len(list(map(peer_key, keys))) for keys in signers) > _SIGNERS_MAX:
+            raise ValueError(f"{_SIGNERS_MAX} peer ids at most")  # noqa: TRY301
+    except ValueError as error:
+        raise BusArgumentError(f"expected {error}", where="--stored-by") from error
+    return signers
+
+
+def open_export(path: Path, files: ExitStack) -> ExportReader:
+    """Return the reader of a file as people save it; it raises `InputError` too."""
+
+    def lines() -> Iterator[bytes]:
+        try:
+            yield from read_lines(chunks_of(files.enter_context(path.open("rb"))), LINE_BYTES_MAX)
+        except OSError as error:
+            what = f"the export cannot be read: {error.strerror or error}"
+            hint = "name a file from `prove` or `archive prove`"
+            raise InputError(what, where=str(path), hint=hint) from error
+
+    return ExportReader(lines(), str(path))
+
+
+def verdict_lines(question: PeriodQuestion, verdict: PeriodVerdict) -> Iterator[str]:
+    """Yield a verdict for people, with the findings before the evidence."""
+    yield f"{verdict.state}: {_SUMMARIES[verdict.state]}"
+    network = f" in the network {verdict.network}" * bool(verdict.network)
+    rows = [
+        *_findings(verdict),
+        ("topic", question.topic + network),
+        ("period", _times(*question.period)),
+        ("messages", f"{verdict.messages:,}"),
+        *(("seal", _seal_text(each)) for each in verdict.seals),
+    ]
+    if verdict.other_signers:
+        rows.append(("ignored", f"the seals of {', '.join(sorted(verdict.other_signers))}"))
+    yield from (f"{name:10} {printable(text)}" for name, text in rows)
+
+
+def _findings(verdict: PeriodVerdict) -> Iterator[tuple[str, str]]:
+    for signer, period in verdict.unsealed:
+        yield "no seal", f"of {signer} for {_times(*period)}"
+    for fault, ranges in verdict.faults.items():
+        yield fault.kind, _fault_text(fault, ranges)
+    if verdict.unshown:
+        yield "and", f"{verdict.unshown:,} further faults"
+    for signer, (kind, since_ms, until_ms, cause) in verdict.doubts:
+        yield kind, f"{_times(since_ms, until_ms)}, says {signer}: {cause}"
+    if verdict.erased:
+        others = f"; {verdict.uncompared:,} beside them can no longer be compared with the seals"
+        yield "erased", _messages(verdict.erased) + others * bool(verdict.uncompared)
+    if verdict.without_payload:
+        yield "omitted", f"the payloads of {_messages(verdict.without_payload)}"
+    if verdict.retries:
+        yield "retries", f"{_messages(verdict.retries)}, which only their own firm's seals list"
+
+
+def _fault_text(fault: Fault, ranges: Sequence[tuple[int, int]]) -> str:
+    numbers = ", ".join(f"{a}" if a == b else f"{a} to {b}" for a, b in ranges)
+    is_one = numbers.isdigit()
+    text = _FAULTS[fault.kind].format(
+        signer=fault.signer,
+        which=f"{'sequence' if is_one else 'sequences'} {numbers}",
+        sender=fault.sender.hex(),
+        them="it" if is_one else "them",
+    )
+    return text + f" ({fault.cause})" * bool(fault.cause)
+
+
+def _seal_text(seal: SealSummary) -> str:
+    others = [each for each in seal.sources if each != seal.signer]
+    notes = [
+        f"{seal.signer} for {utc_text(seal.period.since_ms)[:10]}",
+        f"signed {utc_text(seal.issued_ms)} UTC",
+        *[f"after waiting for {' '.join(others)}"] * bool(others),
+        *["without its firm's retries"] * (not seal.has_retries),
+        *["from --seals"] * seal.is_kept,
+    ]
+    return ", ".join(notes)
+
+
+def _messages(count: int) -> str:
+    return "1 message" if count == 1 else f"{count:,} messages"
+
+
+def _times(since_ms: int, until_ms: int) -> str:
+    return f"{utc_text(since_ms)} to {utc_text(until_ms)} UTC"
+
+
+def _json(question: PeriodQuestion, verdict: PeriodVerdict) -> dict[str, Any]:
+    def times(since_ms: int, until_ms: int) -> dict[str, int]:
+        return {"sinceMs": since_ms, "untilMs": until_ms}
+
+    seals = [
+        {"signer": x.signer, **times(*x.period), "issuedMs": x.issued_ms, "sources": x.sources}
+        | {"retriesListed": x.has_retries, "kept": x.is_kept}
+        for x in verdict.seals
+    ]
+    faults = [
+        {"kind": x.kind, "signer": x.signer or None, "senderAddress": to_hex(x.sender)}
+        | {"namespaceId": to_hex(x.lane), "sequences": ranges, "cause": x.cause}
+        for x, ranges in verdict.faults.items()
+    ]
+    doubts = [
+        {"kind": x.kind, "signer": signer, **times(x.since_ms, x.until_ms), "cause": x.cause}
+        for signer, x in verdict.doubts
+    ]
+    return {
+        "state": verdict.state,
+        "topic": question.topic,
+        "network": verdict.network or None,
+        **times(*question.period),
+        "messages": verdict.messages,
+        "seals": seals,
+        "ignoredSigners": sorted(verdict.other_signers),
+        "unsealed": [{"signer": signer, **times(*period)} for signer, period in verdict.unsealed],
+        "faults": faults,
+        "furtherFaults": verdict.unshown,
+        "doubts": doubts,
+        "erased": verdict.erased,
+        "uncompared": verdict.uncompared,
+        "withoutPayload": verdict.without_payload,
+        "retries": verdict.retries,
+    }
