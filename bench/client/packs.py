@@ -33,7 +33,7 @@ from unittest.mock import patch
 
 from bench.client.defaults import FETCH_MAX
 from bench.client.packs_client import RECORD_BYTES, SAMPLES, records
-from bench.client.release import RELEASE, ROOT, unpack_release
+from bench.support.last_release import RELEASE, ROOT, unpack_release
 from bench.support.rounds import median_round, median_rows, spread
 from bench.support.systems import WAIT_S, JetStream, Ours, our_servers, parse_options, their_servers
 from luxrelay.bus._ed25519 import SWITCH

@@ -13,13 +13,10 @@ Usage: ``python -m bench.client.release [SHAPE ...] [--rounds 3] [--scale 1]``
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 import math
 import os
-import subprocess
 import sys
-import tarfile
 import tempfile
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
@@ -30,11 +27,10 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from bench.client.shapes import SHAPES, measure_round
+from bench.support.last_release import RELEASE, ROOT, unpack_release
 from bench.support.rounds import median_round
 from bench.support.systems import SMALL, Call, Figure, Ours, our_servers, parse_options, timed
 
-ROOT = Path(__file__).resolve().parents[2]
-RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "e0d429f9")
 LONE_CPU_MAX = 1.05
 """The relay's CPU time for a lone publish, over the release's; rounds vary by about 3 %."""
 TURNS = 12
@@ -55,17 +51,6 @@ COMPARED = {
     "most": Compared("rate", "messages/s", 1),
     "most-replicated": Compared("rate", "messages/s", 1),
 }
-
-
-def unpack_release(folder: Path) -> Path:
-    """Return a folder with the release's package."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASE, "src"]
-    done = subprocess.run(command, capture_output=True, check=False)
-    if done.returncode:
-        sys.exit(f"{RELEASE} is not in this clone's history: {done.stderr.decode().strip()}")
-    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-        archive.extractall(folder, filter="data")
-    return folder / "src"
 
 
 async def publish_in_turn(systems: Sequence[Ours], count: int) -> list[Figure]:

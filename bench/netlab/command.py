@@ -48,6 +48,9 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument(
         "--shard", type=_shard, default="1/1", metavar="I/N", help="every N-th, from the I-th on"
     )
+    parser.add_argument(
+        "--older", type=int, action="append", default=[], help="a relay that runs the last release"
+    )
     asked = parser.parse_args(words)
     if asked.jobs < 1:
         parser.error("--jobs is 1 or more")
@@ -71,6 +74,7 @@ def main(words: Sequence[str]) -> int:
     except ScenarioError as error:
         print(error)
         return 2
+    chosen = [replace(each, older=tuple(asked.older)) for each in chosen]
     return _run(chosen, asked.out, asked.jobs)
 
 

@@ -27,6 +27,7 @@ from typing import IO, Any, Final, Self
 
 from bench.netlab.measures import Key
 from bench.netlab.scenario import LabScenario, NetworkPlan, RelayPlan
+from bench.support.last_release import unpack_release
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Query, RelayClient
 from luxrelay.errors import LuxRelayError
@@ -211,6 +212,8 @@ class LabRelay:
         self.place = place
         self.clock_s = 0
         """How far its clock is ahead, seconds."""
+        self.source: Path | None = None
+        """The folder of another version's package, which it runs instead."""
         place.folder.mkdir(parents=True, exist_ok=True)
         seed = DataFolder(place.folder / "data").identity().seed
         host = RelayHost(seed, NetConfig(listen=("/ip4/127.0.0.1/tcp/0",)))
@@ -275,6 +278,8 @@ class LabRelay:
     def start(self) -> None:
         """Start it; `wait_ready` waits."""
         environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
+        if self.source is not None:
+            environ["PYTHONPATH"] = str(self.source)
         if self._clock is not None:
             environ |= {
                 "LD_PRELOAD": str(self._clock),
@@ -444,7 +449,9 @@ class NetworkLab:
         self._wire = WireProcess(self.scenario.seed)
         for index in range(plan.relays):
             place = self._place(index, own.get(index, RelayPlan()).beside)
-            self.relays.append(LabRelay(place, clock))
+            self.relays.append(relay := LabRelay(place, clock))
+            if index in self.scenario.older:
+                relay.source = unpack_release(place.folder)
         self.set_links([], [], plan.links, one_way=False)
         for relay in self.relays:
             self.set_rates([relay.place.index], plan.rates)

@@ -173,6 +173,8 @@ class LabScenario:
     row: str = ""
     seed: int = 1
     alone: bool = False
+    older: tuple[int, ...] = ()
+    """The relays that run the last release."""
     network: NetworkPlan = field(default_factory=NetworkPlan)
     measure: MeasurePlan = field(default_factory=MeasurePlan)
     relays: tuple[RelayPlan, ...] = ()

@@ -26,7 +26,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from bench.client.packs import PACKED
-from bench.client.release import RELEASE, ROOT, unpack_release
+from bench.support.last_release import RELEASE, ROOT, unpack_release
 from bench.support.rounds import median_round
 from bench.support.systems import our_servers, parse_options
 from luxrelay.bus import SigningKey

@@ -7,16 +7,19 @@ from collections import Counter
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from functools import partial
+from random import Random
 
 import pytest
 import trio
 from clusters import Cluster  # in tests/support
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._cluster.link import calls, inbound, wire
+from luxrelay._cluster.link import calls, inbound, pieces, wire
+from luxrelay._cluster.replicas import replicas
 from luxrelay._relay.commit import queue as commit_queue
 from luxrelay._relay.resolved import codec, keeper
 from luxrelay.bus import topic_namespace
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import StoreError
@@ -296,10 +299,56 @@ def test_a_source_that_has_reached_one_peer_has_reached_all(cluster, monkeypatch
     assert second.metrics.sent == 1
 
 
-def test_a_peer_signs_for_a_large_payload_only_once_it_has_fetched_it(cluster):
+def test_a_large_payload_takes_one_write_at_the_peer_and_no_request(cluster, monkeypatch):
+    monkeypatch.setattr(pieces, "BEHIND_S", WAIT_S)
+    monkeypatch.setattr(replicas, "_PATIENCE_S", WAIT_S)
+    first, second = cluster.linked(2)
+    payloads = [Random(n).randbytes(n) for n in (wire.INLINE_BYTES_MAX + 1, MAX_BLOB_BYTES)]
+    with cluster.client(first, replicas=2, config=PublisherConfig(wait_s=WAIT_S)) as client:
+        for payload in payloads:
+            client.publish(ROOM, payload)
+    assert (second.metrics.hops, first.parts.replicas.counters.asked) == (2, 0)
+    with cluster.client(second) as client:
+        assert [each.payload for each in client.history(ROOM)] == payloads
+
+
+def test_a_small_message_passes_a_large_payload_that_is_being_sent(
+    cluster, monkeypatch, eventually
+):
+    first, second = cluster.linked(2)
+    take, began = pieces.PieceSender.take, threading.Event()
+
+    def take_nothing_yet(self, _):
+        began.set()
+        if second.holds:
+            return take(self, 0)
+        with monkeypatch.context() as patch:  # an empty piece, which keeps the sender at it
+            patch.setattr(self, "_size_bytes", 0)
+            return take(self, 0)
+
+    monkeypatch.setattr(pieces.PieceSender, "take", take_nothing_yet)
+    monkeypatch.setattr(pieces, "LEAST_BYTES", 0)
+    monkeypatch.setattr(pieces.PieceSender, "written", lambda *_: None)
+    with cluster.client(first) as client:
+        client.publish(ROOM, bytes(wire.INLINE_BYTES_MAX + 1))
+        assert began.wait(WAIT_S)
+        client.publish(DEVICE, "on")
+    eventually(lambda: second.holds == 2, WAIT_S)
+    assert not second.parts.blobs.wanted
+
+
+@pytest.mark.parametrize("why", ["slow link", "earlier release"])
+def test_a_peer_signs_for_a_payload_that_it_must_fetch_only_once_it_has_it(
+    why, cluster, monkeypatch
+):
+    if why == "slow link":
+        monkeypatch.setattr(pieces, "BYTES_PER_S_MIN", -1)  # it is behind after the first piece
+    else:
+        monkeypatch.setattr(calls.PeerCalls, "takes_pieces", False)
     first, second = cluster.linked(2)
     with cluster.client(first, replicas=2) as client:
-        client.publish(ROOM, payload := bytes(wire.INLINE_BYTES_MAX + 1))
+        client.publish(ROOM, payload := Random(1).randbytes(wire.INLINE_BYTES_MAX + 1))
+        assert first.parts.replicas.counters.asked
         assert not second.parts.blobs.wanted
     with cluster.client(second) as client:
         assert [each.payload for each in client.history(ROOM)] == [payload]

@@ -84,6 +84,8 @@ class PeerBacklog:
         """The relays whose commits the peer gets."""
         self.attached = False
         """Whether a stream takes from it."""
+        self.pieces_from = math.inf
+        """From when on large payloads are kept with their commits, to be sent in pieces."""
         self.names_cursor = b""
         self.mark_sent_at = math.inf
         """When the mark that the peer has yet to answer was sent; infinite if there is none."""
@@ -136,6 +138,8 @@ class PeerBacklog:
         """End a stream; return the pushes that will get no answer, which are offered later."""
         with self._lock:
             self.attached, lost = False, [*unanswered, *self._pushes.take_all()]
+            self.pieces_from = math.inf
+            self._pushes.payloads_sent()
             self._pushes.add_late((entry for push in lost for entry in push.entries), 0.0)
             self._pushes.add_late((entry for _, entry in self._offers), 0.0)
             self._offers.clear()
@@ -217,7 +221,8 @@ class PeerBacklog:
             )
         is_own = batch.provenance is None or not any(batch.provenance.routes.values())
         has_room = pushed and is_own and self.attached and self._pushes.has_room
-        frames = pushes_of(batch, pushed, terms, now) if has_room else []
+        in_pieces = now >= self.pieces_from
+        frames = pushes_of(batch, pushed, terms, now, in_pieces=in_pieces) if has_room else []
         first = [x for each in frames for x in each.entries] or list(_entries(batch, pushed))
         later = list(_entries(batch, offered))
         self._owe(batch, first + later, at_ms)
@@ -269,6 +274,11 @@ class PeerBacklog:
             if self._pushes.late_count:
                 self.wake(WorkKind.OFFER)
         return taken
+
+    def payloads_sent(self) -> None:
+        """See `PushQueue.payloads_sent`."""
+        with self._lock:
+            self._pushes.payloads_sent()
 
     # Offers.
 

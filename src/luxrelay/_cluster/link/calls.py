@@ -111,6 +111,11 @@ class PeerCalls:
         """Whether the peer does, once the link is open."""
         return Kind.MARK in self._later_kinds
 
+    @property
+    def takes_pieces(self) -> bool:
+        """Whether the peer does, once the link is open; relays up to 0.6.0 and partners do not."""
+        return Kind.PIECE in self._later_kinds
+
     async def call(self, kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
         """Send a frame, and return the field of its answer."""
         return await (await self._begin(kind, wire.packed(fields))).wait()
@@ -120,7 +125,7 @@ class PeerCalls:
         await (await self._begin(kind, packed, entries)).wait()
 
     async def _begin(self, kind: Kind, packed: bytes, entries: Sequence[Entry] = ()) -> _Call:
-        frame = wire.encode(kind) + packed
+        frame = wire.encode(kind, more=packed)
         async with self._turn:
             if len(self._under_way) == _UNDER_WAY_MAX:
                 await self._under_way[0].wait()
@@ -224,7 +229,7 @@ class PeerCalls:
                 found = await self._load(wanted, whole=whole)
                 continue
             size_bytes = self._window.size_bytes // _UNDER_WAY_MAX
-            part = next(parts_of([packed for _, packed in found], size_bytes))
+            part = next(parts_of([len(packed) for _, packed in found], size_bytes))
             (framed, packed), found = zip(*found[part], strict=True), found[part.stop :]
             calls.append(await self._begin(kind, b"".join(packed), framed))
         return calls, [*(entry for entry, _ in found), *wanted.values()]

@@ -15,6 +15,7 @@ from luxrelay._cluster.link.backlog import PeerBacklog
 from luxrelay._cluster.link.calls import ANSWER_S
 from luxrelay._cluster.link.frames import FrameStream
 from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.pieces import PieceSender
 from luxrelay._cluster.link.pushes import Push
 from luxrelay._cluster.link.window import AnswerWindow
 from luxrelay._cluster.link.wire import Kind
@@ -42,6 +43,9 @@ class CommitSender:
         self._sent: deque[_Sent] = deque()
         self._sent_bytes = 0
         self._answered_at = -math.inf
+        self._pieces = PieceSender()
+        self._pieced: Push | None = None
+        """The commit whose payloads are being sent."""
 
     async def run(self) -> None:
         """Send until the stream fails or the peer stays silent, which raises."""
@@ -50,17 +54,37 @@ class CommitSender:
             if self._sent and now - max(self._sent[0].at, self._answered_at) > ANSWER_S:
                 raise trio.TooSlowError
             pushes = self._backlog.take_pushes(self._window.size_bytes - self._sent_bytes, now)
-            if not pushes:
-                await self._due.wait(_CHECK_S if self._sent else math.inf)
-                continue
             for push in pushes:
-                self._sent_bytes += len(push.messages)
-                self._sent.append(_Sent(push, now, self._sent_bytes))
-                self._parts.metrics.sent += len(push.entries)
-            self._parts.metrics.frames += len(pushes)
-            self._parts.metrics.commits += len(pushes)
-            frames = [wire.encode(Kind.COMMIT, [x.claims_field]) + x.messages for x in pushes]
-            await self._stream.send(frames)
+                if push.payloads:
+                    self._pieced = push
+                    self._pieces.begin(push.payloads, now)
+            if frames := [self._frame(Kind.COMMIT, x, now) for x in pushes if not x.payloads]:
+                await self._stream.send(frames)
+            if self._pieced is not None:
+                await self._send_piece(self._pieced)
+            elif not pushes:
+                await self._due.wait(_CHECK_S if self._sent else math.inf)
+
+    async def _send_piece(self, push: Push) -> None:
+        """Send the next piece of a commit's payloads, or after the last one the commit."""
+        now = time.monotonic()
+        if (piece := self._pieces.take(now)) is not None:
+            await self._stream.send([piece])
+            self._pieces.written(time.monotonic() - now)
+            await trio.lowlevel.checkpoint()  # the write need not have waited
+            return
+        self._pieced, self._backlog.pieces_from = None, self._pieces.paused_until
+        self._backlog.payloads_sent()
+        await self._stream.send([self._frame(Kind.PIECED_COMMIT, push._replace(payloads=()), now)])
+
+    def _frame(self, kind: Kind, push: Push, now: float) -> bytes:
+        """Return the frame of a commit, which is under way from now on."""
+        self._sent_bytes += len(push.messages)
+        self._sent.append(_Sent(push, now, self._sent_bytes))
+        self._parts.metrics.sent += len(push.entries)
+        self._parts.metrics.frames += 1
+        self._parts.metrics.commits += 1
+        return wire.encode(kind, [push.claims_field], push.messages)
 
     def answered(self, fields: Sequence[bytes]) -> None:
         """Take the answer to the oldest frame; raises `FrameError`."""
@@ -81,6 +105,7 @@ class CommitSender:
 
     def close(self) -> None:
         """Keep what is unanswered for the next stream, and let its requests ask elsewhere."""
-        for push in self._backlog.detach([each.push for each in self._sent]):
+        unsent = [] if self._pieced is None else [self._pieced]
+        for push in self._backlog.detach([*(each.push for each in self._sent), *unsent]):
             if push.claims is not None:
                 push.claims.answered(self._backlog.relay, None)

@@ -21,6 +21,7 @@ from luxrelay._cluster.link.marks import MarkReceiver
 from luxrelay._cluster.link.partner_receiver import PartnerReceiver
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
+from luxrelay._cluster.link.pieces import PieceReceiver
 from luxrelay._cluster.link.receiver import Receiver
 from luxrelay._cluster.link.selection import Selection
 from luxrelay._cluster.link.table import LinkTable, State
@@ -150,6 +151,8 @@ class LinkReader:
     async def _read(
         self, stream: FrameStream, receiver: Receiver, calls: trio.MemorySendChannel[Frame]
     ) -> None:
+        # A partner is not offered pieces, so the receiver refuses them as it does unknown frames.
+        pieces = None if self._peer.member else PieceReceiver()
         while True:
             commits = []
             for frame in await stream.receive(_FRAMES_AT_ONCE):
@@ -157,6 +160,10 @@ class LinkReader:
                     return
                 if frame[0] is Kind.COMMIT:
                     commits.append(frame[1])
+                elif frame[0] is Kind.PIECE and pieces is not None:
+                    pieces.add(frame[1])
+                elif frame[0] is Kind.PIECED_COMMIT and pieces is not None:
+                    commits.append(pieces.completed(frame[1]))
                 else:
                     await calls.send(frame)
             self._link.part_at, self._link.heard_at = -math.inf, time.monotonic()

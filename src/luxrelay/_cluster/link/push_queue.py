@@ -6,6 +6,9 @@ would use a slow link for messages that nobody can read yet, and would open a ga
 while its lane has late messages. If those take long, it becomes late too and joins the next offer.
 Once the link has capacity to spare, the offers shrink and the held commits are pushed.
 
+One commit at a time has its large payloads sent ahead of it. The other lanes' commits pass it, and
+those of its own lanes stay behind it.
+
 Only a commit whose receipts a request is waiting for overtakes.
 """
 
@@ -21,6 +24,7 @@ from luxrelay._cluster.link.wire import ENTRIES_MAX, Entry
 from luxrelay.bus import NamespaceId
 
 PAYLOAD_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Of the frames, and as much again of large payloads; the peer fetches further ones."""
 QUEUED_MAX: Final = 32_768
 """Messages in each queue."""
 STALE_S: Final = 2.0
@@ -34,8 +38,12 @@ class PushQueue:
         self._overflow = overflow
         self._ready: deque[Push] = deque()
         self._held: deque[Push] = deque()
-        self._size_bytes = self._count = 0
-        """Of the ready and the held commits."""
+        self._behind: list[Push] = []
+        """Those that wait for `payloads_sent`."""
+        self._size_bytes = self._payload_bytes = self._count = 0
+        """Of the commits in these three."""
+        self._sending: set[NamespaceId] = set()
+        """The lanes of the commit whose payloads are being sent, and of those behind it."""
         self._late: list[Entry] = []
         self._blocked: set[NamespaceId] = set()
         """The lanes with messages that are late, being offered or held."""
@@ -60,7 +68,10 @@ class PushQueue:
 
     def add(self, push: Push) -> None:
         """Queue a commit."""
+        if self._payload_bytes >= PAYLOAD_BYTES_MAX:
+            push = push._replace(payloads=())
         self._ready.append(push)
+        self._payload_bytes += push.payload_bytes
         self._size_bytes += len(push.messages)
         self._count += len(push.entries)
 
@@ -74,19 +85,32 @@ class PushQueue:
                 self._overflow(entry, now)
 
     def take(self, size_bytes: int, now: float) -> list[Push]:
-        """Remove the oldest commits that may be pushed, until they have so many bytes."""
+        """Remove the oldest commits that may be pushed, until their frames have so many bytes.
+
+        After one with payloads, no other with payloads follows before `payloads_sent`.
+        """
         taken: list[Push] = []
         while self._ready and size_bytes > 0:
             push = self._ready.popleft()
             if self._must_wait(push, now):
                 self._held.append(push)
                 self._blocked.update(each.lane for each in push.entries)
+            elif self._sending and self._stays_behind(push):
+                self._behind.append(push)
+                self._sending.update(each.lane for each in push.entries)
             else:
                 taken.append(self._removed(push))
                 size_bytes -= len(push.messages)
+                if push.payloads:
+                    self._sending.update(each.lane for each in push.entries)
         while self._held and now - self._held[0].at >= STALE_S:
             self.add_late(self._removed(self._held.popleft()).entries, now)
         return taken
+
+    def payloads_sent(self) -> None:
+        """Release the commits that wait behind the one with payloads."""
+        self._ready.extendleft(reversed(self._behind))
+        self._behind, self._sending = [], set()
 
     def take_late(self, now: float) -> list[Entry]:
         """Remove the oldest late messages; those of the last call must have reached the peer."""
@@ -103,14 +127,20 @@ class PushQueue:
 
     def take_all(self) -> list[Push]:
         """Remove all commits."""
-        waiting = [*self._held, *self._ready]
+        waiting = [*self._behind, *self._held, *self._ready]
+        self._behind.clear()
         self._held.clear()
         self._ready.clear()
-        self._size_bytes = self._count = 0
+        self._size_bytes = self._payload_bytes = self._count = 0
         return waiting
 
+    def _stays_behind(self, push: Push) -> bool:
+        if push.payloads:
+            return True
+        return not push.is_awaited and any(each.lane in self._sending for each in push.entries)
+
     def _must_wait(self, push: Push, now: float) -> bool:
-        if push.claims is not None and not push.claims.over:
+        if push.is_awaited:
             return False
         if now - push.at >= STALE_S:
             return True
@@ -118,5 +148,6 @@ class PushQueue:
 
     def _removed(self, push: Push) -> Push:
         self._size_bytes -= len(push.messages)
+        self._payload_bytes -= push.payload_bytes
         self._count -= len(push.entries)
         return push

@@ -36,6 +36,14 @@ class TopicFraming(NamedTuple):
         )
 
 
+class Payload(NamedTuple):
+    """A blob or sidecar that is left out of a frame, and may be sent ahead of it in pieces."""
+
+    field: int
+    """See `wire.payload_field`."""
+    data: bytes
+
+
 class Push(NamedTuple):
     """One frame, without its kind."""
 
@@ -46,25 +54,74 @@ class Push(NamedTuple):
     messages: bytes
     claims: CommitClaims | None = None
     claims_field: bytes = b""
+    payloads: Sequence[Payload] = ()
+
+    @property
+    def payload_bytes(self) -> int:
+        """The size of its ``payloads``."""
+        return sum([len(each.data) for each in self.payloads]) if self.payloads else 0
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a request waits for its receipts."""
+        return self.claims is not None and not self.claims.over
 
 
 def pushes_of(
-    batch: Batch, rows: Sequence[int], terms: Mapping[NamespaceId, TopicFraming], now: float
+    batch: Batch,
+    rows: Sequence[int],
+    terms: Mapping[NamespaceId, TopicFraming],
+    now: float,
+    *,
+    in_pieces: bool = False,
 ) -> list[Push]:
-    """Return the frames for some rows of a commit; more than one only if they do not fit."""
+    """Return the frames for some rows of a commit; more than one only if they do not fit.
+
+    With ``in_pieces``, lanes with large payloads get frames of their own, after the others.
+    """
+    large: dict[int, dict[bool, bytes]] = {}
+    for row in rows if in_pieces else ():
+        if most := terms[batch.parents[row]].payload_max:
+            for is_sidecar, data in (False, batch.blobs[row]), (True, batch.sidecars[row]):
+                if data and len(data) > most:
+                    large.setdefault(row, {})[is_sidecar] = data
+    if not large:
+        return _pushes(batch, rows, terms, now, large)
+    lanes = {batch.headers[row].namespace_id for row in large}
+    first, last = list[int](), list[int]()
+    for row in rows:
+        (last if batch.headers[row].namespace_id in lanes else first).append(row)
+    return _pushes(batch, first, terms, now, {}) + _pushes(batch, last, terms, now, large)
+
+
+def _pushes(
+    batch: Batch,
+    rows: Sequence[int],
+    terms: Mapping[NamespaceId, TopicFraming],
+    now: float,
+    large: Mapping[int, Mapping[bool, bytes]],
+) -> list[Push]:
     headers, parents = batch.headers, batch.parents
     packed = [
         terms[parents[row]].packed(headers[row].encode(), batch.blobs[row], batch.sidecars[row])
         for row in rows
     ]
+    sizes = list(map(len, packed))
+    for at, row in enumerate(rows if large else ()):
+        sizes[at] += sum(map(len, large.get(row, {}).values()))
     return [
         Push(
             now,
             [Entry.of(parents[row], headers[row]) for row in rows[part]],
             [headers[row].message_id for row in rows[part]],
             b"".join(packed[part]),
+            payloads=[
+                Payload(wire.payload_field(at, sidecar=is_sidecar), data)
+                for at, row in enumerate(rows[part] if large else ())
+                for is_sidecar, data in large.get(row, {}).items()
+            ],
         )
-        for part in parts_of(packed, _COMMIT_BYTES_MAX)
+        for part in parts_of(sizes, _COMMIT_BYTES_MAX)
     ]
 
 
@@ -91,13 +148,13 @@ def with_claims(push: Push, claims: CommitClaims, relay: str) -> Push:
     return push._replace(claims=claims, claims_field=field) if any(listed) else push
 
 
-def parts_of(packed: Sequence[bytes], size_bytes: int) -> Iterator[slice]:
+def parts_of(sizes: Sequence[int], size_bytes: int) -> Iterator[slice]:
     """Yield the runs of messages that share a frame; a larger message has one of its own."""
     first = used = 0
-    for at, each in enumerate(packed):
-        if at > first and (used + len(each) > size_bytes or at - first == wire.MESSAGES_MAX):
+    for at, each in enumerate(sizes):
+        if at > first and (used + each > size_bytes or at - first == wire.MESSAGES_MAX):
             yield slice(first, at)
             first, used = at, 0
-        used += len(each)
-    if packed:
-        yield slice(first, len(packed))
+        used += each
+    if sizes:
+        yield slice(first, len(sizes))

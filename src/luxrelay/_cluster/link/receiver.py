@@ -118,7 +118,8 @@ class Receiver:
                 self._parts.take_losses(list(map(wire.loss_of, fields)))
             case Kind.CURSOR, [_] if self._linked:
                 routes = [Kind.ROUTES] * self._parts.membership.closed
-                return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK])
+                pieces = [] if self._peer.member else [Kind.PIECE, Kind.PIECED_COMMIT]
+                return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK, *pieces])
             case Kind.ROUTES, _ if self._parts.membership.closed:
                 self._routes.take(fields)
             case _:

@@ -70,6 +70,8 @@ class LinkSender:
                 nursery.start_soon(self._read)
                 if linked:
                     await self._calls.open()
+                if self._calls.takes_pieces:
+                    self._backlog.pieces_from = -math.inf
                 if self._calls.takes_marks:
                     await self._marks.open()
                     nursery.start_soon(self._marks.keep)

@@ -38,7 +38,7 @@ BATCH_BYTES: Final = 512 * 1024
 """Size up to which stored messages or names share a frame."""
 NAMES_MAX: Final = BATCH_BYTES // NAME_BYTES_MAX
 INLINE_BYTES_MAX: Final = 64 * 1024
-"""A larger payload is left to the peer's fetcher, which can resume it and delays no frame."""
+"""A larger payload would delay other frames. It goes in pieces, or the peer fetches it."""
 
 _LENGTH: Final = Struct(">I")
 _ENTRY: Final = Struct(f">{c.NAMESPACE_BYTES}sQ{c.NAMESPACE_BYTES}sQ{c.HASH_BYTES}s")
@@ -94,6 +94,11 @@ class Kind(IntEnum):
     MARK = 17
     """A `Mark` → the receiver's `MarkPosition`; see `_relay/resolved/codec.py`. The first one
     follows `CURSOR` and has no field. From then on the receiver may answer with `DECLINED`."""
+    PIECE = 18
+    """The number of a field of the next `PIECED_COMMIT` as u16 and its length as u32, then the next
+    bytes of that field; without an answer."""
+    PIECED_COMMIT = 19
+    """A `COMMIT` whose empty payloads are those that have come whole in pieces."""
 
 
 class Disposition(IntEnum):
@@ -139,9 +144,10 @@ def digest(keys: Iterable[bytes]) -> bytes:
     return sha256(b"".join(keys)).digest()
 
 
-def encode(kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
-    """Return the bytes of a frame; further `packed` fields may be appended."""
-    return bytes([kind]) + packed(fields)
+def encode(kind: Kind, fields: Iterable[bytes | memoryview] = (), more: bytes = b"") -> bytes:
+    """Return the bytes of a frame; ``more`` are further fields, `packed`."""
+    parts = [part for each in fields for part in (_LENGTH.pack(len(each)), each)]
+    return b"".join([bytes([kind]), *parts, more])
 
 
 def packed(fields: Iterable[bytes]) -> bytes:
@@ -191,6 +197,16 @@ def topic_of(field: bytes) -> str | NamespaceId:
     if len(field) == 1 + c.NAMESPACE_BYTES and field.startswith(_UNNAMED):
         return NamespaceId(field[1:])
     return text_of(field)
+
+
+def payload_field(message: int, *, sidecar: bool) -> int:
+    """Return which field of a commit has the blob or the sidecar of its message of that number."""
+    return 4 * message + 3 + sidecar
+
+
+def is_payload_field(field: int) -> bool:
+    """Return whether `payload_field` can return a number."""
+    return field >= 3 and (field - 3) % 4 < 2
 
 
 def packed_message(topic: bytes, header: bytes, blob: bytes, sidecar: bytes) -> bytes:

@@ -5,7 +5,7 @@ thread that synced it, and each linked peer in its answer to the commit's frame.
 request has no task and asks nobody.
 
 What that leaves open is asked for, again and again, until each stored message has enough signatures
-or the time is over: a message that was stored before, a large payload, a peer without a link. The
+or the time is over: a message that was stored before, a fetched payload, a peer without a link. The
 client verifies the receipts itself; they are verified here too, so that a lying peer cannot end the
 wait. Nothing is remembered between requests.
 """

@@ -165,6 +165,62 @@ def test_payloads_are_left_to_a_peer_that_fetches_them(selection, inline):
     assert [len(each.messages) > wire.INLINE_BYTES_MAX for each in pushes] == inline
 
 
+LARGE = bytes(wire.INLINE_BYTES_MAX + 1)
+
+
+def _with_pieces():
+    waiting = Waiting(b"cursor", others=Share.WHOLE, fetches=True)
+    waiting.backlog.pieces_from = 0
+    return waiting
+
+
+def test_only_its_own_lane_and_further_large_payloads_wait_behind_a_large_payload():
+    waiting = _with_pieces()
+    waiting.add("/fleet/1", blob=LARGE), waiting.add("/fleet/1"), waiting.add("/other", 3)
+    waiting.add("/other", blob=LARGE), waiting.add("/other")
+    assert (waiting.pushed(), waiting.pushed()) == ([[1], [1, 2, 3]], [])
+    claim = Claim(bytes(NONCE_BYTES), True, ["peer"], lambda _: None)
+    waiting.add("/fleet/1", claims=CommitClaims([claim], bytes(SEED_BYTES)))
+    assert waiting.pushed() == [[3]]
+    waiting.backlog.payloads_sent()
+    assert waiting.pushed() == [[2], [4]]
+    waiting.backlog.payloads_sent()
+    assert (waiting.pushed(), len(waiting.backlog)) == ([[5]], 0)
+
+
+def test_other_lanes_of_a_commit_get_a_frame_ahead_of_its_large_payloads():
+    waiting, batch = _with_pieces(), Batch()
+    signers = {x: LaneSigner(KEY, topic_namespace(x)) for x in ("/fleet/1", "/other")}
+    for name, blob in ("/fleet/1", b"on"), ("/fleet/1", LARGE), ("/other", b"on"):
+        header = MsgHeader.decode(signers[name].sign(blob, next(waiting.clock)).header)
+        batch.add(header, topic_namespace(name), blob)
+    waiting.backlog.add(batch, None, 0, fresh=True)
+    small, large = waiting.backlog.take_pushes(10**9, 0)
+    assert (len(small.entries), small.payloads) == (1, [])
+    assert large.payloads == [(wire.payload_field(1, sidecar=False), LARGE)]
+
+
+def test_large_payloads_beyond_the_limit_are_left_to_the_fetcher_and_take_no_room(monkeypatch):
+    monkeypatch.setattr(push_queue, "PAYLOAD_BYTES_MAX", 2 * len(LARGE))
+    waiting, sizes = _with_pieces(), []
+    for _ in range(4):
+        waiting.add("/fleet/1", blob=LARGE)
+    while pushes := waiting.backlog.take_pushes(10**9, 0):
+        sizes += [each.payload_bytes for each in pushes]
+        waiting.backlog.payloads_sent()
+    assert (sizes, waiting.offered()) == ([len(LARGE), len(LARGE), 0, 0], [])
+
+
+def test_what_waits_behind_a_large_payload_is_offered_after_a_break():
+    waiting = _with_pieces()
+    waiting.add("/fleet/1", blob=LARGE), waiting.add("/fleet/1")
+    waiting.backlog.detach(waiting.backlog.take_pushes(10**9, 0))
+    waiting.backlog.attach()
+    assert (waiting.offered(), waiting.offered()) == ([1, 2], [])
+    waiting.add("/fleet/1", blob=LARGE)  # the peer may now be of an earlier release
+    assert [each.payloads for each in waiting.backlog.take_pushes(10**9, 0)] == [[]]
+
+
 def test_a_lasting_refusal_costs_little_and_delays_no_other_topic():
     waiting = Waiting(b"cursor", others=Share.WHOLE)
     waiting.add("/fleet/1", 100), waiting.add("/other", 50)
@@ -248,7 +304,7 @@ def test_frames_stay_within_their_limits():
     small = terms.packed(b"h", None, None)
     sizes = c.MAX_HEADER_BYTES, c.MAX_WIRE_BLOB_BYTES, c.MAX_BLOB_BYTES
     packed = [*[small] * 1500, terms.packed(*map(bytes, sizes)), small]
-    parts = parts_of(packed, 2 * wire.BATCH_BYTES)
+    parts = parts_of(list(map(len, packed)), 2 * wire.BATCH_BYTES)
     frames = [wire.encode(wire.Kind.COMMIT, [b""]) + b"".join(packed[each]) for each in parts]
     assert max(map(len, frames)) <= wire.FRAME_BYTES_MAX
     assert [len(wire.messages_of(wire.decode(x)[1][1:])) for x in frames] == [1024, 476, 1, 1]
