@@ -11,7 +11,6 @@ import re
 import shlex
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -81,6 +80,8 @@ class Changing(Workload):
         """The word of each lane that was read, by firm and topic."""
         self._quiet: set[str] = set()
         self._closed_ms: dict[str, int] = {}
+        self._holders: dict[str, set[str]] = {}
+        """The sources that each firm's job last waited for."""
         self._chores: list[Sequence[str]] = []
         """The steward's commands that it has not run yet."""
         self._stopped, self._over = threading.Event(), threading.Event()
@@ -144,12 +145,18 @@ class Changing(Workload):
         period = range(since_ms, since_ms + PERIOD_MS)
         with relay.application() as client:
             answer = client.resolved("**", period.start, period.stop, timeout_s=5)
+        self._holders[firm] = {each.source for each in answer.holders}
         if answer.state != "open":
             topics = [x for x, firms in self._readers.items() if x != SCANS or firm in firms]
             had = {topic: self._had(firm, relay, topic) for topic in topics}
             closed = (Closed(relay.name, x, period, answer, had[x], False) for x in topics)
             self.closed += [(firm, each) for each in closed]
             self._closed_ms[firm] = period.stop
+
+    def _wait_for_whole_period(self, what: str) -> None:
+        """Return when each firm has closed a period that has not begun yet."""
+        end_ms = now_ms() + 2 * PERIOD_MS
+        wait_for(lambda: min(self._closed_ms.values()) >= end_ms, f"a closed period {what}")
 
     def _had(self, firm: str, relay: FirmRelay, topic: str) -> set[str]:
         known = self._whole.setdefault((firm, topic), {})
@@ -255,7 +262,7 @@ class Changing(Workload):
     def _add_absent_member(self) -> None:
         name, peer = f"east{next(self._numbers)}", peer_text(peer_id_of(self.run.rng.randbytes(32)))
         self._sign("add", name, f"/ip4/127.0.0.1/tcp/{held_port()}/p2p/{peer}")
-        time.sleep(10)
+        wait_for(lambda: all(x == {name} for x in self._holders.values()), f"a wait for {name}")
         self._sign("remove", name)
 
     def _change_share(self) -> None:
@@ -264,7 +271,7 @@ class Changing(Workload):
         north.set("consortium", share=WIDE), self._restart(north)
         wait_for(lambda: all(north.link_to(x) == "live" for x in self.shippers[:1]), "the link")
         self._readers[SCANS] = before | {"north"}
-        time.sleep(10)
+        self._wait_for_whole_period("with the scans")
         self._quiet.add(SCANS)
         quiet_ms = now_ms() + 15_000
         wait_for(lambda: min(self._closed_ms.values()) > quiet_ms, "the last scans' period")
@@ -276,7 +283,7 @@ class Changing(Workload):
         """Limit a pattern while all three firms publish to it, and lift the limit again."""
         limited = partial(self._readers.update, {QUOTES: FIRMS - {"south"}})
         self._sign("limit", "/freight/north/**", "--to", "shipper", "north", meanwhile=limited)
-        time.sleep(10)
+        self._wait_for_whole_period("under the limit")
         self._sign("limit", "/freight/north/**", "--lift")
         self._readers[QUOTES] = FIRMS
 
