@@ -35,6 +35,7 @@ class Wildcard(Enum):
 
 
 Part = str | Wildcard
+_ONE, _REST = Wildcard  # to look up a member of an enum is slow
 _WILDCARDS: Final = {each.value: each for each in Wildcard}
 
 
@@ -186,12 +187,17 @@ class PatternIndex(Generic[Value]):
             following = []
             for node in nodes:
                 children = node.children
-                if (rest := children.get(Wildcard.REST)) is not None:
+                if (rest := children.get(_REST)) is not None:
                     found |= rest.values
-                following += [children[key] for key in (part, Wildcard.ONE) if key in children]
+                if (exact := children.get(part)) is not None:
+                    following.append(exact)
+                if (one := children.get(_ONE)) is not None:
+                    following.append(one)
             if not (nodes := following):
                 break
-        return found.union(*(node.values for node in nodes))
+        for node in nodes:
+            found |= node.values
+        return found
 
 
 class NameIndex:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 from luxrelay._model.resolution import (
     Holder,
@@ -85,6 +86,8 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
             # The resolved time stays before a refused message, although later periods can close.
             oldest += (max(row.at(each.topics), each.until_ms) for each in silences)
             spans += (each for each in merged(silences) if _overlaps(each, question))
+        if not spans:
+            continue
         if unrecorded_ms := _unrecorded_until(source, spans, question):
             known_ms = max(known_ms, unrecorded_ms)
             reason = reason or f"part of the period lies before the records of {source.name}"
@@ -94,9 +97,10 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
         return found if untimed or reason else replace(found, state="open")
     behind = sorted((ms, x.name) for x, ms in times.items() if ms < question.until_ms)
     closed: PeriodState = "lost" if losses else "complete"
-    return replace(
-        unknown(table, question, reason),
+    return Resolution(
+        **_subject(table, question),
         state="unknown" if reason else "open" if behind else closed,
+        reason=reason,
         resolved_ms=min(oldest) if behind else max(min(oldest), question.until_ms),
         holders=tuple(Holder(name, ms) for ms, name in behind),
         losses=tuple(losses),
@@ -107,17 +111,19 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
 
 def unknown(table: ResolvedTable, question: PeriodQuery, reason: str) -> Resolution:
     """Return an answer without a time, which still names the relay and what it carries."""
-    return Resolution(
-        state="unknown",
-        reason=reason,
-        since_ms=question.since_ms,
-        until_ms=question.until_ms,
-        relay=table.own.name,
-        cluster=tuple(sorted(each.name for each in table.rows if not each.is_member)),
-        topics=tuple(
-            sorted({x for each in question.ttls_ms for x in _carried(table, each, question)})
-        ),
-    )
+    return Resolution(**_subject(table, question), state="unknown", reason=reason)
+
+
+def _subject(table: ResolvedTable, question: PeriodQuery) -> dict[str, Any]:
+    """Return the fields of an answer that name the period, the relay and the topics."""
+    topics = {x for each in question.ttls_ms for x in _carried(table, each, question)}
+    return {
+        "since_ms": question.since_ms,
+        "until_ms": question.until_ms,
+        "relay": table.own.name,
+        "cluster": tuple(sorted([each.name for each in table.rows if not each.is_member])),
+        "topics": tuple(sorted(topics)),
+    }
 
 
 def crosses_elsewhere(table: ResolvedTable, question: PeriodQuery) -> bool:
@@ -173,8 +179,12 @@ def _carried(table: ResolvedTable, topics: TopicCover, question: PeriodQuery) ->
         return
     parts = {each: ms for each, ms in table.carried.items() if topics.overlaps(each)}
     for each in [x for x, ms in parts.items() if ms <= question.since_ms] or parts:
-        common = each.pattern and parsed(each.pattern).common(parsed(topics.pattern))
-        yield common.text if common else _text(each)
+        yield _common_text(each.pattern, topics.pattern) if each.pattern else _text(each)
+
+
+@lru_cache(1024)
+def _common_text(pattern: str, other: str) -> str:
+    return common.text if (common := parsed(pattern).common(parsed(other))) else pattern
 
 
 def _shared_with(
@@ -182,21 +192,27 @@ def _shared_with(
 ) -> MemberShare | None:
     """Return what has crossed with a member that counts, at some time of the period."""
     history = table.shared[member] if _is_named(member, question) else ()
+    terms = frozenset(x.terms for x in during(history, question.since_ms, question.until_ms))
+    return _member_share(member.name, terms, tuple((x.name, x.pattern) for x in question.ttls_ms))
+
+
+@lru_cache(256)
+def _member_share(
+    name: str, terms: frozenset[SharingTerms], topics: tuple[tuple[str, str], ...]
+) -> MemberShare | None:
     parts, excluded = set[TopicPattern](), set[TopicPattern | None]()
-    for sharing in during(history, question.since_ms, question.until_ms):
-        found = {
-            x for y in question.ttls_ms for x in shared_parts(sharing.terms, y.name, y.pattern)
-        }
+    for each in terms:
+        found = {part for topic in topics for part in shared_parts(each, *topic)}
         parts |= found
-        excluded |= {x.common(parsed(limit)) for x in found for limit in sharing.terms.closed}
+        excluded |= {x.common(parsed(limit)) for x in found for limit in each.closed}
     texts = (tuple(sorted(x.text for x in each if x)) for each in (parts, excluded))
-    return MemberShare(member.name, *texts) if parts else None
+    return MemberShare(name, *texts) if parts else None
 
 
 def _unshared(table: ResolvedTable, question: PeriodQuery) -> str:
     """Return a sentence if a named member shared no part of a topic or a pattern at some time."""
-    subjects = sorted(question.subjects or question.ttls_ms)
     for name in sorted(question.members or ()):
+        subjects = sorted(question.subjects or question.ttls_ms)
         history = table.shared.get(MarkSource(name, is_member=True)) or [Sharing(SharingTerms())]
         for each in during(history, question.since_ms, question.until_ms):
             shared = [topics for topics in question.ttls_ms if crosses(each.terms, topics)]
@@ -243,13 +259,13 @@ def concerns(table: ResolvedTable, source: MarkSource, span: LostSpan, topics: T
 def _recorded(
     table: ResolvedTable, source: MarkSource, question: PeriodQuery
 ) -> Iterator[LostSpan]:
+    asked = question.ttls_ms
     for span in table.losses.get(source, ()):
-        asked = question.ttls_ms if _overlaps(span, question) else ()
-        if any(concerns(table, source, span, each) for each in asked):
+        if _overlaps(span, question) and any(concerns(table, source, span, x) for x in asked):
             yield span
-    history = table.shared.get(source, ())
-    unstated = (x for each in question.ttls_ms for x in unstated_losses(history, each))
-    yield from merged(each for each in unstated if _overlaps(each, question))
+    if len(history := table.shared.get(source, ())) > 1:
+        unstated = (x for each in asked for x in unstated_losses(history, each))
+        yield from merged(each for each in unstated if _overlaps(each, question))
 
 
 def _silence(
@@ -257,7 +273,7 @@ def _silence(
 ) -> LostSpan:
     """Return the period after a row whose messages would be too old to store; mostly empty.
 
-    It is not recorded: if the source returns, its marks say what was lost, which may be nothing.
+    The span is not recorded: if the source returns, its marks say what was lost, if anything.
     """
     until_ms = table.rows[table.own].time_ms - max(question.ttls_ms[topics], SILENCE_MIN_MS)
     since_ms = table.rows[source].reached(topics, question.since_ms)
@@ -269,7 +285,7 @@ def _silence(
 
 
 def _unrecorded_until(source: MarkSource, spans: Sequence[LostSpan], question: PeriodQuery) -> int:
-    """Return the end of the last time of which nothing is known, not even a loss; 0 for none."""
+    """Return the end of the last span in which a source has no records, and no loss; or 0."""
     # A period stays complete when somebody joins later, unless the reader asks for that member.
     named = source.is_member and question.members is not None
     untold = {LossReason.UNRECORDED, *[LossReason.JOINED] * named}

@@ -24,7 +24,6 @@ Source: docs/development/link.md.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
 from luxrelay._relay.resolved import pauses
@@ -95,7 +94,7 @@ class ResolvedBook:
         """When a relay with younger records first tried to move a row; see `_must_wait`."""
         self.peer_floors = dict(self.table.peer_floors)
         self.divisions: Sequence[str] = ()
-        """See `merged`."""
+        """The shared and the limited patterns; see `merged`."""
 
     def restored(self, now_ms: int) -> None:
         """Note that the store is a copy, whose original may have run on."""
@@ -116,7 +115,7 @@ class ResolvedBook:
         now_ms: int,
         renamed: Collection[MarkSource] = (),
     ) -> None:
-        """Take the other sources, and the source of each relay that has a link to this one.
+        """Set the other sources, and the source of each relay that has a link to this one.
 
         The relays of a ``renamed`` source are sources of their own now, so its removal is no loss.
         """
@@ -154,13 +153,13 @@ class ResolvedBook:
         return min([now_ms, *(max(each, self._since_ms) for each in times)])
 
     def share(self, member: MarkSource, sharing: Sharing, now_ms: int) -> None:
-        """Take what crosses with a member from now on."""
+        """Record which topics cross with a member from now on."""
         history = self._shared.get(member, ())
         if (longer := continued(history, sharing, now_ms)) != history:
             self._shared = {**self._shared, member: longer}
 
     def has_row(self, source: MarkSource) -> bool:
-        """Return whether a source counts now."""
+        """Return whether a source is waited for, including changes that are not saved yet."""
         return source in self._rows
 
     def history(self, member: MarkSource) -> Sequence[Sharing]:
@@ -168,7 +167,7 @@ class ResolvedBook:
         return self._shared.get(member, ())
 
     def carry(self, topics: Iterable[TopicCover], now_ms: int) -> None:
-        """Take what the relay carries; the rows say nothing of a topic's time before that."""
+        """Record the carried topics; a period is unknown for a topic that was added after it."""
         self._carried = carried_since(topics, self._carried, now_ms, self._since_ms)
 
     # Pauses.
@@ -207,10 +206,13 @@ class ResolvedBook:
     # Marks.
 
     def position(self, sender: MarkSource, relay: str) -> MarkPosition:
-        """Return what this relay has of another; a partner learns only its own row."""
-        rows = (x for x in self._rows.items() if x[0] == sender or not sender.is_member)
-        floors = {source: row.floor_ms for source, row in rows}
-        return MarkPosition(self._cursors.get(relay, MarkCursor()), floors)
+        """Return the answer to a relay's mark; a partner learns only its own row."""
+        floors = {source: self._rows[source].floor_ms for source in self._movable_by(sender)}
+        return MarkPosition(self._cursors.get(relay) or MarkCursor(), floors)
+
+    def _movable_by(self, sender: MarkSource) -> Collection[MarkSource]:
+        """Return the sources whose rows a sender may move; a partner moves only its own."""
+        return self._rows.keys() & {sender} if sender.is_member else self._rows.keys()
 
     def hear(self, sources: Iterable[MarkSource]) -> None:
         """Note that some sources have been seen running."""
@@ -225,7 +227,7 @@ class ResolvedBook:
         now_ms: int,
         unstated: Collection[MarkSource] = (),
     ) -> None:
-        """Take a mark of one of a source's relays.
+        """Apply a mark from one of a source's relays.
 
         The rows of the ``unstated`` members have come by way of a relay of 0.6.0.
         """
@@ -235,10 +237,9 @@ class ResolvedBook:
         self._take_pauses(sender, mark, now_ms)
         self.check_own(sender, mark.yours_ms, now_ms)
         # Without the time of the last mark, a retired sender's new store notices no reset.
-        self._cursors[relay] = mark.cursor._replace(
-            marked_ms=0 if self.is_retired(sender) else mark.cursor.marked_ms
-        )
-        for source in self.position(sender, relay).floors.keys() & mark.rows.keys():
+        is_retired = self.is_retired(sender)
+        self._cursors[relay] = mark.cursor._replace(marked_ms=0) if is_retired else mark.cursor
+        for source in mark.rows.keys() & self._movable_by(sender):
             old = self._rows[source]
             self._rows[source] = self._moved(source, sender, relay, mark, now_ms)
             if source in unstated and self._rows[source] != old:
@@ -255,11 +256,19 @@ class ResolvedBook:
         new = mark.rows[source].holding([(ANY, now_ms - LIVE_TOLERANCE_MS)])
         is_partial = source.is_member and mark.passes is not None
         if source != sender and source in self._links.values():
-            # What is lost on the way through the sender may yet come from the source itself.
+            # A message that the sender has lost may still arrive on the source's own link.
             if is_partial or any(beyond(old, losses, new.time_ms)):
                 return old
-            return old.advanced(replace(new, unknown=old.unknown))
-        losses = self._as_of_joining(source, losses)
+            return old.advanced(new._replace(unknown=old.unknown))
+        if losses:
+            new = self._take_losses(source, relay, losses, new, now_ms)
+        return old.advanced(self._completed(source, new, mark) if is_partial else new)
+
+    def _take_losses(
+        self, source: MarkSource, relay: str, spans: Sequence[LostSpan], new: SourceRow, now_ms: int
+    ) -> SourceRow:
+        """Record the losses beside a mark's row, and return that row as far as it counts."""
+        old, losses = self._rows[source], self._as_of_joining(source, spans)
         began_ms = pauses.records_begin_ms(losses)
         is_explained = began_ms <= self.pauses.get(source, Pause(0)).until_ms
         is_young = began_ms > self.table.rows.get(source, old).floor_ms and not is_explained
@@ -268,12 +277,12 @@ class ResolvedBook:
         if is_explained or must_wait:
             losses = tuple(x for x in losses if x[:2] != (ANY, LossReason.UNRECORDED))
         self.lose(source, losses, now_ms)
-        return old.advanced(self._completed(source, new, mark) if is_partial else new)
+        return new
 
     def _must_wait(
         self, source: MarkSource, relay: str, began_ms: int, row: SourceRow, now_ms: int
     ) -> bool:
-        """Return whether a relay whose records begin after a source's row must leave it to others.
+        """Return whether to ignore a row from a relay whose records begin after the known row.
 
         A firm's new relay cannot vouch for the time before its start, but its older relays can.
         They may be cut off, so the wait ends a minute after the new relay's marks cover any time.
@@ -292,16 +301,24 @@ class ResolvedBook:
         return 0 <= now_ms - first_ms < AHEAD_MS
 
     def _completed(self, member: MarkSource, row: SourceRow, mark: Mark) -> SourceRow:
-        """Return a row, held back by what other relays have said of the patterns that it lacks."""
+        """Return a member's row for all shared patterns, from a mark that holds only for some.
+
+        If one relay has passed on ``/a/**`` until 10:05 and another ``/b/**`` until 10:02, the row
+        is 10:02.
+        """
         known, passes = self._partial.get(member, {}), set(mark.passes or ())
         rows = self._partial[member] = {x: known.get(x, SourceRow(0)) for x in mark.shares or ()}
         rows |= {x: rows[x].advanced(row) for x in passes & rows.keys()}
         return row.holding(x for y in rows.values() for x in [(ANY, y.time_ms), *y.held.items()])
 
     def _as_of_joining(self, source: MarkSource, spans: Sequence[LostSpan]) -> Sequence[LostSpan]:
-        """Return a mark's losses; a source that was listed before its first start joins then."""
+        """Return a mark's losses, with `JOINED` for `UNRECORDED` if the source has just started.
+
+        A member that is listed on Monday and starts on Wednesday has no records of Tuesday. It has
+        acknowledged nothing then either, so Tuesday must not become unknown.
+        """
         row, joined = self._rows[source], LossReason.JOINED
-        if not spans or row.unknown:
+        if row.unknown:
             return spans
         known = (x for x in self._losses.get(source, ()) if x.reason is joined)
         # A relay that has lost its own store cannot tell whether the source ran before.
@@ -327,7 +344,7 @@ class ResolvedBook:
 
     def check_own(self, sender: MarkSource, marked_ms: int, now_ms: int) -> None:
         """Record a loss if a peer has a mark of this relay that its store does not know."""
-        if sender.is_member:  # a partner's word moves only its own row
+        if sender.is_member:  # a partner's claim can only be a loss in its own row
             self.lose(sender, self.reset(sender, marked_ms) or (), now_ms)
         elif spans := self.table.reset(marked_ms):
             self._record(self.table.own, spans, now_ms)
@@ -336,7 +353,7 @@ class ResolvedBook:
     def unmarked(self, source: MarkSource) -> None:
         """Note that a relay of a source sends no marks."""
         if source in self._rows:
-            self._rows[source] = replace(self._rows[source], unknown=True)
+            self._rows[source] = self._rows[source]._replace(unknown=True)
             self.hear([source])
 
     def lose(self, source: MarkSource, spans: Sequence[LostSpan], now_ms: int) -> None:
@@ -359,13 +376,12 @@ class ResolvedBook:
             # The records began by a clock that was ahead, which would leave that time unknown.
             self._since_ms = now_ms
             self._rows = {k: v.holding([(ANY, now_ms)]) for k, v in self._rows.items()}
-            self.table = replace(self.table, rows={**self.table.rows, **self._rows})
-        # No faster than time passes, or a clock that is ahead for a moment would erase the records.
+            self.table = self.table._replace(rows={**self.table.rows, **self._rows})
+        # Old records go in small steps, or a clock that jumps ahead would erase them all at once.
         step_ms = min(max(0, now_ms - self.table.taken_ms), _FORGET_STEP_MS)
         self._forget_before(min(now_ms - KEPT_MS, self._since_ms + step_ms))
         self._run = min(self._run[0], now_ms), max(self._run[1], now_ms)
-        return replace(
-            self.table,
+        return self.table._replace(
             since_ms=self._since_ms,
             taken_ms=now_ms,
             runs=(*self._runs, self._run),
@@ -397,10 +413,10 @@ class ResolvedBook:
             # If such a header is deleted during a restart, only its sender can report the loss.
             whole_ms = max(0, min(whole_ms, min(dates) - AHEAD_MS))
             cursors = {k: MarkCursor(x[0], min(x[1], whole_ms)) for k, x in cursors.items()}
-        return replace(draft, rows=rows, cursors=cursors, whole_ms=whole_ms, losses=self._losses)
+        return draft._replace(rows=rows, cursors=cursors, whole_ms=whole_ms, losses=self._losses)
 
     def publish(self, table: ResolvedTable) -> list[tuple[MarkSource, LostSpan]]:
-        """Put a saved table in force; return its new and widened losses."""
+        """Make a saved table the current one; return its new and widened losses."""
         before, self.table = self.table.losses, table
         return [
             (source, span)

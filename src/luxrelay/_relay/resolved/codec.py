@@ -104,7 +104,7 @@ def encode_times(table: ResolvedTable) -> bytes:
         cursors=table.cursors,
         floors=_by_source(table.peer_floors, lambda each: _by_source(each, int)),
         deliveries=table.deliveries,
-        strangers=table.strangers_ms,
+        strangers=table.unlisted_since_ms,
     )
 
 
@@ -159,7 +159,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
                 for relay, each in found.get("deliveries", {}).items()
             },
             undelivered=_sources_in(rest.get("undelivered", {}), _spans_in),
-            strangers_ms=_time_in(found.get("strangers", 0)),
+            unlisted_since_ms=_time_in(found.get("strangers", 0)),
             settled_ms=_time_in(rest.get("settled", max(ends, default=0))),
         )
 

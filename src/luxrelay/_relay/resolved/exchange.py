@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from functools import lru_cache
+from typing import Final
 
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved.book import ResolvedBook
@@ -23,9 +24,12 @@ from luxrelay._relay.resolved.values import (
 )
 from luxrelay.net.addresses import peer_text
 
+_peer_text: Final = lru_cache(256)(peer_text)
+"""Each mark looks at the relays that only the roster lists, and base58 is slow."""
+
 
 class MarkExchange:
-    """One thread calls it; any may read `links`, `ignored` and `crosses`."""
+    """Not thread-safe, but any thread may read `links`, `ignored` and `crosses`."""
 
     def __init__(
         self,
@@ -43,17 +47,16 @@ class MarkExchange:
         """The sources whose last mark was of another roster, and so moved no row."""
         self._former: frozenset[bytes] = frozenset()
         """The relays that have left the cluster, and that the roster still lists."""
-        self._is_split = False
         self._last_marks: dict[bytes, bool] = {}
         """The peers that were sent this relay's last mark, and whether each has saved it."""
         self.follow()
         self._believers = frozenset(self.successors() if book.is_retired(book.table.own) else ())
-        """The peers of the cluster that may count on this relay being retired."""
+        """The peers of the cluster that may still have this relay recorded as retired."""
 
     # The roster.
 
     def follow(self) -> None:
-        """Take the present cluster and roster."""
+        """Apply the current cluster and roster."""
         known, book, now_ms = self._membership, self._book, self._clock_ms()
         links = {peer: MarkSource(peer_text(peer)) for peer in known.cluster - {self._own}}
         self._former = self._former_relays()
@@ -65,20 +68,22 @@ class MarkExchange:
             sources |= {
                 MarkSource(x.name, is_member=True) for x in known.members if x.peers - inside
             }
-        own_firm = MarkSource(known.own_firm, is_member=True)
-        self._is_split = own_firm in sources
         self.links = {peer: (source, peer_text(peer)) for peer, source in links.items()}
         by_text = {text: source for source, text in self.links.values()}
         # The own firm is a source while the roster lists a relay that gossip.peers does not.
-        renamed = [own_firm] if book.table.cursors.keys() <= by_text.keys() else []
+        renamed = [self._own_firm] if book.table.cursors.keys() <= by_text.keys() else []
         book.follow(sources, by_text, now_ms, renamed)
         self.terms.follow(by_text, sorted(x.name for x in sources if x.is_member), now_ms)
         self.ignored &= sources
 
+    @property
+    def _own_firm(self) -> MarkSource:
+        return MarkSource(self._membership.own_firm, is_member=True)
+
     def _former_relays(self) -> frozenset[bytes]:
         known, book = self._membership, self._book
-        own = (peer for firm in known.members if firm.name == known.own_firm for peer in firm.peers)
-        named = ((x, MarkSource(peer_text(x))) for x in own if x not in {*known.cluster, self._own})
+        own = {peer for firm in known.members if firm.name == known.own_firm for peer in firm.peers}
+        named = ((x, MarkSource(_peer_text(x))) for x in own - known.cluster - {self._own})
         return frozenset(x for x, name in named if book.is_retired(name) or book.has_row(name))
 
     def crosses(self, member: str, topics: TopicCover) -> bool:
@@ -87,7 +92,7 @@ class MarkExchange:
         return crosses(SharingTerms(known.crossing, known.closed_to(member)), topics)
 
     def may_tell(self, member: str, topics: TopicCover) -> bool:
-        """Return whether a pattern's loss is for a member; a wider one is of private topics."""
+        """Return whether a member may see a pattern's loss; one beyond the share is private."""
         history = self._book.table.shared.get(MarkSource(member, is_member=True), ())
         shared = [*self._membership.crossing, *(x for each in history for x in each.terms.ours)]
         return covers(shared, [topics.pattern]) and self.crosses(member, topics)
@@ -95,7 +100,7 @@ class MarkExchange:
     # Marks that arrive.
 
     def take(self, peer: bytes, mark: Mark | None) -> MarkPosition | None:
-        """Take a mark, or with None the news that marks will follow; None for a removed peer."""
+        """Apply a mark, or None at the start of a stream. Return the answer; None if unlisted."""
         if (link := self.links.get(peer)) is None:
             return None
         if mark is not None:
@@ -121,8 +126,8 @@ class MarkExchange:
             self.terms.take_of_peer(relay, mark, now_ms)
         elif sender in mark.rows:
             self.terms.take_of_partner(relay, mark, now_ms)
-        # The sender has a member that this relay lacks, or counts on a topic that it has dropped.
-        # One of the two gets the other's roster in a moment, and no period may close meanwhile.
+        # The rosters differ: the sender's has a further member, or shares a topic that this relay
+        # has dropped. The newer version spreads in a moment, and no period may close meanwhile.
         names = {each.name for each in self._membership.members}
         lacks_member = bool(names) and not names.issuperset(mark.members)
         if lacks_member or (sender.is_member and self.terms.is_outdated(sender.name, mark, now_ms)):
@@ -134,7 +139,7 @@ class MarkExchange:
 
     def _of_partner(self, sender: MarkSource, mark: Mark) -> Mark:
         """Return a partner's mark without what it says of topics that have not crossed with it."""
-        if (row := mark.rows.get(sender)) is None:
+        if (row := mark.rows.get(sender)) is None or not (row.held or mark.losses):
             return mark
         history = self._book.history(sender)
         held = {k: v for k, v in row.held.items() if self.crosses(sender.name, k)}
@@ -144,7 +149,7 @@ class MarkExchange:
             if self.crosses(sender.name, each.topics)
             or crossed(history, each.topics, each.since_ms, each.until_ms)
         )
-        return mark._replace(rows={sender: replace(row, held=held)}, losses={sender: losses})
+        return mark._replace(rows={sender: row._replace(held=held)}, losses={sender: losses})
 
     def unmarked(self, peer: bytes) -> None:
         """Note that a peer sends no marks."""
@@ -159,7 +164,7 @@ class MarkExchange:
     # Marks that leave.
 
     def answered(self, peer: bytes, position: MarkPosition, owed: OwedMessages) -> None:
-        """Take the position with which a peer has answered a mark, or the start of a stream."""
+        """Record the position with which a peer has answered a mark, or the start of a stream."""
         book, now_ms = self._book, self._clock_ms()
         owed.moved(position, now_ms)
         owed.divisions = book.divisions
@@ -189,7 +194,7 @@ class MarkExchange:
         )
         if not member:
             mark = mark._replace(shares=self._membership.crossing, cluster_terms=table.terms)
-        elif reset is None:  # the cursor must stay, as the only trace of the earlier store
+        elif reset is None:  # the partner's cursor is the only evidence of a wipe, so keep it
             mark = _held(self.terms.for_partner(member, mark), owed)
             mark = mark._replace(cursor=owed.position.cursor)
         else:
@@ -207,10 +212,12 @@ class MarkExchange:
     ) -> Mark:
         """Narrow a mark to what this relay passes on of its firm's messages."""
         mark, withholds = self.terms.for_partner(member, mark), self._membership.withheld(peer)
-        # A relay of this firm outside its cluster has messages that this one cannot speak for.
-        if self._is_split or withholds or not self.terms.is_agreed(member):
-            is_unknown = self._is_split or bool(withholds and reader.is_overdue)
-            return _held(mark, owed, unknown=is_unknown)
+        # The roster lists a relay of this firm that gossip.peers lacks. The partner would take
+        # this mark for the whole firm, although it says nothing of that relay's messages.
+        if self._book.has_row(self._own_firm):
+            return _held(mark, owed, unknown=True)
+        if withholds or not self.terms.is_agreed(member):
+            return _held(mark, owed, unknown=bool(withholds) and reader.is_overdue)
         if not (holds := [(x, 0) for x in reader.headers_only]) and mark.passes is None:
             return mark
         rows = {key: row.holding(holds) for key, row in mark.rows.items()}

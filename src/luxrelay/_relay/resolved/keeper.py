@@ -88,7 +88,7 @@ def spans_by_source(
 
 
 class ResolvedKeeper:
-    """On the loop."""
+    """Runs on the event loop."""
 
     def __init__(
         self, resolved: ResolvedTime, store: RelayStore, ingest: Ingest, hosted: HostedNamespaces

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from luxrelay._relay.resolved.owed import Debt, OwedMessages
 from luxrelay._relay.resolved.periods import without
@@ -22,6 +23,9 @@ from luxrelay._relay.resolved.values import (
 )
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.store._routes import AcceptedBy
+
+_LOCAL: Final = frozenset({LossReason.DELETED, LossReason.REFUSED, LossReason.PAYLOAD})
+"""The losses of one relay, which the other relays of its cluster need not have."""
 
 
 class MarkReader(NamedTuple):
@@ -51,24 +55,27 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
     debts = owed.debts(max(row.time_ms for row in table.rows.values()), table.taken_ms)
     if reader.is_partner:  # a third firm's messages must not let a liar stall this firm's row
         del debts[AcceptedBy.PARTNER]
-    rows, losses = {}, {}
+    rows, losses, lowest_ms = {}, {}, min(floors.values(), default=0)
     pauses = {} if reader.is_partner else _known_pauses(table, reader, floors)
-    deferred = _of_peers(table, min(floors.values(), default=0)) if reader.is_partner else []
+    deferred = _of_peers(table, lowest_ms) if reader.is_partner else []
     deferred = deferred if owed.defers(deferred, table.taken_ms) else []
+    waits = [(each.topics, each.since_ms) for each in deferred]
     undelivered = table.undelivered.get(MarkSource(reader.member, is_member=True), ())
     for source, floor_ms in floors.items():
         if parts := _sources_in(source, reader, table):
-            own = [debt for by, debt in debts.items() if by <= _widest(source, table)]
-            holds = [x for part in parts for x in _holds(part, own, tables)]
-            holds += ((each.topics, each.since_ms) for each in deferred)
-            unknown = any(table.rows[each].unknown for each in parts)
-            row = SourceRow(table.taken_ms, unknown=unknown)
-            row = row.holding(x for x in holds if not x[0].id or reader.gets(x[0]))
-            rows[source] = _with_passed(row, [table.rows[each] for each in parts], own, deferred)
-            spans = (x for x in _losses(source, reader, table, own) if x.until_ms > floor_ms)
-            shown = [*_shown(set(spans).difference(deferred), reader)]
-            shown += (x._replace(learned_ms=0) for x in undelivered if x.until_ms > floor_ms)
-            losses[source] = merged(shown, owed.divisions)
+            widest = _widest(source, table)
+            own = [debt for by, debt in debts.items() if by <= widest]
+            holds, known = [*waits], [table.rows[each] for each in parts]
+            for part in parts:
+                holds += _holds(part, own, tables)
+            row = SourceRow(table.taken_ms, unknown=any(each.unknown for each in known))
+            row = row.holding([x for x in holds if not x[0].id or reader.gets(x[0])])
+            rows[source] = _with_passed(row, known, own, deferred) if row.held else row
+            spans = {x for x in _losses(source, reader, table, own) if x.until_ms > floor_ms}
+            if spans or undelivered:
+                shown = [*_shown(spans.difference(deferred), reader)]
+                shown += (x._replace(learned_ms=0) for x in undelivered if x.until_ms > floor_ms)
+                losses[source] = merged(shown, owed.divisions)
             if not deferred and _has_delivered(table, parts, own):
                 pauses[source] = max(table.pauses[each] for each in parts)
     if not reader.is_partner and _has_further_sources(table, reader, floors):
@@ -82,7 +89,7 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
         table.cursors.get(reader.relay, MarkCursor()).marked_ms,
         behind=any(each.behind for each in debts.values()),
         pauses=pauses,
-        undelivered={} if reader.is_partner else _news(table, min(floors.values(), default=0)),
+        undelivered={} if reader.is_partner else _news(table, lowest_ms),
     )
 
 
@@ -115,7 +122,7 @@ def _has_delivered(
 def _known_pauses(
     table: ResolvedTable, reader: MarkReader, sources: Collection[MarkSource]
 ) -> dict[MarkSource, Pause]:
-    """Return the pauses that a peer of the cluster gets whatever it is owed.
+    """Return the pauses that a peer of the cluster gets even while messages are owed to it.
 
     Those are the closed ones, the peer's own, and those of relays that have left the cluster.
     """
@@ -133,11 +140,10 @@ def _news(table: ResolvedTable, floor_ms: int) -> Losses:
 
 
 def _of_peers(table: ResolvedTable, floor_ms: int) -> list[LostSpan]:
-    """Return what this relay has missed of its cluster, and a partner may have had from there."""
+    """Return this relay's losses of its peers' messages; a partner may have got those directly."""
     peers = (each for each in table.rows if not each.is_member and each != table.own)
-    local = {LossReason.DELETED, LossReason.REFUSED, LossReason.PAYLOAD}
     spans = (span for each in peers for span in table.losses.get(each, ()))
-    return [each for each in spans if each.reason in local and each.until_ms > floor_ms]
+    return [each for each in spans if each.reason in _LOCAL and each.until_ms > floor_ms]
 
 
 def _sources_in(source: MarkSource, reader: MarkReader, table: ResolvedTable) -> list[MarkSource]:
@@ -148,7 +154,7 @@ def _sources_in(source: MarkSource, reader: MarkReader, table: ResolvedTable) ->
 
 
 def _widest(source: MarkSource, table: ResolvedTable) -> AcceptedBy:
-    """Return the farthest `AcceptedBy` that a source's messages can have at this relay."""
+    """Return the last `AcceptedBy`, in its order, that a source's messages can have here."""
     if source == table.own:
         return AcceptedBy.SELF
     return AcceptedBy.PARTNER if source.is_member else AcceptedBy.CLUSTER
@@ -160,7 +166,7 @@ def _holds(
     row = tables[-1].rows[source]
     yield ANY, row.time_ms
     yield from row.held.items()
-    for debt in (each for each in debts if each.holds):
+    for debt in filter(attrgetter("holds"), debts):
         # A message cannot hold a row before the time that the row had when the message arrived.
         # Otherwise a stream of backdated messages would stall the row.
         earlier = (x.rows.get(source) for x in reversed(tables) if x.taken_ms < debt.queued_ms)
@@ -180,7 +186,8 @@ def _losses(
         return
     yield from table.losses.get(source, ())
     if source != table.own:
-        # A member's messages of a topic that this relay did not carry were not shared through it.
+        # This relay's row of another source says nothing of a topic before this relay carried it.
+        # For a member that is no gap: the topic was not shared through this relay then.
         reason = LossReason.JOINED if source.is_member else LossReason.UNRECORDED
         yield from (LostSpan(topics, reason, 0, ms) for topics, ms in table.carried.items() if ms)
 

@@ -46,7 +46,7 @@ class _Announced(NamedTuple):
 
 
 class LossNotices:
-    """On the loop."""
+    """Runs on the event loop."""
 
     def __init__(self, resolved: ResolvedTime, config: RelayStoreConfig) -> None:
         self._resolved, self._config = resolved, config

@@ -1,7 +1,7 @@
 """`PartnerOutlook`: what the other members may still bring, for queues, groups and history.
 
-A member's word concerns only the topics that cross with it. It can keep a hole open, mark a page,
-and make an ordered group wait within that group's own bound.
+A member's marks concern only the topics that cross with it. They can keep a queue's hole open, flag
+a page of history as incomplete, and make an ordered group wait within that group's own bound.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from luxrelay.store import RelayStore
 STALE_MS: Final = 60_000
 """A member whose time is this old owes messages, although its link has no backlog."""
 UNLINKED_STALE_MS: Final = LIVE_TOLERANCE_MS + 10_000
-"""The same without a link; its marks may still come through the cluster."""
+"""`STALE_MS` for a member without a link, whose marks may still come through the cluster."""
 JOINING_MS: Final = 600_000
-"""For this long a member that has not connected yet marks also the pages from before it joined."""
+"""For this long, a member that has not connected yet also flags the pages from before it joined."""
 _OWED: Final = Impairment("member-owes", "a partner's messages may still arrive", False)
 
 
@@ -50,7 +50,7 @@ def possible_losses(table: ResolvedTable, member: MarkSource) -> list[LostSpan]:
 
 
 class PartnerOutlook:
-    """Any thread may ask it, and it reads no disk."""
+    """Thread-safe; no method reads the disk."""
 
     def __init__(self, resolved: ResolvedTime, store: RelayStore) -> None:
         self._resolved, self._store = resolved, store

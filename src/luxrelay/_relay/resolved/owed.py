@@ -37,7 +37,7 @@ from luxrelay.store._routes import AcceptedBy
 BEHIND_MS: Final = 3000
 """A link is behind while a message has waited this long, or since before its stream."""
 COMPARED_TOPICS_MAX: Final = 64
-"""Topics that wait for a comparison one by one; further ones hold back all topics."""
+"""Topics that can each wait for a comparison; beyond that, all topics wait."""
 _LAG_SAMPLE: Final = 64
 _NAMES_MIN: Final = 1024
 _FOREIGN_LOSSES_MAX: Final = 4096
@@ -62,7 +62,7 @@ class DatedMessage(Protocol):
 
 
 class Debt(NamedTuple):
-    """What is owed of the messages that one kind of relay has accepted."""
+    """A summary of the unanswered messages of one `AcceptedBy`."""
 
     holds: Mapping[TopicCover, int]
     """The oldest date in each topic."""
@@ -79,7 +79,7 @@ class _Part:
 
     def __init__(self) -> None:
         self.queued: OrderedDict[DatedMessage, int] = OrderedDict()
-        """Each with the time of its commit."""
+        """Each message with the time of its commit."""
         self.waiting: set[DatedMessage] = set()
         """Refused for the moment, or completed by a payload; they may have arrived at any time."""
         self.to_compare: dict[TopicCover, int] = {}
@@ -88,7 +88,7 @@ class _Part:
 
 
 class OwedMessages:
-    """Thread-safe. At first it owes a comparison of everything."""
+    """Thread-safe. A new list begins with a pending comparison of all messages."""
 
     def __init__(self, name_of: Callable[[NamespaceId], str]) -> None:
         self._name_of = name_of
@@ -98,7 +98,7 @@ class OwedMessages:
         self.position = MarkPosition(MarkCursor(), {})
         """The peer's last answer to a mark; it has no floors if the peer takes no marks."""
         self.divisions: Sequence[str] = ()
-        """See `merged`."""
+        """The shared and the limited patterns; see `merged`."""
         self._opened_ms = 0
         self._deferral: tuple[int, int] | None = None
         """The date at which marks are held before a loss, and since when."""
@@ -156,7 +156,7 @@ class OwedMessages:
     # Answers.
 
     def settle(self, messages: Iterable[DatedMessage]) -> None:
-        """Strike off messages that the peer has, or is not meant to get."""
+        """Remove messages that the peer has, or is not meant to get."""
         answered = set(messages)
         with self._lock:
             for each in answered if self._found else ():
@@ -187,10 +187,11 @@ class OwedMessages:
                 periods = ((self._topic(k), min(x), max(x) + 1) for k, x in topics.items())
                 self._add_losses(by, (LostSpan(x, reason, low, end) for x, low, end in periods))
 
-    def report(self, spans: Iterable[LostSpan]) -> None:
+    def report(self, spans: Sequence[LostSpan]) -> None:
         """Add losses of this relay's own messages."""
-        with self._lock:
-            self._add_losses(AcceptedBy.SELF, spans)
+        if spans:
+            with self._lock:
+                self._add_losses(AcceptedBy.SELF, spans)
 
     def _add_losses(self, by: AcceptedBy, spans: Iterable[LostSpan]) -> None:
         self._parts[by].losses = merged([*self._parts[by].losses, *spans], self.divisions)
@@ -231,7 +232,7 @@ class OwedMessages:
         return any(part.comparing for part in self._parts.values())
 
     def found(self, arrivals: Iterable[tuple[DatedMessage, AcceptedBy, int]]) -> None:
-        """Take the messages that a comparison offers next, each with the time of its arrival."""
+        """List the messages that a comparison offers next, each with the time of its arrival."""
         # The peer has answered the messages that arrived before its cursor. If it refuses one of
         # those now, it has deleted it since, which is no loss.
         since_ms = self.position.cursor.answered_ms
@@ -262,13 +263,14 @@ class OwedMessages:
         self._opened_ms = now_ms
 
     def moved(self, position: MarkPosition, now_ms: int) -> None:
-        """Take the peer's position, and forget the losses that all its rows have passed."""
+        """Record the peer's position, and forget the losses that all its rows have passed."""
         if position.cursor.answered_ms > now_ms:  # this relay's clock was set back
             position = position._replace(cursor=position.cursor._replace(answered_ms=0))
         floor_ms = min(position.floors.values(), default=0)
         with self._lock:
             self.position = position
-            self._foreign = {k: v for k, v in self._foreign.items() if k.timestamp >= floor_ms}
+            if self._foreign:
+                self._foreign = {k: v for k, v in self._foreign.items() if k.timestamp >= floor_ms}
             self._opened_ms = min(self._opened_ms, now_ms)
             for part in self._parts.values():
                 if part.losses:

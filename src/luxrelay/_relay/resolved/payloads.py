@@ -41,7 +41,7 @@ class LackingPayloads:
     """Thread-safe.
 
     Args:
-        store: The relay's.
+        store: The relay's store.
         wanted: The fetcher's list.
         counts: Whether a topic's header from a peer must become whole.
         named: Returns a topic with its name, which the relay may forget before the loss.

@@ -15,11 +15,17 @@ from luxrelay._relay.commit.batch import Commit
 from luxrelay._relay.fitness.assessment import Problem
 from luxrelay._relay.fitness.rules import UNKNOWN
 from luxrelay._relay.resolved.answer import no_marks
-from luxrelay._relay.resolved.service import OTHER_ROSTER, OTHER_SHARE, STRANGERS, ResolvedTime, log
+from luxrelay._relay.resolved.service import (
+    OTHER_ROSTER,
+    OTHER_SHARE,
+    UNLISTED_PEER,
+    ResolvedTime,
+    log,
+)
 from luxrelay._relay.resolved.values import LostSpan, MarkSource
 
 LOSSES_SHOWN: Final = 8
-"""The latest of each source."""
+"""The latest losses of each source that the status page lists."""
 UNKNOWN_S: Final = 60.0
 """How long an obstacle lasts before health warns; restarting a few relays takes less."""
 _LOG_INTERVAL_S: Final = 60.0
@@ -51,7 +57,7 @@ class ResolvedMetrics:
 
 
 class ResolvedReport:
-    """Any thread may call it."""
+    """Thread-safe."""
 
     def __init__(self, resolved: ResolvedTime) -> None:
         self._resolved = resolved
@@ -87,7 +93,7 @@ class ResolvedReport:
         found = [no_marks(x) for x, row in sorted(resolved.book.table.rows.items()) if row.unknown]
         found += (OTHER_ROSTER.format(x.name) for x in sorted(resolved.exchange.ignored))
         found += (f"{each}: {OTHER_SHARE}" for each in resolved.exchange.terms.further)
-        return found + [STRANGERS] * resolved.has_strangers
+        return found + [UNLISTED_PEER] * resolved.has_unlisted_peers
 
     def problems(self) -> Iterator[Problem]:
         """Warn when the relay has been unable for a while to tell whether a period is complete."""
@@ -113,7 +119,7 @@ class ResolvedReport:
         retired = {"unconfirmed": waiting, "successors": sorted(exchange.successors().values())}
         return {
             "now_ms": self._resolved.clock_ms(),
-            "open_network": self._resolved.is_open or self._resolved.has_strangers,
+            "open_network": self._resolved.is_open or self._resolved.has_unlisted_peers,
             "retired": None if waiting is None else retired,
             "known_since_ms": table.since_ms,
             "sources": [

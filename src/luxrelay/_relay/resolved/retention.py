@@ -20,7 +20,7 @@ def deleted_topics(key: NamespaceId | str, names: TopicDirectory) -> TopicCover:
 
 
 class TopicRetention:
-    """Any thread may call it."""
+    """Thread-safe."""
 
     def __init__(self, store: RelayStore, names: TopicDirectory) -> None:
         self._store, self._names = store, names

@@ -18,7 +18,7 @@ RETIRED_FILE: Final = "luxrelay-retired"
 
 
 class RetirementOrder:
-    """Any thread may call it. The refusal outlasts the order while it ``is_believed`` by a peer."""
+    """Thread-safe. After an undo the relay refuses publishers until ``is_believed`` is false."""
 
     def __init__(self, store_folder: Path, is_believed: Callable[[], bool]) -> None:
         self._is_believed = is_believed

@@ -57,7 +57,7 @@ log = field_log(logging.getLogger("luxrelay.node.resolved"))
 
 TIMES_KEY: Final = b"times"
 RECORDS_KEY: Final = b"records"
-STRANGERS: Final = "this relay is connected to a relay that is not in its gossip.peers"
+UNLISTED_PEER: Final = "this relay is connected to a relay that is not in its gossip.peers"
 OTHER_SHARE: Final = "only another relay of this cluster has the topic in its consortium.share"
 OTHER_ROSTER: Final = "{} has another version of the roster than this relay"
 _RECENT_TABLES: Final = 16
@@ -66,20 +66,20 @@ _STALLED_MS: Final = LIVE_TOLERANCE_MS + 10_000
 
 
 class ResolvedTime:
-    """Any thread may ask it, and it reads no disk then. The links and `keeper.py` use the loop.
+    """Any thread may call `ask`, which reads no disk. The links and `keeper.py` use the loop.
 
     Args:
-        store: Has the saved table.
-        membership: Says who the sources are.
-        names: The relay's.
+        store: Holds the saved table.
+        membership: The cluster and the roster, from which the sources follow.
+        names: The relay's directory of topic names.
         own: This relay's id.
         carried: Returns the topics and patterns that the relay carries.
-        headers_only: The topics whose payloads it does not keep.
-        is_open: Whether it is on the open network.
-        clock_ms: The clock by which it accepts messages.
+        headers_only: The topics whose payloads the relay does not keep.
+        is_open: Whether the relay is on the open network.
+        clock_ms: The clock by which the relay accepts messages.
         rolled_back: Whether the last run was of a release that records no deletions.
         sync_peers: The sync addresses of the other relays of its cluster.
-        has_strangers: Whether relays beyond its cluster and its consortium are connected.
+        has_unlisted_peers: Whether a peer outside the cluster and the roster is connected.
 
     """
 
@@ -96,12 +96,13 @@ class ResolvedTime:
         clock_ms: Callable[[], int],
         rolled_back: bool = False,
         sync_peers: Sequence[str] = (),
-        has_strangers: Callable[[], bool] = bool,
+        has_unlisted_peers: Callable[[], bool] = bool,
     ) -> None:
         self.sync_peers = sync_peers
         self._membership, self._names = membership, names
         self.carried, self.headers_only = carried, headers_only
-        self._is_open, self._has_strangers, self.clock_ms = is_open, has_strangers, clock_ms
+        self._is_open, self._has_unlisted_peers = is_open, has_unlisted_peers
+        self.clock_ms = clock_ms
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide)
         saved = None if rolled_back else saved_table(store)
@@ -112,10 +113,10 @@ class ResolvedTime:
         self.crosses = self.exchange.crosses
         self._divided: Sequence[str] = ()
         self._divide()
-        # A restart that adds a relay to the cluster explains the unknown peers of the last run.
+        # A restart that adds a relay to the cluster explains the unlisted peers of the last run.
         is_grown = any(not x.is_member and x not in book.table.rows for x, _ in self.links.values())
-        self._strangers_ms = 0 if is_grown else book.table.strangers_ms
-        self._strangers_seen_ms, self.has_strangers = now_ms, False
+        self._unlisted_since_ms = 0 if is_grown else book.table.unlisted_since_ms
+        self._unlisted_seen_ms, self.has_unlisted_peers = now_ms, False
         if saved is not None and copies.is_copy(store._folder.path):  # noqa: SLF001
             log(logging.WARNING, "the store is a copy, so later messages count as possibly lost")
             book.restored(now_ms)
@@ -156,16 +157,17 @@ class ResolvedTime:
     def draft(self) -> ResolvedTable:
         """Return the table as it is now; see `ResolvedBook.draft`."""
         now_ms, self.is_open = self.clock_ms(), self._is_open()
-        if has_strangers := self._has_strangers():
-            self._strangers_seen_ms, self._strangers_ms = now_ms, self._strangers_ms or now_ms
-        elif now_ms - self._strangers_seen_ms > PASSING_MS:
-            self._strangers_ms = 0
-        self.has_strangers = has_strangers
+        if has_unlisted_peers := self._has_unlisted_peers():
+            self._unlisted_since_ms = self._unlisted_since_ms or now_ms
+            self._unlisted_seen_ms = now_ms
+        elif now_ms - self._unlisted_seen_ms > PASSING_MS:
+            self._unlisted_since_ms = 0
+        self.has_unlisted_peers = has_unlisted_peers
         table = self.exchange.terms.added_to(self.book.draft(now_ms))
-        return replace(table, strangers_ms=self._strangers_ms)
+        return table._replace(unlisted_since_ms=self._unlisted_since_ms)
 
     def publish(self, table: ResolvedTable) -> None:
-        """Put a saved table in force."""
+        """Make a saved table the current one."""
         news = self.book.publish(table)
         self.tables.append(table)
         published, self.published = self.published, trio.Event()
@@ -234,8 +236,8 @@ class ResolvedTime:
     ) -> Resolution:
         """Return whether a period of some topics is complete; an end of 0 is now.
 
-        If a token has narrowed the question to ``wanted``, ``confined`` is the question as it was
-        put. Such a caller learns no name that it has not given.
+        If a token has narrowed the question to ``wanted``, ``confined`` is the caller's own
+        question. Such a caller learns no name that it has not given.
 
         Raises:
             BusArgumentError: the period is empty, or a member is not known.
@@ -278,9 +280,10 @@ class ResolvedTime:
         bare = map(self.topic, self.headers_only)
         if any(each.overlaps(topics) for each in bare for topics in question.ttls_ms):
             return "this relay keeps only the topic's headers", 0
-        # A stranger reopens no period that could have closed before it came.
-        if self.has_strangers and question.until_ms > self._strangers_ms - LIVE_TOLERANCE_MS:
-            return STRANGERS, self._strangers_ms
+        # An unlisted peer reopens no period that could have closed before it connected.
+        closed_ms = self._unlisted_since_ms - LIVE_TOLERANCE_MS
+        if self.has_unlisted_peers and question.until_ms > closed_ms:
+            return UNLISTED_PEER, self._unlisted_since_ms
         if crosses_elsewhere(table, question):
             return OTHER_SHARE, self.exchange.terms.reshared_ms
         return "", 0

@@ -26,12 +26,12 @@ from luxrelay.bus._patterns import PatternIndex, TopicPattern
 SHARINGS_MAX: Final = 64
 """Intervals for each member. A liar can make any number, so beyond it the oldest are merged."""
 _PATTERNS_MAX: Final = 256
-"""Of a merged interval; with more, any topic counts as having crossed at times."""
+"""Patterns of a merged interval; with more, any topic counts as having crossed at times."""
 
 
 def covers(wide: Sequence[str], narrow: Iterable[str]) -> bool:
     """Return whether each of some patterns lies within one of others."""
-    return all(x in wide or _is_within(parsed(x), wide) for x in narrow)
+    return wide == narrow or all(x in wide or _is_within(parsed(x), wide) for x in narrow)
 
 
 def _is_within(part: TopicPattern, patterns: Iterable[str]) -> bool:
@@ -56,7 +56,12 @@ def crosses(terms: SharingTerms, topics: TopicCover) -> bool:
     """Return whether any of some topics crosses."""
     if not topics.id:
         return bool(shared_parts(terms, "", topics.pattern))
-    if not (name := topics.name) or name.endswith(DEAD_LETTERS):
+    return _name_crosses(terms, topics.name)
+
+
+@lru_cache(4096)
+def _name_crosses(terms: SharingTerms, name: str) -> bool:
+    if not name or name.endswith(DEAD_LETTERS):
         return False
     shares = (each for each in (terms.ours, terms.theirs) if each is not None)
     return all(_index(x).match(name) for x in shares) and not _index(terms.closed).match(name)

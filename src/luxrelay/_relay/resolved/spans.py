@@ -12,7 +12,7 @@ from luxrelay._relay.resolved.values import ANY, LostSpan, MarkSource, SourceRow
 from luxrelay.bus._patterns import EVERY_NAME, is_name
 
 SPANS_MAX: Final = 256
-"""Of each source, so that a liar's losses blur no others."""
+"""Spans for each source, so that a dishonest source cannot coarsen the losses of the others."""
 _GAPS_MS: Final = (0, 1000, 60_000, 3_600_000)
 _PRIVATE: Final = TopicCover(pattern="*"), TopicCover(pattern="*/**")
 """Together every name. Unlike `ANY`, a pattern that is wider than the share goes to no partner."""

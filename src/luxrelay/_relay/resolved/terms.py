@@ -13,7 +13,6 @@ wider than its own.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
 from luxrelay._relay.membership import PeerMembership
@@ -43,9 +42,11 @@ from luxrelay.net.addresses import peer_text
 _SHARES_CHARS_MAX: Final = 4096
 """A partner whose patterns are longer together counts as sharing everything."""
 _HANDOVER_MS: Final = 600_000
-"""After this long, a topic that was left to the peers counts as possibly lost."""
+"""How long a member's own marks are ignored after this relay has left a topic to its peers. After
+that they count again, and the topic is reported as possibly lost."""
 _SEARCH_PAUSE_MS: Final = 5000
-"""Between two searches of the store that one member causes; a further one counts as a loss."""
+"""The least time between two searches of the store for one member. If the member narrows its share
+again within that time, all that it has not confirmed counts as possibly lost."""
 
 Arrivals = Callable[[int, int, Callable[[TopicCover], bool]], Iterable[tuple[TopicCover, int]]]
 """Takes a time of arrival, a date and a filter of topics. Of the firm's own messages that have
@@ -71,14 +72,14 @@ class FirmTerms:
         self.shares: tuple[str, ...] = ()
         """The patterns of the whole firm."""
         self.further: tuple[str, ...] = ()
-        """Those of them that cross only at other relays, whole or in part."""
+        """The patterns of `shares` that cross only at other relays, whole or in part."""
         self.is_known = False
         """Whether every other relay of the firm in the roster has stated its share."""
         self.reshared_ms = 0
         """When a relay of the cluster last changed its share, in this run."""
 
     def follow(self, links: Mapping[str, MarkSource], members: Iterable[str], now_ms: int) -> None:
-        """Take a version of the roster."""
+        """Apply a version of the roster."""
         self._links = links
         cluster = {relay for relay, source in links.items() if not source.is_member}
         self._peer_shares = {k: v for k, v in self._peer_shares.items() if k in cluster}
@@ -94,7 +95,7 @@ class FirmTerms:
         self._update(now_ms)
 
     def _first_terms(self, name: str) -> PeerTerms:
-        """Return those of a new member, or of one in a table that 0.6.0 has saved."""
+        """Return the terms of a new member, or of a member in a table that 0.6.0 has saved."""
         history = self._book.history(MarkSource(name, is_member=True))
         return PeerTerms(history[-1].terms if history else SharingTerms())
 
@@ -138,7 +139,7 @@ class FirmTerms:
     # What a member lacks when a topic stops crossing.
 
     def confirmed(self, relay: str, position: MarkPosition, now_ms: int) -> None:
-        """Take the position with which a partner's relay has answered a mark."""
+        """Record the position with which a partner's relay has answered a mark."""
         floor_ms = min(position.floors.values(), default=0)
         self._deliveries[relay] = PartnerProgress(floor_ms, position.cursor.answered_ms, now_ms)
 
@@ -170,7 +171,7 @@ class FirmTerms:
     # Marks that arrive.
 
     def take_of_peer(self, peer: str, mark: Mark, now_ms: int) -> None:
-        """Take what a relay of the cluster shares, and has found undelivered."""
+        """Record what a relay of the cluster shares, and what it has found undelivered."""
         shares, known = mark.shares or (), (self._peer_shares, self._peer_terms)
         if self._peer_shares.get(peer) != shares:
             self.reshared_ms = now_ms if peer in self._peer_shares else self.reshared_ms
@@ -187,10 +188,11 @@ class FirmTerms:
             self._update(now_ms, min(now_ms, row.time_ms + LIVE_TOLERANCE_MS))
 
     def take_of_partner(self, relay: str, mark: Mark, now_ms: int) -> None:
-        """Take what a partner's relay says that its firm shares."""
+        """Record the patterns that a partner's relay states for its firm."""
         if (name := self._links[relay].name) not in self._terms or mark.shares is None:
             return
-        self._set(name, self._terms[name]._replace(is_stated=mark.terms is not None))
+        if self._terms[name].is_stated != (is_stated := mark.terms is not None):
+            self._set(name, self._terms[name]._replace(is_stated=is_stated))
         if self._stated.get(relay) != (shares := _fitted(mark.shares)):
             self._stated[relay] = shares
             self._update_member(name, now_ms)
@@ -234,7 +236,10 @@ class FirmTerms:
         return [x for x in members if x.name not in told or not told[x.name].is_stated]
 
     def narrowed(self, mark: Mark) -> Mark:
-        """Return the mark of a peer of the cluster, with what its members' rows hold for."""
+        """Return a cluster peer's mark, with the patterns that its rows of members hold for.
+
+        A peer that shares only ``/a/**`` knows nothing of a member's ``/b/**``.
+        """
         if covers(stated := mark.shares or (), own := self._membership.crossing):
             return mark
         needed = self._of_peers if self.is_known else own
@@ -243,14 +248,16 @@ class FirmTerms:
     # Marks that leave.
 
     def _shown_to(self, member: str) -> tuple[str, ...]:
-        closed = self._membership.closed_to(member)
+        if not (closed := self._membership.closed_to(member)):
+            return self.shares
         return tuple(each for each in self.shares if not covers(closed, [each]))
 
     def for_partner(self, member: str, mark: Mark) -> Mark:
         """Return a mark with the terms, and the patterns that its row holds for."""
         shares = self._shown_to(member)
         passes = tuple(each for each in shares if each not in self.further)
-        terms = self._terms.get(member, PeerTerms(SharingTerms())).terms._replace(ours=shares)
+        known = self._terms[member].terms if member in self._terms else SharingTerms()
+        terms = SharingTerms(shares, known.closed, known.theirs)
         states_losses = self._peer_terms.keys() >= self._peer_shares.keys()
         return mark._replace(
             shares=shares,
@@ -259,19 +266,22 @@ class FirmTerms:
         )
 
     def is_agreed(self, member: str) -> bool:
-        """Return whether the saved table has all that the cluster has not delivered to a member."""
+        """Return whether the saved table has all that the cluster has not delivered to a member.
+
+        It does not while a relay of the cluster has wider terms than this one, because that relay
+        has yet to search its store.
+        """
         table = self._book.table
         if not self.is_known or member not in self._terms or member not in table.terms:
             return False
         now, others = self._terms[member].terms, (table.terms, *table.peer_terms.values())
-        saved = (each[member].terms for each in others if member in each)
+        saved = {each[member].terms for each in others if member in each} - {now}
         return not any(stops_crossing(_completed(each, now), now) for each in saved)
 
     def added_to(self, draft: ResolvedTable) -> ResolvedTable:
         """Return a draft of the book with the terms as they are now."""
         self._undelivered = ending_after(self._undelivered, draft.since_ms)
-        return replace(
-            draft,
+        return draft._replace(
             terms=self._terms,
             peer_terms=self._peer_terms,
             peer_shares=self._peer_shares,
@@ -286,4 +296,5 @@ def _completed(terms: SharingTerms, later: SharingTerms) -> SharingTerms:
 
 
 def _fitted(shares: tuple[str, ...]) -> tuple[str, ...]:
-    return shares if sum(len(each) + 16 for each in shares) <= _SHARES_CHARS_MAX else (ANY.pattern,)
+    chars = sum(map(len, shares)) + 16 * len(shares)
+    return shares if chars <= _SHARES_CHARS_MAX else (ANY.pattern,)

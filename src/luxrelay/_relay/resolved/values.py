@@ -10,11 +10,10 @@ Times are Unix milliseconds. A period includes its start and excludes its end.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
-from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from luxrelay._relay.resolved.periods import Period, without
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -22,17 +21,30 @@ from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 
 HELD_MAX: Final = 64
-"""Topics that a row holds back one by one; further ones hold back the whole row."""
+"""Topics that can each have an earlier time in a row; beyond that, the whole row is set back."""
 PASSED_MAX: Final = 8
 """Periods that a row keeps for each held topic."""
 AHEAD_MS: Final = 2 * LIVE_TOLERANCE_MS + 1
 """How far a message can be dated ahead: by a client, at a relay whose clock is ahead too."""
 
+_EMPTY: Final[Mapping[Any, Any]] = {}
+"""A default that the codec can write as JSON, unlike a `MappingProxyType`."""
+
 parsed: Final = lru_cache(1024)(TopicPattern.parse)
 
 
+@lru_cache(4096)
+def _matches(pattern: str, name: str) -> bool:
+    return parsed(pattern).matches(name)
+
+
+@lru_cache(1024)
+def _overlap(pattern: str, other: str) -> bool:
+    return parsed(pattern).overlaps(parsed(other))
+
+
 class MarkSource(NamedTuple):
-    """Who acknowledges messages: a relay of the cluster, or all relays of another member."""
+    """A source of acknowledgements: a relay of the cluster, or all relays of another member."""
 
     name: str
     """A peer id as text, or the member's name."""
@@ -45,7 +57,7 @@ class TopicCover:
 
     id: NamespaceId = NamespaceId(b"")  # noqa: RUF009  bytes are immutable
     name: str = field(default="", compare=False)
-    """Empty if the relay does not know it."""
+    """Empty if the relay does not know the topic's name."""
     pattern: str = ""
 
     @classmethod
@@ -60,40 +72,42 @@ class TopicCover:
         return cls.named(pattern.text) if is_name else cls(pattern=pattern.text)
 
     def includes(self, topic: NamespaceId, name: str) -> bool:
-        """Return whether a topic may be one of them; one without a name may match any pattern."""
-        return topic == self.id if self.id else not name or parsed(self.pattern).matches(name)
+        """Return whether a topic may be covered; one without a name may match any pattern."""
+        return topic == self.id if self.id else not name or _matches(self.pattern, name)
 
     def overlaps(self, other: TopicCover) -> bool:
-        """Return whether they may have a topic in common."""
+        """Return whether the two covers may have a topic in common."""
         if other.id:
             return self.includes(other.id, other.name)
         if self.id:
             return other.includes(self.id, self.name)
-        return parsed(self.pattern).overlaps(parsed(other.pattern))
+        return _overlap(self.pattern, other.pattern)
 
 
 ANY: Final = TopicCover(pattern="**")
 
 
-@dataclass(frozen=True, slots=True)
-class SourceRow:
+class SourceRow(NamedTuple):
     """A source's messages that are dated before ``time_ms`` are stored, or lie in a loss."""
 
     time_ms: int
-    held: Mapping[TopicCover, int] = field(default_factory=dict)
+    held: Mapping[TopicCover, int] = _EMPTY
     """Single topics with an earlier time."""
     unknown: bool = False
     """The time cannot advance, because a relay on the way sends no marks."""
-    passed: Mapping[TopicCover, tuple[Period, ...]] = field(default_factory=dict)
-    """For a held topic, later periods that lack nothing, as after one refused message."""
+    passed: Mapping[TopicCover, tuple[Period, ...]] = _EMPTY
+    """For a held topic, later periods that lack nothing. A refused message of 10:00 holds its topic
+    at 10:00, and the period from 10:01 to 10:02 can still close."""
 
     @property
     def floor_ms(self) -> int:
         """The time that holds for all topics."""
-        return min(self.held.values(), default=self.time_ms)
+        return min(self.held.values()) if self.held else self.time_ms
 
     def at(self, topics: TopicCover) -> int:
         """Return the time of some topics."""
+        if not self.held:
+            return self.time_ms
         if topics.id:
             return self.held.get(topics, self.time_ms)
         return min((ms for x, ms in self.held.items() if x.overlaps(topics)), default=self.time_ms)
@@ -120,25 +134,27 @@ class SourceRow:
             for topic, ms in self.held.items()
             if (kept := without(periods.get(topic, ()), [(0, ms), (self.time_ms, MAX_U64)]))
         }
-        return replace(self, passed=passed)
+        return self._replace(passed=passed)
 
     def holding(self, holds: Iterable[tuple[TopicCover, int]]) -> SourceRow:
         """Return the row with each topic set back to its time; a pattern sets back all topics."""
-        time_ms, held, passed = self.time_ms, dict(self.held), dict(self.passed)
+        time_ms, held, passed = self.time_ms, {**self.held}, {**self.passed}
         for topics, ms in holds:
-            if topics in passed:
+            if passed and topics in passed:
                 passed[topics] = tuple(without(passed[topics], [(ms, MAX_U64)]))
             if topics.id:
                 held[topics] = min(ms, held.get(topics, ms))
-            else:
-                time_ms = min(time_ms, ms)
+            elif ms < time_ms:
+                time_ms = ms
+        if not held:
+            return SourceRow(time_ms, held, self.unknown)
         if len(held) > HELD_MAX:
             time_ms = min(time_ms, sorted(held.values())[HELD_MAX])
         row = SourceRow(time_ms, {k: v for k, v in held.items() if v < time_ms}, self.unknown)
         return row.passing(passed) if passed else row
 
     def advanced(self, new: SourceRow) -> SourceRow:
-        """Return the later time of each topic."""
+        """Return a row that has, for each topic, the later time of the two rows."""
         if not (self.held or new.held) and new.time_ms >= self.time_ms:
             return new
         held = ((x, max(self.at(x), new.at(x))) for x in {*self.held, *new.held})
@@ -164,8 +180,11 @@ class LossReason(StrEnum):
 
     @property
     def is_loss(self) -> bool:
-        """Whether readers get it as a possible loss."""
-        return self not in {LossReason.UNRECORDED, LossReason.JOINED}
+        """Whether a span with this reason is reported as a possible loss."""
+        return self not in _NO_LOSS
+
+
+_NO_LOSS: Final = frozenset({LossReason.UNRECORDED, LossReason.JOINED})
 
 
 class LostSpan(NamedTuple):
@@ -176,7 +195,7 @@ class LostSpan(NamedTuple):
     since_ms: int
     until_ms: int
     learned_ms: int = 0
-    """When this relay recorded it, or last widened it."""
+    """When this relay recorded the span, or last widened it."""
 
 
 class SharingTerms(NamedTuple):
@@ -227,10 +246,11 @@ class PartnerProgress(NamedTuple):
     """How much of this firm's messages one relay of a partner has confirmed."""
 
     floor_ms: int = 0
-    """It has the messages that are dated earlier."""
+    """The partner has the messages that are dated before this time."""
     answered_ms: int = 0
-    """It has the messages that had arrived at this relay earlier."""
+    """The partner has the messages that had arrived at this relay before this time."""
     heard_ms: int = 0
+    """When the partner last answered a mark."""
 
 
 class MarkCursor(NamedTuple):
@@ -243,7 +263,7 @@ class MarkCursor(NamedTuple):
 
 
 class MarkPosition(NamedTuple):
-    """What a receiver has of a sender."""
+    """A receiver's answer to a mark: its cursor for the sender, and the times of its rows."""
 
     cursor: MarkCursor
     floors: Mapping[MarkSource, int]
@@ -271,54 +291,53 @@ class Mark(NamedTuple):
     """The sources that the sender knows to have started."""
     is_retired: bool = False
     """Whether the sender refuses publishers."""
-    pauses: Mapping[MarkSource, Pause] = MappingProxyType({})
+    pauses: Mapping[MarkSource, Pause] = _EMPTY
     """An open pause is stated only once the receiver has answered all messages of its source."""
     terms: SharingTerms | None = None
     """To a partner: the terms up to which the losses include all that has stopped crossing."""
     cluster_terms: Mapping[str, PeerTerms] | None = None
     """In a cluster, by member. None on a stream means that they have not changed."""
-    undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = MappingProxyType({})
+    undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
     """In a cluster, the recent part of `ResolvedTable.undelivered`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResolvedTable:
+class ResolvedTable(NamedTuple):
     """A relay's rows and losses at one moment."""
 
     own: MarkSource
     since_ms: int
-    """When its records begin."""
+    """When the relay's records begin."""
     taken_ms: int
     whole_ms: int
-    """Every message that had arrived before this is whole, or lies in a loss."""
+    """Every message that had arrived before this time has its payload, or lies in a loss."""
     runs: tuple[tuple[int, int], ...]
     """The first and the last `taken_ms` of each run of the relay on this store."""
     rows: Mapping[MarkSource, SourceRow]
-    """With the relay's own."""
+    """Including the relay's own row."""
     cursors: Mapping[str, MarkCursor]
     losses: Mapping[MarkSource, tuple[LostSpan, ...]]
     carried: Mapping[TopicCover, int]
     """Since when the relay has carried each topic and pattern; 0 for all the time."""
     shared: Mapping[MarkSource, tuple[Sharing, ...]]
-    """For each member, the oldest first; it outlasts a removal while the member has losses."""
-    peer_shares: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """Each member's intervals, the oldest first. A removed member's stay until they age out."""
+    peer_shares: Mapping[str, tuple[str, ...]] = _EMPTY
     """What each peer of the cluster shares."""
-    peer_floors: Mapping[MarkSource, Mapping[MarkSource, int]] = field(default_factory=dict)
+    peer_floors: Mapping[MarkSource, Mapping[MarkSource, int]] = _EMPTY
     """The last `MarkPosition.floors` from a relay of each source."""
     unheard: frozenset[MarkSource] = frozenset()
     """The sources that no relay has seen running; they owe nothing if they are removed."""
-    pauses: Mapping[MarkSource, Pause] = field(default_factory=dict)
+    pauses: Mapping[MarkSource, Pause] = _EMPTY
     """The last pause of each source, and an endless one for each former relay of the cluster."""
-    terms: Mapping[str, PeerTerms] = field(default_factory=dict)
-    """This relay's, by member."""
-    peer_terms: Mapping[str, Mapping[str, PeerTerms]] = field(default_factory=dict)
-    """The same of each peer of the cluster, unless it runs 0.6.0."""
-    deliveries: Mapping[str, PartnerProgress] = field(default_factory=dict)
-    """By relay of a partner."""
-    undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = field(default_factory=dict)
+    terms: Mapping[str, PeerTerms] = _EMPTY
+    """This relay's terms, by member."""
+    peer_terms: Mapping[str, Mapping[str, PeerTerms]] = _EMPTY
+    """The terms of each peer of the cluster, unless that peer runs 0.6.0."""
+    deliveries: Mapping[str, PartnerProgress] = _EMPTY
+    """By the peer id of a partner's relay."""
+    undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
     """For each member, this firm's messages that it lacked when their topics stopped crossing."""
-    strangers_ms: int = 0
-    """Since when unlisted relays have been connected; 0 if none has been lately."""
+    unlisted_since_ms: int = 0
+    """Since when peers that gossip.peers does not list have been connected; 0 if none lately."""
     settled_ms: int = 0
     """The end of the last interval in ``shared`` that 0.6.0 has ended. That release reported a loss
     at once and did not wait for the member, so waiting now would reopen the periods it closed."""
@@ -338,8 +357,11 @@ class ResolvedTable:
         The store was wiped, repaired or restored then, and may lack what the relay acknowledged
         between the runs before and after that mark.
         """
-        if not marked_ms or any(first <= marked_ms <= last for first, last in self.runs):
+        if not marked_ms:
             return []
+        for first, last in reversed(self.runs):
+            if first <= marked_ms <= last:
+                return []
         before = max((last for _, last in self.runs if last < marked_ms), default=0)
         after = min((first for first, _ in self.runs if first > marked_ms), default=self.taken_ms)
         return [reset_between(before, after)]

@@ -36,14 +36,14 @@ def resolved_of(
         yield from map(TopicCover.matching, hosted.patterns)
         yield from (TopicCover(each.namespace_id, each.content_topic) for each in hosted.entries())
 
-    def has_strangers() -> bool:
+    def has_unlisted_peers() -> bool:
         return not membership.closed and not membership.cluster.issuperset(host.connected())
 
     def is_open() -> bool:
         # A sync peer without a link may be anybody, and states no time.
         follows = bool(config.sync_peers) and not config.gossip_peers
-        # In a cluster, a stranger may be a new relay that the next restart will list.
-        is_seed = not config.gossip_peers and has_strangers()
+        # In a cluster, an unlisted peer may be a new relay that the next restart will list.
+        is_seed = not config.gossip_peers and has_unlisted_peers()
         return bool(config.peering.bootstrap) or follows or is_seed
 
     return ResolvedTime(
@@ -54,7 +54,7 @@ def resolved_of(
         carried=carried,
         headers_only=headers_only_of(config),
         is_open=is_open,
-        has_strangers=has_strangers,
+        has_unlisted_peers=has_unlisted_peers,
         clock_ms=clock_ms,
         rolled_back=rolled_back,
         # With more of them than the cluster has relays, some belong to another cluster.

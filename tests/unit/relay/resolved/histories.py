@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 from concurrent.futures import ProcessPoolExecutor
 
 from .changes import ChangeHistory
@@ -26,7 +27,7 @@ def main():
     parser.add_argument("--jobs", type=int, default=1)
     arguments = parser.parse_args()
     seeds = range(arguments.seed, arguments.seed + arguments.count)
-    with ProcessPoolExecutor(arguments.jobs) as pool:
+    with ProcessPoolExecutor(arguments.jobs, None, gc.set_threshold, (100_000,)) as pool:
         failures = list(filter(None, pool.map(failure, seeds, chunksize=20)))
     print(*failures[:10], f"{len(failures)} of {len(seeds)} seeds failed", sep="\n")
     return bool(failures)

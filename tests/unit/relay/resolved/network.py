@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import NamedTuple
 
 from luxrelay._relay.membership import Firm, PeerMembership, unkept
@@ -15,7 +16,14 @@ from luxrelay._relay.resolved.exchange import MarkExchange
 from luxrelay._relay.resolved.marking import MarkReader
 from luxrelay._relay.resolved.owed import OwedMessages
 from luxrelay._relay.resolved.sharing import crosses
-from luxrelay._relay.resolved.values import ANY, LossReason, LostSpan, MarkSource, TopicCover
+from luxrelay._relay.resolved.values import (
+    ANY,
+    LossReason,
+    LostSpan,
+    MarkSource,
+    SharingTerms,
+    TopicCover,
+)
 from luxrelay.gossip import peer_id_of
 from luxrelay.net.addresses import peer_text
 from luxrelay.store._routes import AcceptedBy
@@ -64,6 +72,24 @@ class Disk:
         return replace(self, copies={**self.copies}, deleted=[*self.deleted], had={**self.had})
 
 
+class Membership(PeerMembership):
+    """Remembers its answers until the roster or a confirmation changes."""
+
+    def update(self, *roster, **limits):
+        self._forget()
+        super().update(*roster, **limits)
+
+    def confirm(self, peer, limits):
+        if self._confirmed.get(peer) != limits:
+            self._forget()
+            super().confirm(peer, limits)
+            self._forget()
+
+    def _forget(self):
+        for name in "shares_with", "may_have", "closed_to", "crossing_with", "withheld":
+            setattr(self, name, cache(getattr(super(), name)))
+
+
 class Relay:
     """``peers``, ``share`` and ``carried`` are its configuration, which a start reads."""
 
@@ -87,7 +113,7 @@ class Relay:
         return MarkSource(other.name) if other.firm == self.firm else MarkSource(other.firm, True)
 
     def start(self):
-        self.membership = known = PeerMembership(self.id, self.peers, self.share)
+        self.membership = known = Membership(self.id, self.peers, self.share)
         self.take_roster(self.roster or self.world.roster)
         self.book = ResolvedBook(MarkSource(self.name), self.disk.table, self.now_ms)
         self.exchange = MarkExchange(self.book, known, self.id, self.arrivals, lambda: self.now_ms)
@@ -220,7 +246,7 @@ class Link:
             return not self.to_partner or sender.exchange.may_tell(receiver.firm, topics)
         if not self.to_partner:
             return topics in receiver.topics
-        asked = any(topics.overlaps(TopicCover(pattern=each)) for each in self.terms[-1])
+        asked = crosses(SharingTerms(self.terms[-1]), topics)
         return asked and sender.membership.may_have(receiver.id, topics.name)
 
     def close(self):

@@ -91,6 +91,21 @@ def test_a_new_member_reopens_no_period_and_vouches_for_none():
     assert (state(book, NOW), state(book, NOW, members=["north"])) == ("complete", "unknown")
 
 
+def test_a_member_that_never_started_is_no_loss_and_vouches_for_no_period():
+    (book := started(NORTH)).follow([], {}, NOW + MINUTE)
+    assert (state(book, NOW), state(book, NOW, members=["north"])) == ("complete", "unknown")
+
+
+@pytest.mark.parametrize(("carried_ms", "found"), [(NOW, "complete"), (NOW + MINUTE, "open")])
+def test_a_peer_passes_on_no_row_for_the_time_before_it_carried_a_topic(carried_ms, found):
+    third, later = MarkSource("third"), TopicCover.named("/later")
+    book, peer = started(PEER, third), started(OWN, third, own=PEER)
+    book.carry([FREIGHT, later], NOW), peer.carry([FREIGHT, later], carried_ms)
+    mark(started(OWN, PEER, own=third), third, peer)
+    mark(peer, PEER, book)
+    assert state(book, NOW, topics=later) == found
+
+
 def test_a_topic_is_known_from_when_it_is_carried():
     book, later = started(), TopicCover.named("/later")
     assert state(book, NOW, topics=later) == "unknown"

@@ -54,7 +54,7 @@ class Shipper:
         (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
         self.store, self.membership = store, PeerMembership(own, cluster, share)
         self.take_roster(FIRMS)
-        self.has_strangers = False
+        self.has_unlisted_peers = False
         self.resolved = ResolvedTime(
             store,
             self.membership,
@@ -63,7 +63,7 @@ class Shipper:
             carried=lambda: [ANY],
             headers_only=(),
             is_open=lambda: False,
-            has_strangers=lambda: self.has_strangers,
+            has_unlisted_peers=lambda: self.has_unlisted_peers,
             clock_ms=lambda: self.now_ms,
         )
         self.now_ms += 60_000
@@ -313,6 +313,11 @@ def mark_to(relay, firm, answered_ms):
     return exchange.mark(peer, reader, owed, [relay.resolved.book.table])
 
 
+def test_a_relay_states_no_time_for_a_firm_with_a_relay_outside_its_cluster(shipper):
+    shipper.take_roster([replace(FIRMS[0], peers=FIRMS[0].peers | {PEER}), *FIRMS[1:]])
+    assert [*mark_to(shipper, FIRMS[2], NOW).rows.values()] == [SourceRow(0, unknown=True)]
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("answered_ms", "lost"), [(NOW, [ORDERS]), (NOW + 6000, [])])
 def test_a_topic_that_stops_crossing_loses_only_what_the_member_has_not_answered(
@@ -359,7 +364,7 @@ def test_an_unlisted_relay_leaves_earlier_periods_complete_and_later_ones_open_f
     shipper, monkeypatch
 ):
     report, later_ms = ResolvedReport(shipper.resolved), NOW + 40_000
-    shipper.has_strangers = True
+    shipper.has_unlisted_peers = True
     assert [shipper.ask("/own", x).state for x in (NOW, later_ms)] == ["complete", "open"]
     assert not [*report.problems()]
     shipper.now_ms += PASSING_MS
