@@ -1,6 +1,7 @@
-"""A group that a JWT has made is no matter of the operator."""
+"""A group that a JWT has made shows in the metrics, and raises no alarm."""
 
 import time
+from pathlib import Path
 
 import trio
 
@@ -21,7 +22,28 @@ def test_it_raises_no_alarm(relays, tmp_path, eventually):
     one(relay.subscriber(token=issuer.token(), group="mine", ack="explicit")).reject()
     eventually(lambda: relay.status().blocked)
     assert list(group_problems(relay.stand.relay.groups, now_ms)) == []
-    assert not any(family.samples for family in group_metrics([relay.status()]))
+    alerts = (Path(__file__).parents[3] / "deploy/prometheus/alerts.yml").read_text()
+    assert not [x.name for x in samples(relay) if x.name in alerts]
+    assert ("luxrelay_user_groups_blocked", 1) in [(x.name, x.value) for x in samples(relay)]
+
+
+def samples(relay):
+    families = group_metrics(relay.stand.relay.groups.statuses())
+    return [sample for family in families for sample in family.samples]
+
+
+def test_all_are_summed_in_series_that_no_user_can_multiply(relays, tmp_path):
+    relay = relays(**(issuer := Issuer(tmp_path)).settings)
+    series = [(x.name, x.labels) for x in samples(relay)]
+    relay.publish(b"first", b"second")
+    for user in ("alice", "bob", "carol"):
+        relay.subscriber(token=issuer.token(user), group=user, ack="explicit")
+    assert [(x.name, x.labels) for x in samples(relay)] == series
+
+    relay.member()
+    found = {x.name: x.value for x in samples(relay)}
+    assert [found[f"luxrelay_user_groups{x}"] for x in ("", "_members", "_lag")] == [3, 3, 6]
+    assert found["luxrelay_group_lag"] == 2
 
 
 def test_it_takes_no_place_of_a_service(relays, tmp_path):

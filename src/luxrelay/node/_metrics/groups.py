@@ -1,4 +1,8 @@
-"""The metrics of consumer groups, with one series for each; `gateway.groups_max` bounds them."""
+"""The metrics of consumer groups.
+
+Each group has its own series, which `gateway.groups_max` bounds. End users choose the names of the
+groups that they create with JWTs, so those groups are summed, under names that no alert reads.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +26,36 @@ _METRICS: Final = (
     (counter_family, "duplicates", "Messages that were not delivered because their id had run."),
     (counter_family, "expired", "Messages that left the store before a group had handled them."),
 )
+# All are gauges: a sum falls when a group is deleted, which Prometheus takes for a counter's reset.
+_SUMS: Final = (
+    ("members", "Connected members of all groups that JWTs have created."),
+    ("lag", "Stored messages that the groups of JWTs have not acknowledged yet."),
+    ("dead_lettered", "Messages that the existing groups of JWTs have given up as dead letters."),
+    ("expired", "Messages that left the store before an existing group of a JWT had handled them."),
+)
 
 
 def group_metrics(statuses: Sequence[GroupStatus]) -> Families:
-    """Yield the current value of each, except for visitors' groups, which must raise no alert."""
-    statuses = [each for each in statuses if not is_visitor(each.owner)]
+    """Yield the current value of each."""
+    yield from _of_each([each for each in statuses if not is_visitor(each.owner)])
+    yield from _of_users([each for each in statuses if is_visitor(each.owner)])
+
+
+def _of_users(statuses: Sequence[GroupStatus]) -> Families:
+    description = "Consumer groups that JWTs have created."
+    yield gauge_family("luxrelay_user_groups", description, len(statuses))
+    for name, description in _SUMS:
+        total = sum(getattr(each, name) for each in statuses)
+        yield gauge_family(f"luxrelay_user_groups_{name}", description, total)
+    blocked = sum(len(each.blocked) for each in statuses)
+    description = "Messages that the groups of JWTs can neither deliver nor make dead letters."
+    yield gauge_family("luxrelay_user_groups_blocked", description, blocked)
+    age_ms = max((each.oldest.age_ms for each in statuses if each.oldest), default=0)
+    description = "Age of the oldest job that is due or running in a group of a JWT; 0 without one."
+    yield gauge_family("luxrelay_user_groups_oldest_age_seconds", description, age_ms / 1000)
+
+
+def _of_each(statuses: Sequence[GroupStatus]) -> Families:
     for family, name, description in _METRICS:
         values = {(each.topic, each.name): getattr(each, name) for each in statuses}
         yield family(f"luxrelay_group_{name}", description, values, "topic", "group")
