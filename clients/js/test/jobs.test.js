@@ -350,3 +350,29 @@ test("a worker that closes without its relay waits one timeout for an acknowledg
   const patience = sleep(45_000, "it still waits", { signal: t.signal }).catch(() => undefined);
   assert.equal(await Promise.race([worker.close(), patience]), undefined);
 });
+
+for (const [what, generation, expected, warning] of [
+  ["goes back in a group that the relay has lost", 0, "waiting", /no longer has the group g/],
+  ["stays at the end of a group that was deleted", 2, "new", /^$/],
+  ["warns if the relay does not say whether its group was lost or deleted", undefined, "new", /deleted or lost/],
+]) {
+  test(`a restarted worker ${what}`, async (t) => {
+    const [network, warn] = [new Network(), t.mock.method(console, "warn", () => {})];
+    const client = new Client(network.connect([a]));
+    t.after(() => client.close({ flush: false }));
+    const join = (changes) => {
+      const isJoined = (frame) => typeof frame === "string" && frame.includes('"joined"');
+      network.onFrame = (frame) => [isJoined(frame) ? JSON.stringify({ ...JSON.parse(frame), ...changes }) : frame];
+      return client.join(topicOf(t), "g", { start: "latest" });
+    };
+    await client.publish(topicOf(t), "waiting");
+    // The first run saves an older group than the one at the relay, which has skipped the job.
+    await (await join({ createdAt: 1 })).close();
+
+    const member = await join({ generation });
+    await client.publish(topicOf(t), "new");
+
+    assert.equal((await member.receive()).text, expected);
+    assert.match(warn.mock.calls.map((call) => call.arguments[0]).join(), warning);
+  });
+}

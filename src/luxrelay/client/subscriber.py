@@ -37,6 +37,7 @@ from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
+from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.client._state.position_log import PositionLog
 from luxrelay.client.connection import Connection
 from luxrelay.client.group import Group
@@ -111,7 +112,13 @@ def _reader(
         raise ClientArgumentError(what, where="max_in_flight")
     group = group if isinstance(group, Group) else Group(group)
     return GroupMember(
-        core, names[0], group, latest=latest, on_event=on_event, in_flight_max=in_flight_max or 0
+        core,
+        names[0],
+        group,
+        latest=latest,
+        memory=KnownRelays("group"),
+        on_event=on_event,
+        in_flight_max=in_flight_max or 0,
     )
 
 

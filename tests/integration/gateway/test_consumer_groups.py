@@ -19,7 +19,7 @@ import trio
 from ports import held_port  # in tests/support
 
 from luxrelay import AsyncSubscriber, DeadLetter, Group, Subscriber, connect
-from luxrelay._api.http import sessions
+from luxrelay._api.http import group_frames, sessions
 from luxrelay._api.http.multiplex import stream_table
 from luxrelay._relay.groups import saver
 from luxrelay._relay.groups.file import GroupFile
@@ -445,6 +445,53 @@ def test_an_earlier_member_rewinds_a_lost_group_that_was_created_at_the_latest(
     relay.publish(b"unhandled")
     relay.socket(start="latest")
     assert payloads_of(delivered(relay.socket(window=1, memberSince=1), 1)) == [b"unhandled"]
+
+
+def lose_groups(relay: Relay) -> None:
+    relay.stand.stop()
+    shutil.rmtree(relay.folder / "groups")
+    relay.start()
+
+
+@pytest.mark.parametrize("after_another", [False, True])
+def test_a_restarted_worker_rewinds_a_lost_group(
+    relay: Relay, caplog: pytest.LogCaptureFixture, after_another: bool
+) -> None:
+    relay.subscriber(group="billing", start="latest").close()
+    relay.publish(b"waiting")
+    lose_groups(relay)
+    if after_another:  # a worker on a new machine
+        relay.socket(start="latest")
+    for expected in (b"waiting", b"next"):
+        with relay.subscriber(group="billing", start="latest") as worker:
+            relay.publish(b"next")
+            assert handle(worker, 1) == [expected]
+    assert caplog.text.count("no longer has the group billing") == 1
+
+
+def test_a_deleted_group_begins_at_the_latest_again(relay: Relay, eventually: Eventually) -> None:
+    relay.subscriber(group="billing", start="latest").close()
+    eventually(lambda: not relay.status().members)
+    relay.publish(b"unwanted")
+    relay.admin("delete")
+    worker = relay.subscriber(group="billing", start="latest")
+    relay.publish(b"new")
+    assert handle(worker, 1) == [b"new"]
+
+
+def test_a_worker_warns_where_a_relay_does_not_tell_a_loss_from_a_deletion(
+    relay: Relay, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_release_0_6(value: dict[str, Any]) -> Any:
+        return json_text({name: x for name, x in value.items() if name != "generation"})
+
+    json_text = group_frames.json_text
+    monkeypatch.setattr(group_frames, "json_text", as_release_0_6)
+    relay.subscriber(group="billing", start="latest").close()
+    relay.publish(b"waiting")
+    lose_groups(relay)
+    relay.subscriber(group="billing", start="latest")
+    assert (relay.status().lag, "was deleted or lost" in caplog.text) == (0, True)
 
 
 def test_reset_and_delete(relay: Relay, eventually: Eventually) -> None:

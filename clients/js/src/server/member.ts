@@ -28,6 +28,7 @@ import { OwnerCheck, type Owners } from "../owners/check.js";
 import { type MessageRecord, verifiedRecords } from "../records.js";
 import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
+import { EarlierRun } from "./earlier-run.js";
 import { type Failure, type Holder, Job } from "./job.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "../status.js";
 import { Placement } from "./placement.js";
@@ -107,6 +108,7 @@ export class Member implements AsyncIterable<Job> {
     },
   };
   #request: JsonObject;
+  readonly #earlier: EarlierRun | undefined;
   /** Set while it has joined. */
   #stream: SocketStream | undefined;
   /** The relay takes progress, rejections and errors. */
@@ -173,6 +175,8 @@ export class Member implements AsyncIterable<Job> {
     this.#onEvent = onEvent;
     const settings = Object.fromEntries(GROUP_OPTIONS.map((name) => [name, options[name]]));
     this.#request = { topic, group, ...settings, format: "binary" };
+    const [first = this.#relays.current] = this.#relays.all;
+    if (options.start === "latest") this.#earlier = new EarlierRun(first.http.url, topic, group);
   }
 
   /** How long a job may go without `inProgress`, as the group has it. */
@@ -317,6 +321,7 @@ export class Member implements AsyncIterable<Job> {
           }
         }
         const value = object(JSON.parse(frame));
+        if (value["type"] === "joined" && parsing(http.url, () => this.#mustRewind(value))) return;
         parsing(http.url, () => {
           if (value["type"] === "joined") this.#joined(stream, value);
           if (value["type"] === "revoked") this.#revoked(value["ids"]);
@@ -339,7 +344,15 @@ export class Member implements AsyncIterable<Job> {
     }
   }
 
+  /** Returns whether the group of an earlier run was lost; the next join then asks to go back. */
+  #mustRewind(joined: JsonObject): boolean {
+    const memberSince = this.#request["memberSince"] ? undefined : this.#earlier?.lostSince(joined);
+    if (memberSince) this.#request = { ...this.#request, memberSince, start: undefined };
+    return !!memberSince;
+  }
+
   #joined(stream: SocketStream, joined: JsonObject): void {
+    this.#earlier?.save(joined);
     this.#ackWaitMs = integer(joined["ackWaitMs"]);
     this.#gaps = joined["countsGaps"] ? 0 : undefined;
     for (const [name, value] of Object.entries(object(joined["previous"] ?? {}))) {

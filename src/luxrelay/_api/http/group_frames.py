@@ -154,6 +154,7 @@ class WebSocketMemberSink:
         value: dict[str, Any] = {
             "type": "joined",
             "createdAt": group.created_ms,
+            "generation": group.generation.number,
             "ordered": settings.ordered,
             "ackWaitMs": settings.ack_wait_ms,
             "maxAttempts": settings.max_attempts,

@@ -30,11 +30,14 @@ _OWN: Final = "if all are your own, give them one token"
 _Refresh = Callable[[], Awaitable[None]]
 
 
-class _Memory(Protocol):
-    """The firm that the relay at an address has named in an earlier run."""
+class RelayMemory(Protocol):
+    """What the relay at an address has said in an earlier run, such as the name of its firm."""
 
-    def recall(self, address: str) -> str: ...
-    def remember(self, address: str, said: str) -> None: ...
+    def recall(self, address: str) -> str:
+        """Return it, or an empty text."""
+
+    def remember(self, address: str, said: str) -> None:
+        """Save what it says now."""
 
 
 class _FirmStatement(NamedTuple):
@@ -86,7 +89,7 @@ class ListedFirms:
         tokens: Sequence[object],
         fetch: Callable[[int], Awaitable[Mapping[str, Any]]],
         clock: Callable[[], float],
-        memory: _Memory,
+        memory: RelayMemory,
     ) -> None:
         self._memory = memory
         self._recalled: dict[int, str] = {}

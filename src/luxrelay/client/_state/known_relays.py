@@ -20,10 +20,14 @@ _BYTES_MAX: Final = 256
 
 
 class KnownRelays:
-    """One fact about each relay, by the address at which the user lists it."""
+    """One fact about each relay, by the address at which the user lists it.
 
-    def __init__(self, fact: Literal["peer-id", "firm"]) -> None:
-        self._fact = fact
+    The address of a ``group`` is followed by its topic and name.
+    """
+
+    def __init__(self, fact: Literal["peer-id", "firm", "group"]) -> None:
+        # Groups have a folder of their own, so that many of them evict no relay's record.
+        self._fact, self._folder = fact, "groups" if fact == "group" else "relays"
 
     def recall(self, address: str) -> str:
         """Return what the relay has said last, or an empty text."""
@@ -48,4 +52,4 @@ class KnownRelays:
         if (folder := state_folder()) is None:
             raise FileNotFoundError("this user has no home folder")
         digest = hashlib.sha256(address.encode(errors="replace")).hexdigest()
-        return folder / "relays" / f"{digest}.{self._fact}"
+        return folder / self._folder / f"{digest}.{self._fact}"

@@ -30,6 +30,8 @@ class Joined(GroupEvent):
     """The settings that this join has changed, by their names in the frame, as they were."""
     counts_gaps: bool = False
     """The relay takes `MemberReport.gaps`."""
+    generation: int | None = None
+    """Rises with each reset and deletion of the group; None from a relay before 0.7.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +126,9 @@ class GroupDecoder(EventDecoder):
                 self.unanswered = 0
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
-                counts_gaps = bool(value.get("countsGaps"))
-                return Joined(*numbers, int(value["maxAttempts"]), letters, previous, counts_gaps)
+                generation = int(value["generation"]) if "generation" in value else None
+                newer = bool(value.get("countsGaps")), generation
+                return Joined(*numbers, int(value["maxAttempts"]), letters, previous, *newer)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":

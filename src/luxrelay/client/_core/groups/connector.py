@@ -19,6 +19,8 @@ from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import opening_s, patiently
 from luxrelay.client._core.client import ClientCore
+from luxrelay.client._core.firms import RelayMemory
+from luxrelay.client._core.groups.earlier_run import EarlierRun
 from luxrelay.client._core.groups.placement import Destination, Placement
 from luxrelay.client._core.ports import ReadRelay, Stream
 from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
@@ -59,6 +61,7 @@ class GroupConnector:
         core: ClientCore[ReadRelay],
         request: JoinRequest,
         holding: Callable[[], list[ContentId]],
+        memory: RelayMemory,
     ) -> None:
         self._core, self._runtime = core, core.runtime
         self._relays = core.relays_for([request.topic], Service.GROUPS)
@@ -68,6 +71,8 @@ class GroupConnector:
         """By a relay's index, until when it is avoided, and why."""
         self._request, self._holding = request, holding
         self._last = self._relays.clients[0]
+        first = self._relays.place(self._last)
+        self._earlier = EarlierRun(memory, first, request) if request.latest else None
         self._moving: Destination | None = None
         """Where `better` is joining."""
         self._opened = False
@@ -226,6 +231,8 @@ class GroupConnector:
                 request.group,
                 request.topic,
             )
+        if self._earlier:
+            self._earlier.save(joined)
         since_ms = request.member_since_ms or joined.created_ms
         self._request = replace(request, latest=False, member_since_ms=since_ms)
         self._last, self._opened = link.relay, True
@@ -233,6 +240,14 @@ class GroupConnector:
         return link
 
     async def _join(self, relay: ReadRelay) -> JoinedStream:
+        link, earlier = await self._join_once(relay), self._earlier
+        if self._request.member_since_ms or not (earlier and earlier.is_lost(link.joined)):
+            return link
+        self._request = replace(self._request, latest=False, member_since_ms=earlier.created_ms)
+        await link.stream.aclose()
+        return await self._join_once(relay)
+
+    async def _join_once(self, relay: ReadRelay) -> JoinedStream:
         # The group may exist at an earlier relay, with messages that it has not handled.
         latest = self._request.latest and relay is self._relays.clients[0]
         request = replace(self._request, latest=latest, holding=self._holding())

@@ -48,6 +48,7 @@ from luxrelay.client._core.activity import (
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
+from luxrelay.client._core.firms import RelayMemory
 from luxrelay.client._core.groups.connector import GroupConnector, JoinedStream
 from luxrelay.client._core.groups.job import Held, Job
 from luxrelay.client._core.groups.prefetch import Prefetch
@@ -83,6 +84,7 @@ class GroupMember(Activity):
         topic: The group's topic.
         group: Its name and settings.
         latest: A new group leaves out what is stored.
+        memory: Of the groups that earlier runs have joined.
         on_event: Is given what is not a message.
         in_flight_max: With explicit acknowledgements, how many messages the application may hold;
             0 without.
@@ -95,6 +97,7 @@ class GroupMember(Activity):
         group: Group,
         *,
         latest: bool,
+        memory: RelayMemory,
         on_event: Callable[[Event], None],
         in_flight_max: int = 0,
     ) -> None:
@@ -112,7 +115,7 @@ class GroupMember(Activity):
             member=member_name(core.runtime.process_name(), core.runtime.token_hex(6)),
             job_timers=bool(in_flight_max),
         )
-        self._core, self._connector = core, GroupConnector(core, request, self._holding)
+        self._core, self._connector = core, GroupConnector(core, request, self._holding, memory)
         self._name, self._topics, self._on_event = group.name, Topics(topic), on_event
         self._in_flight_max, self._owners = in_flight_max, OwnerCheck(core)
         self._link: JoinedStream | None = None
