@@ -6,7 +6,7 @@ import json
 import logging
 import os
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -37,6 +37,7 @@ from luxrelay.archive.tables.delta import erased, erasure_orders
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.root import Location, require_local
 from luxrelay.archive.upkeep._closing import DayCloser
+from luxrelay.archive.upkeep._denied import TokenCheck
 from luxrelay.archive.upkeep.refetching import Retried, retry
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ArchiveError, SyncUnreachableError
@@ -77,6 +78,7 @@ class RelayInput:
     members: Sequence[str] | None = None
     _surveyor: Surveyor = field(init=False)
     _closer: DayCloser = field(init=False)
+    _tokens: TokenCheck = field(init=False)
     _checked: SourceOptions = field(init=False)
     _recorded: tuple[Position, int] = field(init=False, default=(Position(), 0))
     """The offsets of the last receipt, and when Spark planned them."""
@@ -87,6 +89,7 @@ class RelayInput:
         self._checked = SourceOptions.parse(self._options())
         self._surveyor = Surveyor(self._checked)
         self._closer = DayCloser(self._surveyor, self.members)
+        self._tokens = TokenCheck(self._surveyor)
 
     def _options(self) -> dict[str, str]:
         chosen = {"topicPattern": json.dumps(list(self.patterns))} if self.patterns else {}
@@ -134,6 +137,7 @@ class RelayInput:
             announce(self._surveyor)  # before the first read, so that nothing goes meanwhile
         position, planned_ms = _committed_position(folder.checkpoint)
         self._recorded = position if planned_ms else Position.parse(start or {}), planned_ms
+        self._tokens.check(run)  # also before the batches, since the run may be killed
         self._closer.begin(run, is_first=folder.marker.checkpoints == 1 and not planned_ms)
         # An erased range stops no run of an archive with orders; it is a gap unless one covers it.
         options = self._options() | {"passErasures": str(bool(erasure_orders(folder))).lower()}
@@ -182,8 +186,9 @@ class RelayInput:
                 os.sync()  # relays will delete, and Spark syncs no local file
             gaps = fillable_gaps(folder)
             told = hand_off(self._surveyor, offsets, gaps, retried.exhausted, position)
+        self._tokens.check(run)
         # Only then has `retry` fetched what came too late for its batch, from every relay.
-        if retried.exhausted.keys() >= set(self._checked.relays):
+        if retried.exhausted.keys() >= set(self._checked.relays) and not self._tokens.denied:
             self._closer.save(run, position)
             self._closer.ask(run)  # for the next run of a standing query
         if self._checked.patterns:
@@ -227,6 +232,9 @@ class RelayInput:
 
     def unserved(self) -> tuple[bytes, ...]:
         """Return the topics that were being read, and that only unreadable relays have now."""
+        return tuple(map(bytes.fromhex, sorted({*self._tokens.denied, *self._at_absent_relays()})))
+
+    def _at_absent_relays(self) -> Collection[str]:
         surveyor, position = self._surveyor, self._recorded[0]
         if not (surveyor.faults or surveyor.denied):
             return ()
@@ -239,12 +247,14 @@ class RelayInput:
         # A pattern is no namespace, and a named topic that no relay has had may just be quiet.
         others = {topic_namespace(text).hex() for text in self._checked.pattern_texts}
         others |= self._checked.scope - servers.keys()
-        return tuple(map(bytes.fromhex, sorted(coverage.lacking(servers).keys() - others)))
+        return coverage.lacking(servers).keys() - others
 
     def missed(self) -> tuple[int, int] | None:
         """Return the time in which the last run found that messages may have been missed."""
-        missed = self._recorded[0].missed
-        return None if missed == self._resumed[0].missed else missed
+        found, self._tokens.missed = self._tokens.missed, []
+        if (missed := self._recorded[0].missed) and missed != self._resumed[0].missed:
+            found.append(missed)
+        return (min(x for x, _ in found), max(y for _, y in found)) if found else None
 
 
 @dataclass(frozen=True, slots=True)

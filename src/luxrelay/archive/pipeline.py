@@ -93,8 +93,8 @@ class IngestReport:
     """Set by the run that finds it: from when to when, in Unix milliseconds, relays got messages of
     lanes that they no longer list. The archive may lack some, and knows no gap for them."""
     unserved: tuple[bytes, ...] = ()
-    """The ids of topics that earlier batches have read, and that only unreadable relays have. Their
-    new messages are not being archived."""
+    """The ids of topics that earlier batches have read, and that only unreadable relays have, or
+    that a new token denies. Their new messages are not being archived."""
 
     @property
     def rows(self) -> int:

@@ -249,7 +249,8 @@ def _ingest_with(
             print(
                 f"luxrelay: {len(report.unserved):,} namespace(s), such as"
                 f" {report.unserved[0].hex()}, are not being archived: their relays are away, or"
-                " refuse the token",
+                " the token no longer allows them. Start those relays or renew the token; to stop"
+                " archiving these topics, leave them out of --pattern or --namespaces",
                 file=sys.stderr,
             )
         if report.missed:

@@ -13,6 +13,8 @@ import pytest
 import tomlkit
 from clusters import Cluster
 from tests.history.shared_clock import Clock
+from tests.integration.gateway.conftest import RunningGateway
+from tests.integration.gateway.test_spark_tokens import CONFIG, store
 
 from luxrelay import connect
 from luxrelay._model.resolution import PossibleLoss, Resolution
@@ -171,3 +173,44 @@ def test_ingest_fails_after_its_work_while_the_only_relay_of_a_topic_is_away(
         partner.stop()
         assert run() == (1, 1, 1)
         assert run("--allow-loss") == (0, 0, 1)
+
+
+def test_neither_ingest_nor_audit_passes_while_a_new_token_denies_a_topic(
+    spark, tmp_path, monkeypatch, capsys
+):
+    def run(action, *words, asks=True):
+        words += (f"--relay={stand.grpc}", f"--token-file={token}") * asks
+        code = main(["archive", action, f"--out={tmp_path / 'archive'}", "--json", *words])
+        return code, json.loads(capsys.readouterr().out)
+
+    def renew(*topics):
+        token.write_text(stand.token("read", topics=topics))
+
+    for name in ("ingest", "audit"):
+        monkeypatch.setattr(
+            f"luxrelay.cli.archive_{name}.open_session", lambda _: nullcontext(spark)
+        )
+    token, wages = tmp_path / "token", "/firm/1/wages"
+    stand = RunningGateway(tmp_path, CONFIG, named=[TOPIC, wages])
+    try:
+        for topic in (TOPIC, wages):
+            store([stand], topic, [[1]])
+        renew(TOPIC, wages)
+        assert (run("ingest")[0], run("audit")[0]) == (0, 0)
+
+        renew(TOPIC)
+        store([stand], wages, [[], [2]])
+        assert (run("audit")[0], run("ingest")[0]) == (1, 1)
+        code, said = run("audit", asks=False)
+        assert (code, said["denied"]) == (1, [{"topic": wages, "relay": stand.grpc}])
+
+        renew(TOPIC, wages)
+        assert run("ingest")[0] == 0
+        code, said = run("audit")
+        assert (code, said["messages"]) == (0, 3)
+
+        renew(TOPIC)
+        assert run("audit", "--accept-loss")[0] == 0
+        assert (run("ingest")[0], run("audit")[0]) == (0, 0)
+    finally:
+        stand.stop()

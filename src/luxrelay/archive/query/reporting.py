@@ -245,6 +245,8 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     yield "Rejected rows", _count(audit.rejected), "kept apart" if audit.rejected else ""
     for code, count in audit.rejected_by_code.items():
         yield f"… {_code_name(code)}", _count(count), f"code {code}"
+    for topic, relay in audit.denied:
+        yield f"Topic {clean(topic, _LABEL_CHARS)}", f"denied at {relay}", _verdict(good=False)
     for relay in audit.unreachable:
         yield f"Relay {relay}", "unreachable", _verdict(good=False)
 

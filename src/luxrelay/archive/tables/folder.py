@@ -4,6 +4,7 @@
     <root>/messages, rejects, …    Delta tables
     <root>/checkpoints/<name>      how far the stream has read
     <root>/_staged                 rows that wait for their commit (`_staging`)
+    <root>/.token-topics.json      the topics that are read with tokens (`upkeep._denied`)
 
 A folder that holds anything else is refused before anything is changed. One process writes at a
 time: on a path by a lock that goes with the process, on an object store by a lease (`lease`).

@@ -63,6 +63,7 @@ from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
 from luxrelay.archive.upkeep._closing import saved_days
 from luxrelay.archive.upkeep._contested import unarchived
 from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts
+from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_topics
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync.heads import PeerHead
@@ -169,6 +170,9 @@ class AuditReport:
     """The same for `missed`."""
     days: tuple[DayAudit, ...] = ()
     """The state of each day, in order. Only its losses affect `complete`."""
+    denied: tuple[tuple[str, str], ...] = ()
+    """Topics that the archive has read and that a token no longer allows, each as its name and the
+    relay that denies it."""
 
     @property
     def rows(self) -> int:
@@ -204,7 +208,7 @@ class AuditReport:
     def complete(self) -> bool:
         """True when nothing is missing, doubled or still to be read, apart from accepted losses."""
         unknown = self.cut or self.unreachable or self.missed or _reported_losses(self)
-        return not (self.gaps or self.behind or self.duplicates or unknown)
+        return not (self.gaps or self.behind or self.duplicates or self.denied or unknown)
 
 
 def _reported_losses(report: AuditReport) -> list[PossibleLoss]:
@@ -231,8 +235,8 @@ def audit(
         relays: Addresses of relays to compare heads with; none to look at the tables alone.
         tls: As in `ingest`.
         rules: As in `ingest`; namespaces of the class Ephemeral are not waited for.
-        accept_loss: Record as accepted the missed times, the losses of closed days, and the gaps
-            of which no relay has anything. All ``relays`` must answer.
+        accept_loss: Record as accepted the missed times, the losses of closed days, the denied
+            topics, and the gaps of which no relay has anything. All ``relays`` must answer.
 
     Raises:
         ArchiveArgumentError: ``accept_loss`` is given, and not every relay could be asked.
@@ -304,6 +308,7 @@ def audit(
         late_starts=tuple(ArchiveGap(**span._asdict()) for span in late[:NAMESPACES_MAX]),
         unnamed=survey.unnamed if options and position.patterns else None,
         missed=_missed(folder, position),
+        denied=tuple(denied_topics(folder, options, survey).items()),
     )
     # A gap is lost for certain only if every relay has been asked, or the operator has accepted it.
     unsure = not relays or bool(unreachable)
@@ -317,6 +322,7 @@ def audit(
     report = replace(report, days=days)
     if accept_loss:
         _accept(session, folder, report)
+        report = replace(report, denied=())
     return _apart_from(Accepted(folder), report)
 
 
@@ -324,8 +330,10 @@ def _accept(session: ArchiveSession, folder: ArchiveFolder, report: AuditReport)
     """Record the losses of a report that are not accepted yet."""
     open_losses = _apart_from(Accepted(folder), report)
     lost = [_span(gap) for gap in open_losses.gaps if not gap.held_by]
-    if (reported := _reported_losses(open_losses)) or lost or open_losses.missed:
+    if (reported := _reported_losses(open_losses)) or lost or open_losses.missed or report.denied:
         with running(session.spark, folder.path, KIND) as run:
+            if report.denied:
+                accept_denied(run, dict(report.denied))
             record(run, lost, max((until for _, until in report.missed), default=0), reported)
 
 
@@ -379,9 +387,10 @@ def _since_restarts(
 
 
 def _missed(folder: ArchiveFolder, position: Position) -> tuple[tuple[int, int], ...]:
-    """Return the times that the receipts name, and the checkpoint before its receipt."""
+    """Return the times that the receipts name, the checkpoint before its receipt, and denials."""
     rows = all_rows(folder, RUNS, pc.match_substring(pc.field("details"), '"missed":'))
     found = [*(json.loads(row["details"]).get("missed") for row in rows), position.missed]
+    found += TokenTopics.read(folder).missed
     return tuple(dict(sorted(map(tuple, filter(None, found)))).items())
 
 

@@ -55,7 +55,8 @@ class Reporter:
 
     def _denied(self, start: Position, survey: Survey) -> SyncUnreachableError | None:
         options, saved = self._surveyor.options, self._token_topics
-        if options.deliver == "tasks":  # an erasure could not take a name out of the checkpoint
+        # `ingest` checks for itself: an erasure could not take a name out of its checkpoint.
+        if options.scope or options.deliver == "tasks":
             return None
         if saved is None:
             saved = start.status.token_topics if start.patterns == options.pattern_texts else {}
@@ -63,8 +64,8 @@ class Reporter:
         if not self._denying:
             return None
         return SyncUnreachableError(
-            f"the token no longer allows the topic {min(self._denying.values())!r}",
-            where=", ".join(self._denying),
+            f"the token no longer allows the topic {min(self._denying)!r}",
+            where=", ".join(self._denying.values()),
             hint="renew the token, or narrow subscribePattern; or failOnDataLoss=false",
         )
 
@@ -72,7 +73,7 @@ class Reporter:
         """Return the relays that answer, but deny a topic that they have served."""
         servers = before.servers if self._servers is None else self._servers
         # A partner's token need not allow the reader's own topics, which that relay never served.
-        return {*self._denying} | {
+        return {*self._denying.values()} | {
             relay
             for relay, topics in self._surveyor.denied.items()
             if any(relay in servers.get(topic.hex(), {relay}) for topic in topics)

@@ -25,18 +25,19 @@ QUIET_MAX: Final = 256
 
 
 def token_topics(
-    options: SourceOptions, saved: Mapping[str, str], survey: Survey, allowed: dict[str, str]
+    options: SourceOptions,
+    saved: Mapping[str, str],
+    survey: Survey,
+    allowed: dict[str, str],
+    *,
+    every: bool = False,
 ) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the relay to keep for each topic, and for each relay a topic that it now denies.
+    """Return the relay to keep for each topic, and the same of the topics that are now denied.
 
-    It updates ``allowed``, which has the token that last allowed each unlisted topic.
+    Without ``every``, a relay is asked only until it denies one. It updates ``allowed``, which has
+    the token that last allowed each unlisted topic.
     """
-    with_token = {
-        relay
-        for relay in options.relays
-        if value_for(options.token_file, relay) or value_for(options.token_variable, relay)
-    }
-    if options.scope or not with_token:
+    if not (with_token := relays_with_token(options)):
         return {}, {}
     listed = {
         name: relay  # the last relay wins, and those without a token sort last
@@ -55,15 +56,25 @@ def token_topics(
         try:
             _ask_for(options, relay, name)
         except (SyncUnreachableError, SyncRemoteError) as error:
-            skipped.add(relay)
             allowed.pop(name, None)
             if isinstance(error, SyncRemoteError) and is_denied(error):
-                denied[relay] = name
+                denied[name] = relay
+            if not (every and name in denied):
+                skipped.add(relay)
         else:
             allowed[name] = tokens[relay]
     for name in [*allowed][:-QUIET_MAX]:
         del kept[name], allowed[name]
     return kept, denied
+
+
+def relays_with_token(options: SourceOptions) -> set[str]:
+    """Return the relays that are read with a token."""
+    return {
+        relay
+        for relay in options.relays
+        if value_for(options.token_file, relay) or value_for(options.token_variable, relay)
+    }
 
 
 def _token_in_file(options: SourceOptions, relay: str) -> str:
