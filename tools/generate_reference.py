@@ -5,9 +5,11 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import python_reference
 from prometheus_client import Metric
@@ -63,6 +65,8 @@ USUAL_COMMANDS = (
     "dev", "pub", "sub", "doctor", "context add", "group list",
     "cluster init", "node run", "node token new", "cluster can-stop",
 )  # fmt: skip
+SHARED_MIN = 4
+"""An option that so many commands have, with the same meaning, is described once."""
 
 
 def config_page() -> str:
@@ -161,11 +165,8 @@ def verdicts_page() -> str:
             for v in REFUSALS
         ),
     ]
+    lines += _rules_by_path()
     for title, rules in (
-        ("Live: clients and unlisted peers", SUBMITTED_RULES),
-        ("Live: configured peers", RELAYED_RULES),
-        ("History: unlisted peers", SYNC_RULES),
-        ("History: configured peers", PEER_SYNC_RULES),
         ("Admission: clients and unlisted peers, live or history", ADMISSION_RULES),
         ("Admission, after the signature", PROVEN_RULES),
         ("In order: a validator's view", VALIDATOR_RULES),
@@ -175,10 +176,7 @@ def verdicts_page() -> str:
             "| code | verdict | rule broken | source |",
             "|---|---|---|---|",
         ]
-        lines += [
-            f"| {r.code.value} `{r.code.name.lower()}` | {r.kind.name} | {r.reason} | {r.section} |"
-            for r in rules
-        ]
+        lines += [f"| {_rule(each)} |" for each in rules]
     lines.append(
         "\nThe blob and the signatures are checked after the first table of admission. Rules on\n"
         "policies, fees, finality, slots and rates apply where the relay has the data for them.\n"
@@ -187,6 +185,34 @@ def verdicts_page() -> str:
         "[provider](fees-and-policies.md#providers), whose no is an IGNORE."
     )
     return "\n".join(lines) + "\n"
+
+
+def _rules_by_path() -> list[str]:
+    """Return one table for the four ways in which a message arrives, which share most rules."""
+    paths = {
+        "live, unlisted": SUBMITTED_RULES,
+        "live, configured": RELAYED_RULES,
+        "history, unlisted": SYNC_RULES,
+        "history, configured": PEER_SYNC_RULES,
+    }
+    orders = [[_rule(each) for each in rules] for rules in paths.values()]
+    lines = [
+        "\n## Live messages and history\n",
+        "A message arrives live or as history, and from a configured peer or from an unlisted one.",
+        "Clients count as unlisted. Each of the last four columns numbers the rules that apply, in",
+        "the order in which they are checked.\n",
+        f"| code | verdict | rule broken | source | {' | '.join(paths)} |",
+        "|---" * (4 + len(paths)) + "|",
+    ]
+    for rule in dict.fromkeys(each for order in orders for each in order):
+        places = (str(order.index(rule) + 1) if rule in order else "" for order in orders)
+        lines.append(f"| {rule} | {' | '.join(places)} |")
+    return lines
+
+
+def _rule(rule: Any) -> str:
+    code = f"{rule.code.value} `{rule.code.name.lower()}`"
+    return f"{code} | {rule.kind.name} | {rule.reason} | {rule.section}"
 
 
 def command_page() -> str:
@@ -207,12 +233,32 @@ def command_page() -> str:
         "Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage, 130 Ctrl-C,",
         "143 SIGTERM.",
     ]
+    shared = _shared_options(parser for _, parser in commands)
+    lines += ["\n## Shared options\n", "Each command names those that it takes.\n"]
+    lines += ["| option | meaning |", "|---|---|", *shared]
     for words, parser in commands:
-        lines += [f"\n## luxrelay {' '.join(words)}\n", f"{_sentence(parser.description)}\n"]
-        lines += ["| argument | meaning |", "|---|---|"]
-        lines += [_argument(action) for action in parser._actions if action.dest != "help"]
+        lines += [f"\n## luxrelay {' '.join(words)}\n", _sentence(parser.description)]
+        actions = [action for action in parser._actions if action.dest != "help"]
+        common = [each for each in actions if not each.required and _argument(each) in shared]
+        if own := [each for each in actions if each not in common]:
+            lines += ["\n| argument | meaning |", "|---|---|", *map(_argument, own)]
+        if common:
+            names = ", ".join(f"`{each.option_strings[0]}`" for each in common)
+            lines.append(f"\n[Shared options](#shared-options): {names}.")
         lines.append(f"\n    {(parser.epilog or '').removeprefix('example: ')}")
     return "\n".join(lines) + "\n"
+
+
+def _shared_options(parsers: Iterable[argparse.ArgumentParser]) -> list[str]:
+    """Return the rows of the common options by name; of one name only its commonest meaning."""
+    uses = Counter(
+        (action.option_strings[0], _argument(action))
+        for parser in parsers
+        for action in parser._actions
+        if action.option_strings and action.dest != "help" and not action.required
+    )
+    rows = {name: row for (name, row), count in uses.most_common()[::-1] if count >= SHARED_MIN}
+    return [rows[name] for name in sorted(rows)]
 
 
 def _subcommands(

@@ -31,6 +31,7 @@ _CLIENT_SECTIONS: Final = {
         *("Group", "Last", "PublisherConfig", "PublisherStats", "SubscriberConfig"),
     ],
     "Subscribers and responders": ["Subscriber", "AsyncSubscriber", "Responder", "AsyncResponder"],
+    "Logging": ["LogHandler"],
     "Events": [
         *("Gap", "Missed", "Withheld", "Live", "Reconnected", "Blocked"),
         *("Beyond", "Displaced", "Dropped", "Waiting"),
@@ -130,12 +131,13 @@ def _sections(
 
 
 def _page(title: str, opening: str, sections: Mapping[str, Mapping[str, Any]]) -> str:
-    blocks = [f"# {title}", opening]
+    blocks, described = [f"# {title}", opening], dict[str, str]()
     for section, values in sections.items():
         names = (f"`{n}`" if inspect.isclass(v) else f"[`{n}()`](#{n})" for n, v in values.items())
         blocks += [f"## {section}", ", ".join(names)]
         for name, value in values.items():
-            blocks += _class(name, value) if inspect.isclass(value) else _function(name, value)
+            is_class = inspect.isclass(value)
+            blocks += _class(name, value, described) if is_class else _function(name, value)
     anchors = {
         found[2]: (found[1].replace(" ", "-") + found[2].replace(".", "")).lower()
         for block in blocks
@@ -149,7 +151,8 @@ def _page(title: str, opening: str, sections: Mapping[str, Mapping[str, Any]]) -
     return "\n\n".join(_NAME.sub(linked, block) for block in blocks if block) + "\n"
 
 
-def _class(name: str, kind: type) -> Iterator[str]:
+def _class(name: str, kind: type, described: dict[str, str]) -> Iterator[str]:
+    """Yield a class; ``described`` has the page's method docstrings, each with its first method."""
     ours = [each for each in kind.__mro__ if each.__module__.startswith("luxrelay")]
     is_error = issubclass(kind, BaseException)
     yield f"### class {name}"
@@ -173,7 +176,10 @@ def _class(name: str, kind: type) -> Iterator[str]:
             on_class = isinstance(value, classmethod | staticmethod)
             yield f"#### {name}.{member}"
             yield _code(f"{name}.{member}" if on_class else member, function)
-            yield _prose(inspect.getdoc(getattr(kind, member)))
+            text = _prose(inspect.getdoc(getattr(kind, member)))
+            first = described.setdefault(text, f"{name}.{member}")
+            is_repeated = first != f"{name}.{member}" and len(text) > _WIDTH
+            yield f"See `{first}`." if is_repeated else text
 
 
 def _constructor(classes: Sequence[type]) -> Any:

@@ -2,7 +2,7 @@
 
 What comes passes the same rules as in a running node: policies, signatures, fees, finality.
 
-Source: LP-6421 §2.3; docs/reference/verdicts.md, "History".
+Source: LP-6421 §2.3; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class CatchUpSink(Protocol):
         Returns when they are durable; never called without a message. The namespace is ``parent``
         or claims to be a lane of it.
 
-        Source: docs/reference/verdicts.md, "History"; P39, H14; 21-27.
+        Source: docs/reference/verdicts.md; P39, H14; 21-27.
         """
         ...
 
