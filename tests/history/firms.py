@@ -100,9 +100,10 @@ class Firms:
         folder.mkdir(parents=True, exist_ok=True)
         self.steward("init", "freight", *(word for each in share for word in ("--share", each)))
 
-    def steward(self, *words: str) -> None:
+    def steward(self, *words: str) -> str:
         done = run_command("consortium", *words, "--roster", self.roster)
         assert done.returncode == 0, done.stderr
+        return done.stdout
 
     @property
     def version(self) -> int:

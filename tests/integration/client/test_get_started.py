@@ -14,6 +14,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 from forked import ForkedCommand
+from tests.integration.manual.output import ShownOutput
 from tests.integration.manual.test_docs_commands import ROOT, Terminal, blocks, typed
 
 from luxrelay import connect
@@ -75,14 +76,17 @@ def test_the_page(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Every command and program in order, with a kill of the relay in the middle."""
-    dev, hello, sub, ask, first, second, add, use, other, shown, back = (
+    dev, hello, sub, ask, first, second, add, use, other, listing, back = (
         shlex.split(line)[1:] for line in typed(PAGE)
     )
     monkeypatch.setenv("LUXRELAY_GATEWAY_LISTEN", Terminal(Path()).moved("127.0.0.1:9643"))
     relay = begin([*dev, "--port", "0"], "dev.log", "ready")
     assert run("context", "token") in Path("dev.log").read_text()
-    assert run(*hello).startswith("1 stored")
-    follower = begin(sub, "sub.log", "hello")
+    shown = ShownOutput(PAGE)
+    shown.wait(eventually, lambda: Path("dev.log").read_text())
+    stored = run(*hello)
+    follower = begin(sub, "sub.log", "hello\n")
+    shown.check(stored + Path("sub.log").read_text())
     relay.kill()
     relay.wait()
     before = connect()
@@ -101,13 +105,15 @@ def test_the_page(
         exec(program, {})  # noqa: S102  our own page
     expected = [f"{n + 1} tick {n % 100}" for n in range(200)]
     assert capsys.readouterr().out.splitlines() == [*expected, "tock", "alice 1000000"]
+    shown.check("\n".join(expected[:100]))
 
     Path("staging.token").touch(0o600)
     Path("staging.token").write_text("lrt_secret")
     run(*add)
     run(*use)
     assert run(*other).endswith("is at 3\n")
-    assert re.search(r"staging +yes +https://relay.example.org +yes", run(*shown))
+    with shown:
+        shown.check(run(*listing))
     run(*back)
     assert connect() == before
     relay.send_signal(signal.SIGTERM)

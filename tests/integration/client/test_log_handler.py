@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from tests.integration.manual.output import assert_shown
 
 from luxrelay import Client, LogHandler
 from luxrelay.errors import ClientArgumentError
@@ -115,12 +116,13 @@ def test_the_pages_program_loses_nothing_to_sigterm(relay, tmp_path):
     listed = subprocess.run(
         [sys.executable, "-m", "luxrelay", "logs", "list"], check=True, **options
     )
-    assert listed.stdout.decode().split()[:4] == page_block("queued").split()[:4]
+    queued = re.sub(rf"(?<={TOPIC}) +\d+", " 5000", listed.stdout.decode())  # some may be stored
+    assert_shown(queued, page_block("queued"))
     subprocess.run([sys.executable, "-m", *page_block("logs ship").split()], check=True, **options)
     assert texts_in(relay, TOPIC) == [f"user {number} logged in" for number in range(5000)]
     reader = page_block("client.history")
     read = subprocess.run([sys.executable, "-c", reader], check=True, **options).stdout
-    assert read.endswith(b"+00:00 INFO audit user 4999 logged in\n")
+    assert_shown(read.decode(), page_block("user 4999"))
 
 
 def test_named_fields_and_the_host_become_attributes(audit, relay, topic):

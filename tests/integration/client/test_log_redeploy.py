@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 from ports import held_port
+from tests.integration.manual.output import assert_shown
 
 from luxrelay import SigningKey
 from luxrelay.cli.main import main
 from luxrelay.keyfile import create_key_file
 
 from .test_host_programs import run
-from .test_log_handler import audit, page_settings, records_in, texts_in
+from .test_log_handler import audit, page_block, page_settings, records_in, texts_in
 from .test_log_spool import program, state
 
 __all__ = ["audit", "run", "state"]
@@ -206,7 +207,10 @@ def test_handlers_that_start_together_do_not_name_each_other_s_spools(run, relay
         handlers = start(relay.token, "a", "b")
     """
     (named,) = (x for x in run(program(code)).splitlines() if "wait in" in x)
-    assert f"1 log records for {topic}c wait" in named
+    as_on_page = named.replace(
+        f" 1 log records for {topic}c ", " 100 log records for /audit/1/web "
+    )
+    assert_shown(as_on_page, page_block("no running handler"))
     assert [texts_in(relay, topic + name) for name in "abc"] == [["old"], ["old"], []]
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from clusters import Cluster  # in tests/support
 from relay_pages import fill_folder, messages
+from tests.integration.manual.output import ShownOutput
 from tests.integration.manual.test_docs_commands import blocks, typed
 
 from luxrelay import Client, Publisher, Subscriber, connect
@@ -46,23 +47,24 @@ def test_the_page(run: Any, tmp_path: Path, capsys: Any, eventually: Any) -> Non
     """Its commands in their order, then its program; only the ports differ."""
     init, *starts, add, use, hello, second, both, again, restored, doctor = typed(PAGE)[:12]
     (can_stop,) = typed(PAGE)[12:]
-    printed = run(init)
+    shown = ShownOutput(PAGE)
+    printed = shown.check(run(init))
     assert all(line in printed for line in (*starts, add, use, hello))
     assert again == starts[0]
-    with closing(Cluster(tmp_path / "cluster")) as cluster:
+    with shown, closing(Cluster(tmp_path / "cluster")) as cluster:
         cluster.start(1, 2, 3)
-        for line in (add, use, hello):
+        for line in (add, use):
             run(cluster.moved(line))
+        shown.check(run(hello))
         cluster.destroy(1)
-        run(second)
-        assert sorted(run(both).splitlines()) == ["hello", "still here"]
+        shown.check(run(second) + "".join(sorted(run(both).splitlines(keepends=True))))
         cluster.start(1)
         assert sorted(run(cluster.moved(restored)).splitlines()) == ["hello", "still here"]
-        eventually(lambda: main(doctor.split()[1:]) == 0, every_s=0.5)
+        shown.wait(eventually, lambda: (not main(doctor.split()[1:])) * capsys.readouterr().out)
         (program,) = blocks(PAGE, "python")
         exec(cluster.moved(program), {})  # noqa: S102  our own page
         assert capsys.readouterr().out.endswith("from Python\n")
-        run(can_stop)
+        shown.check(run(can_stop))
         log = (cluster.folder / "relay-1/log").read_text()
         cluster.destroy(3)
         (by_hand,) = blocks("docs/how-to/operate.md", "sh")

@@ -32,6 +32,7 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
+from luxrelay.client.connection import Contexts
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.keyfile import read_or_create, read_shared_key
 from luxrelay.node.folder import peer_id_of, read_runtime
@@ -40,8 +41,9 @@ from luxrelay.sync import RelaySyncServer, SyncServerConfig
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.testing import signing_key
 
+from .output import ROOT, ShownOutput
+
 pytestmark = pytest.mark.slow
-ROOT = Path(__file__).resolve().parents[3]
 LUXRELAY = f"{shlex.quote(sys.executable)} -m luxrelay"
 OTHER_PORTS = '[http]\nlisten = "127.0.0.1:0"\n[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\n'
 ASKING = ("publish", "query", "head")
@@ -499,12 +501,10 @@ def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -
     first, _ = (terminal.python(*each, output="shipped") for each in workers)
     assert terminal.python(*submission, output="log").wait(120) == 0
     terminal.type('luxrelay pub /jobs/1/shipping "not a job"')
-    eventually(
-        lambda: re.search(
-            r" 5  nak +dead +JSONDecodeError at worker.py:\d+ +not a job", terminal.type(show)
-        )
-    )
     eventually(lambda: shipped() == ["apples", "pears", "plums"])
+    with ShownOutput(page) as shown:
+        shown.check("".join(f"shipping {item}\n" for item in shipped()))
+        shown.wait(eventually, lambda: terminal.type(show))
 
     first.kill()
     terminal.type("""luxrelay pub /jobs/1/shipping '{"item": "figs"}'""")
@@ -676,15 +676,15 @@ def test_the_log_shipper_continues_and_follows_a_rotation(terminal, eventually):
     assert read == ["one", "two", "three", "four-is-longer-than-the-offset"]
 
 
-def _archived(stack: ExitStack, terminal: Terminal, line: str) -> tuple[str, str]:
+def _archived(stack: ExitStack, terminal: Terminal) -> tuple[str, str]:
     """Serve messages of two namespaces on two relays; return consensus' key and the other name.
 
-    One of the namespaces is that of the page's question by namespace, and a message of it is final.
+    The first namespace is the one that the pages name, and a message of it is final.
     """
     key, consensus = (
         SigningKey.from_seed(SignatureScheme.ED25519, bytes([number]) * 32) for number in (41, 42)
     )
-    (name,) = re.findall(r"--namespace (\w+)", line)
+    name = "9a37ec99238e5e156f7cdaca9ab0ed137bdc5fae"
     now = time.time_ns() // 1_000_000
     headers = [
         key.sign_header(
@@ -734,23 +734,32 @@ def _archived(stack: ExitStack, terminal: Terminal, line: str) -> tuple[str, str
 @pytest.mark.spark
 @pytest.mark.long
 def test_how_to_archive(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """Every command of the pages on a first archive and on operating it."""
+    """A first archive of `luxrelay dev` prints what the page shows."""
+    page = "docs/how-to/archive.md"
+    doctor, publish, read, _, sql, by_time, proven, audit, _ = typed(page)
+    terminal.begin("luxrelay dev --port 0")
+    terminal.ports["9641"] = eventually(lambda: Contexts.read().chosen(None)).sync.split(":")[1]
+    for line in (doctor, publish):
+        terminal.type(line)
+    with ShownOutput(page) as shown:
+        for line in (read, sql, by_time, audit):
+            shown.check(terminal.type(line))
+    messages = json.loads(terminal.type(proven))["messages"]
+    assert [(row["seq"], bool(row["proof"])) for row in messages] == [(n, True) for n in (1, 2, 3)]
+
+
+@pytest.mark.spark
+@pytest.mark.long
+def test_how_to_operate_the_archive(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """Every command of that page, and the rest of the first one's, on two relays."""
     first, operating = "docs/how-to/archive.md", "docs/how-to/operate-the-archive.md"
-    doctor, read, fleet, sql, by_time, one, audit, follow = typed(first)
+    _, _, read, fleet, *_, follow = typed(first)
     compact, retain, erase, report, restore, serve, finality = typed(operating)
     with ExitStack() as stack:
-        signer, other = _archived(stack, terminal, one)
-        terminal.type(doctor)
-        assert re.search(r"messages +6\b", terminal.type(read))
+        signer, other = _archived(stack, terminal)
+        assert re.search(r"messages +6\b", terminal.type(f"{read} --relay 127.0.0.1:9661"))
         assert re.search(r"messages +0\b", terminal.type(fleet))
         assert re.search(r"messages +1\b", terminal.type(finality.replace("HEX", signer)))
-        assert "gaps" not in terminal.type(audit).lower()
-        asked = json.loads(terminal.type(f"{one} --json"))
-        assert [row["seq"] for row in asked["messages"]] == [1, 2, 3]
-        assert all(row["proof"] for row in asked["messages"])
-        window = re.sub(r"--from-ms \d+ --to-ms \d+", f"--from-ms 0 --to-ms {2**62}", by_time)
-        assert len(json.loads(terminal.type(f"{window} --json"))["messages"]) == 6
-        assert "6" in terminal.type(sql)
         terminal.type(restore)
         (ingest,) = map(terminal.moved, blocks(first, "python"))
         (over_http,) = map(terminal.moved, blocks("docs/reference/archive.md", "python"))

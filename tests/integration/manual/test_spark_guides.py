@@ -1,6 +1,7 @@
 """The programs of the Spark guides work as they are printed, on real relays."""
 
 import json
+import re
 import time
 from contextlib import closing
 from datetime import UTC, datetime
@@ -15,6 +16,7 @@ from luxrelay import Client
 from luxrelay.cli.main import main
 from luxrelay.node.folder import read_runtime
 
+from .output import ShownOutput
 from .test_docs_commands import blocks
 
 pytestmark = [pytest.mark.slow, pytest.mark.spark, pytest.mark.long]
@@ -75,7 +77,8 @@ def test_a_day_and_its_running_totals_are_whole_after_cuts(steward, tmp_path, va
         assert "carrier" in log_of(tmp_path)
         carrier.start(1)
         until(process, total)
-        assert "closed with 2 charges and 320 cents" in log_of(tmp_path)
+        with ShownOutput("docs/how-to/close-a-day.md") as shown:
+            shown.check(re.search("closed with .*", log_of(tmp_path))[0])
 
         charge_unseen(50_000)
         time.sleep(3)
@@ -94,6 +97,8 @@ def test_the_production_stream_names_a_dead_relay_and_goes_on(tmp_path, variable
     program = "".join(blocks("docs/how-to/spark-in-production.md", "python"))
     program = program.replace("/run/secrets/spark.token", str(token)).replace("/data/", "")
 
+    (shown,) = blocks("docs/how-to/spark-in-production.md", "text")
+
     def copied():
         logs = (
             x.read_text().splitlines()[1:] for x in tmp_path.glob("shop/_spark_metadata/[0-9]*")
@@ -111,10 +116,11 @@ def test_the_production_stream_names_a_dead_relay_and_goes_on(tmp_path, variable
             job(tmp_path, variables, "copy_shop.py") as process,
             Client(relays[0].gateway, token.read_text().strip()) as client,
         ):
-            until(process, lambda: "lag=0 lost=0 away=[]" in log_of(tmp_path))
+            well, one_dead = shown.replace("relay-3.example:9645", relays[2].grpc).splitlines()
+            until(process, lambda: well in log_of(tmp_path))
             client.publish("/shop/1/sales", "apples")
             until(process, copied)
             cluster.kill(3)
-            until(process, lambda: f"away={[relays[2].grpc]}" in log_of(tmp_path))
+            until(process, lambda: one_dead in log_of(tmp_path))
             client.publish("/shop/1/returns", "pears")
             until(process, lambda: copied() == [b"apples", b"pears"])

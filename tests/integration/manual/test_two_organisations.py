@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from luxrelay import Client
 from luxrelay.node.folder import read_runtime
 
+from .output import ShownOutput
 from .test_docs_commands import LUXRELAY, ROOT, terminal, typed  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -21,7 +23,7 @@ ORDER, FIRMS = "two crates to Bergen", ("shipper", "carrier")
 
 
 class Names(dict):
-    """What the page calls SHIPPER, SHIPPER_RELAY and so on."""
+    """What the page calls SHIPPER_KEY, SHIPPER_RELAY and so on."""
 
     def learn(self, line, said):
         if " cluster init " in line:
@@ -29,41 +31,57 @@ class Names(dict):
             self[f"{firm.upper()}_ADDRESS"] = found[1]
             self[f"{firm.upper()}_RELAY"] = found[1].rpartition("/")[2]
         elif " keys new " in line:
-            self["SHIPPER"] = re.search(r"address +(\w+)", said)[1]
+            self["SHIPPER_KEY"] = re.search(r"address +(\w+)", said)[1]
+        elif " verify " in line:
+            self["signed at"] = re.search(r"signed at +(.*) UTC", said)[1]
 
     def fill(self, line):
-        return re.sub(r"\b(SHIPPER|CARRIER)\w*", lambda found: self[found[0]], line)
+        line = re.sub(r"\b(SHIPPER|CARRIER)_\w+", lambda found: self[found[0]], line)
+        line = re.sub("(?<=--since ')[^']+", lambda _: self["signed at"], line)
+        return f"{line}; test $? = 3" if " resolved " in line and "--wait" not in line else line
 
 
-def is_linked(said):
-    return re.search(r"(?m)^carrier +\w+ +live ", said)
+def follow(shown, names, line, type_line, eventually):
+    """Type a line that ends by itself, and compare its output if the page shows that."""
+    if " status " in line:
+        shown.wait(eventually, lambda: type_line(line))
+        time.sleep(1)  # `--since` has whole seconds, and must not precede the relays' first reports
+        return
+    names.learn(line, said := type_line(names.fill(line)))
+    if line == STEPS[0] or re.match(
+        r"luxrelay (consortium add carrier|keys|pub|verify|sub|res)", line
+    ):
+        shown.check(said)
 
 
 def test_on_one_machine(terminal, eventually):  # noqa: F811
-    names, relays, said = Names(), {}, ""
+    names, relays = Names(), {}
 
     def client_of(firm):
         token = (terminal.folder / firm / "app.token").read_text().strip()
         return Client(relays[firm].gateway, token)
 
-    for line in STEPS:
-        if " node run " in line:
-            config = terminal.folder / line.split()[-1]
-            config.write_text(terminal.moved(config.read_text()))
-            relays[config.parts[-3]] = terminal.run_node(line, config.parent, eventually)
-        elif " status " in line:
-            eventually(lambda line=line: is_linked(terminal.type(line)), 120)
-        else:
+    with ShownOutput(PAGE) as shown:
+        for line in STEPS:
+            if " node run " in line:
+                config = terminal.folder / line.split()[-1]
+                config.write_text(terminal.moved(config.read_text()))
+                relays[config.parts[-3]] = terminal.run_node(line, config.parent, eventually)
+                continue
             if " sub " in line:
                 with client_of("shipper") as other_key:
                     other_key.publish(TOPIC, "not an order")
-            names.learn(line, said := terminal.type(names.fill(line)))
-    assert said == f"{ORDER}\n"
+            follow(shown, names, line, terminal.type, eventually)
 
     for firm in FIRMS:  # a group of one name at each firm runs every job
         with client_of(firm) as client, client.subscribe(TOPIC, group="workers") as worker:
             assert ORDER in [worker.receive(120).text for _ in range(2)]
             worker.ack()
+
+    terminal.running[0].kill()  # the shipper's relay
+    ask = next(names.fill(line) for line in STEPS if " resolved " in line)
+    with ShownOutput("docs/explanation/resolved-time.md") as shown:
+        shown.wait(eventually, lambda: terminal.type(ask))
 
 
 class Machine:
@@ -118,7 +136,7 @@ def machines(tmp_path):
 
 
 def test_on_two_machines(machines, eventually):
-    (shipper, carrier), names, said = machines, Names(), ""
+    (shipper, carrier), names, printed = machines, Names(), {}
     export = re.search(r"export LUXRELAY_CA_FILE.*", (ROOT / PAGE).read_text())[0]
     for line in (INIT_SHIPPER, INIT_CARRIER, *STEPS[2:]):
         is_carriers = re.search(r"(--out|--config|--context|context add) carrier", line)
@@ -129,11 +147,14 @@ def test_on_two_machines(machines, eventually):
             machine.begin(line)
             eventually(lambda home=home: read_runtime(home / "data"), 120)
         elif " status " in line:
-            eventually(lambda line=line: is_linked(shipper.type(line)), 120)
+            eventually(lambda x=line: re.search(r"(?m)^carrier +\w+ +\d{4}-", shipper.type(x)))
+            time.sleep(1)  # as in `follow`
         elif " context add " in line:
             machine.exports += f"; {export.replace('shipper', firm)}"
             own = CONTEXT.replace("shipper", firm)
             machine.type(own.replace("2.1:", "2.2:") if is_carriers else own)
         else:
             names.learn(line, said := machine.type(names.fill(line)))
-    assert said == f"{ORDER}\n"
+            printed[line.split()[1]] = said
+    assert printed["sub"] == f"{ORDER}\n"
+    assert printed["resolved"].startswith("complete")
