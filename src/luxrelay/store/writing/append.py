@@ -1,7 +1,7 @@
 """Writes the messages that only extend their lanes, which nearly all do, without a read.
 
 Such a message is the newest of a lane that has messages. It expires in an existing slice, fits
-every quota, and has a small blob or none. So it has no rival, evicts nothing, and the ledger knows
+every quota, and has no sidecar. So it has no rival, evicts nothing, and the ledger knows
 all that its rows need. `PendingWrite.place` decides every other message.
 
 `Rows.add` and `layout.index_rows` make the same rows for those; change them together, with `audit`
@@ -29,7 +29,6 @@ _SLOT: Final = slice(c.OFFSET_NAMESPACE, c.OFFSET_TIMESTAMP)
 _TIMESTAMP: Final = slice(c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
 _EXPIRY: Final = slice(8, 16)
 """Of a header row."""
-_INLINE: Final = bytes([BlobLocation.INLINE])
 
 
 class Append:
@@ -73,8 +72,6 @@ class Append:
             self._room_bytes = min(self._room_bytes, ledger.quotas.free_bytes(name, parent))
         encoded = header.encode()
         charge = layout.INDEX_COSTS[bool(blob)] + len(encoded) + len(message.source) + len(blob)
-        if len(blob) > self._config.inline_blob_bytes_max:
-            return False
         if self._size_bytes + charge > self._room_bytes:
             return False
 
@@ -96,15 +93,20 @@ class Append:
         rows, blob, source = self._rows, message.blob or b"", message.source
         slot, timestamp, content = encoded[_SLOT], encoded[_TIMESTAMP], message.header.content_id
         lengths = len(blob), len(source), len(encoded)
-        head = layout.pack_head(message.received_at, expires_at, 0, bool(blob), *lengths)
+        apart = len(blob) > self._config.inline_blob_bytes_max
+        place = BlobLocation.APART if apart else bool(blob)
+        head = layout.pack_head(message.received_at, expires_at, 0, place, *lengths)
         key, message_id, expiry = slot + content, message.header.message_id, head[_EXPIRY]
-        rows[layout.HEADERS + key] = self._cached[message_id] = head + source + encoded + blob
+        row = head + source + encoded + (b"" if apart else blob)
+        rows[layout.HEADERS + key] = self._cached[message_id] = row
         rows[layout.TOPICS + message.parent + timestamp + key] = expiry
         rows[layout.TIMES + timestamp + key] = expiry
         rows[layout.CONTENTS + content] = slot + timestamp + expiry
         rows[layout.SLOTS + message_id] = slot
         if blob:
-            rows[layout.REFERENCES + message.header.blob_commitment + key] = _INLINE
+            rows[layout.REFERENCES + message.header.blob_commitment + key] = bytes([place])
+            if apart:
+                rows[layout.BLOBS + message.header.blob_commitment] = blob
         elif message.header.blob_len:
             rows[layout.LACKING + message.header.blob_commitment + key] = b""
         if message.header.tfhe_sidecar is not None:  # a message with its sidecar is not appended

@@ -27,6 +27,7 @@ def life(forge: Any, now: int) -> list[list[Any]]:
         shared + [forge.message(seq, sender=4) for seq in (22, 21, 25, 26, 20)],
         [forge.message(seq, blob=b"", at=now - seq) for seq in range(27, 33)],
         [forge.message(40, blob=bytes(9_000)), forge.message(41, with_blob=False)],
+        [forge.message(seq, blob=bytes([seq // 2]) * 9_000) for seq in range(42, 47)],
         [forge.message(seq, at=now + 70_000 * (seq % 2)) for seq in range(50, 60)],
         [forge.message(seq, received_at=now - 1_000) for seq in (60, 60, 59, 61)],
         [forge.message(41), forge.message(70, sender=2), forge.message(70, sender=3)],
@@ -82,9 +83,17 @@ def test_nearly_all_messages_are_plain(
 
 def test_messages_that_are_appended_and_placed_in_turn_share_few_writes(forge, open_store, now):
     store = open_store(group_messages_max=1000)
-    batch = [forge.message(seq, blob=bytes(9_000 * (seq % 2))) for seq in range(1, 241)]
+    batch = [forge.message(seq + (1 if seq % 2 else -1)) for seq in range(1, 241)]
     assert set(store.put_many(batch, now)) == {PutOutcome.STORED}
     assert store.stats().batches <= 8
+
+
+def test_packs_are_appended(forge, open_store, now, monkeypatch):
+    store = open_store()
+    store.put_many([forge.message(1)], now)
+    monkeypatch.setattr(PendingWrite, "place", None)
+    batch = [forge.message(seq, blob=bytes([seq]) * 48_000) for seq in range(2, 22)]
+    assert set(store.put_many(batch, now)) == {PutOutcome.STORED}
 
 
 def test_a_hole_does_not_end_the_loop(
