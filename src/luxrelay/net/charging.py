@@ -148,6 +148,10 @@ class Charges(trio.abc.Instrument):
             if self._exempt(peer):
                 self._stop_timing(opened)
 
+    def is_timed(self) -> bool:
+        """Return whether the running task's CPU time is charged to an account."""
+        return _ACCOUNT.get() in self._open
+
     def charge(self, peer: bytes) -> None:
         """Charge the running task to the peer's inbound connection from now on."""
         _ACCOUNT.set(self._of_peer.get(peer))

@@ -222,7 +222,7 @@ class FrameDecoder:
                 break
             self._at = start + length
             if length:
-                frames.append(bytes(buffer[start : self._at]))
+                frames.append(bytes(memoryview(buffer)[start : self._at]))
             elif self._empty_left:
                 self._empty_left -= 1
             else:

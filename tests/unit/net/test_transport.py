@@ -9,6 +9,7 @@ import termios
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from random import Random
 
 import pytest
 import trio
@@ -43,6 +44,24 @@ async def test_small_reads_come_from_buffer() -> None:
         assert await stream.read(0) == b""
         assert await stream.read(3) == b"cde"
         assert await stream.read(None) == b"f"
+
+
+@pytest.mark.parametrize(("most", "reads"), [(transport.BULK_READ_BYTES, 2), (65_536, 3)])
+async def test_bulk_is_read_in_larger_steps_unless_the_peer_is_metered(most, reads) -> None:
+    async with pair() as (stream, other, _registry):
+        data, found, turns = Random(1).randbytes(140_000), b"", []
+        stream.read_bytes_max = most
+        other.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(data))
+        await other.send_all(data)
+
+        async def count() -> None:
+            turns.append(1)
+
+        stream.before_read = count
+        while len(found) < len(data):
+            found += await stream.read(50_000)
+
+        assert (found, len(turns)) == (data, reads)
 
 
 async def test_many_small_reads_give_the_loop_turns() -> None:

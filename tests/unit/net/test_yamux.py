@@ -777,3 +777,18 @@ async def test_a_writer_that_is_cancelled_with_frames_of_others_is_followed_by_a
         await trio.sleep(0.1)
 
         assert begun == [(DATA, 1), (DATA, 7), (PING, 0)]
+
+
+async def test_a_long_write_gives_the_loop_a_turn_only_after_several_frames(monkeypatch) -> None:
+    async with bench() as found:
+        stream, frames = await found.open(1), []
+
+        async def with_turn(_frame: bytes) -> None:
+            frames.append("turn")
+
+        monkeypatch.setattr(found.mux, "write_frame", with_turn)
+        monkeypatch.setattr(found.mux, "_write_at_once", lambda _: not frames.append("at once"))
+        stream.credit(2**20)
+        await stream.write(bytes(500_000))
+
+        assert frames == 2 * ["turn", "at once", "at once", "at once"]

@@ -20,6 +20,7 @@ from luxrelay._cluster.link.pushes import Push
 from luxrelay._cluster.link.window import AnswerWindow
 from luxrelay._cluster.link.wire import Kind
 from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay.net._libp2p.yamux import FRAMES_A_TURN
 
 WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
 _CHECK_S: Final = ANSWER_S / 4
@@ -44,6 +45,7 @@ class CommitSender:
         self._sent_bytes = 0
         self._answered_at = -math.inf
         self._pieces = PieceSender()
+        self._pieces_sent = 0
         self._pieced: Push | None = None
         """The commit whose payloads are being sent."""
 
@@ -71,7 +73,9 @@ class CommitSender:
         if (piece := self._pieces.take(now)) is not None:
             await self._stream.send([piece])
             self._pieces.written(time.monotonic() - now)
-            await trio.lowlevel.checkpoint()  # the write need not have waited
+            self._pieces_sent += 1
+            if not self._pieces_sent % FRAMES_A_TURN:  # the writes need not have waited
+                await trio.lowlevel.checkpoint()
             return
         self._pieced, self._backlog.pieces_from = None, self._pieces.paused_until
         self._backlog.payloads_sent()

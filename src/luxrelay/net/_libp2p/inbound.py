@@ -32,7 +32,7 @@ from luxrelay._metrics import counter
 from luxrelay.gossip import locate
 from luxrelay.net._handshakes import Handshake, HandshakeLimiter, share_of
 from luxrelay.net._libp2p.negotiation import NoiseYamuxUpgrader
-from luxrelay.net._libp2p.transport import RelayTcpStream
+from luxrelay.net._libp2p.transport import BULK_READ_BYTES, READ_BYTES, RelayTcpStream
 from luxrelay.net._libp2p.yamux import GuardedYamux
 from luxrelay.net.charging import Charges
 from luxrelay.net.config import NetConfig
@@ -140,6 +140,7 @@ class Inbound:
         with self.charges.of(host) as account:
             if account is not None:
                 socket.before_read = partial(self.charges.turn, account, lambda: socket.closed)
+                socket.read_bytes_max = READ_BYTES  # its budget is checked between reads
             await self._serve(socket, host)
 
     async def _serve(self, socket: RelayTcpStream, host: str) -> None:
@@ -147,6 +148,8 @@ class Inbound:
         if muxed is None:
             return
         self.charges.prove(muxed.peer_id.to_bytes())
+        if not self.charges.is_timed():
+            socket.read_bytes_max = BULK_READ_BYTES
         slot = await self._assign_slot(muxed, host, socket)
         if slot is None:
             await self._end(muxed, socket)

@@ -36,7 +36,9 @@ from luxrelay.net.addresses import parse_address, parse_listen_address
 from luxrelay.net.guarded import Faults
 from luxrelay.net.send_window import FLOOR, NEAR_S, SocketSample, TcpSendWindow
 
-_READ_BYTES: Final = 65_536
+READ_BYTES: Final = 65_536
+BULK_READ_BYTES: Final = 4 * READ_BYTES
+"""After a read that found enough. Each read costs two turns of the loop and a window update."""
 READS_A_TURN: Final = 32
 """Reads from the buffer after which the loop gets a turn: a peer may send very short messages."""
 _UNSENT_MAX: Final = 256 * 1024
@@ -97,7 +99,9 @@ class RelayTcpStream(ReadWriteCloser):
     def __init__(self, stream: trio.SocketStream, registry: SocketRegistry) -> None:
         self._stream = stream
         self._registry = registry
-        self._buffer = b""
+        self._buffer, self._at = b"", 0
+        self._read_bytes = READ_BYTES
+        self.read_bytes_max = BULK_READ_BYTES
         self._unsent = b""
         self._window = TcpSendWindow()
         self._sent, self._sending, self._granted = 0, 0, FLOOR
@@ -124,10 +128,10 @@ class RelayTcpStream(ReadWriteCloser):
             self._reads = 0
             await trio.lowlevel.checkpoint()
         self._reads += 1
-        if n is None or len(self._buffer) <= n:
-            chunk, self._buffer = self._buffer, b""
-        else:
-            chunk, self._buffer = self._buffer[:n], self._buffer[n:]
+        chunk = self._buffer[self._at : None if n is None else self._at + n]
+        self._at += len(chunk)
+        if self._at == len(self._buffer):
+            self._buffer, self._at = b"", 0
         return chunk
 
     async def _receive(self) -> bytes:
@@ -140,6 +144,7 @@ class RelayTcpStream(ReadWriteCloser):
         except trio.ClosedResourceError:
             return b""
         self._registry.traffic.bytes_in += len(chunk)
+        self._read_bytes = READ_BYTES if len(chunk) < READ_BYTES else self.read_bytes_max
         if self.on_first is not None and chunk:
             first, self.on_first = self.on_first, None
             first()
@@ -152,7 +157,7 @@ class RelayTcpStream(ReadWriteCloser):
             await trio.lowlevel.wait_readable(sock.fileno())
             if sock.fileno() >= 0:
                 with suppress(BlockingIOError):
-                    return os.read(sock.fileno(), _READ_BYTES)
+                    return os.read(sock.fileno(), self._read_bytes)
         return b""
 
     async def write(self, data: bytes) -> None:

@@ -77,6 +77,8 @@ from luxrelay.net.unread import UnreadBudget
 CREDIT_BYTES: Final = 64 * 1024
 """Bytes read from a stream before a window update is sent; a quarter of the smallest window, so
 that a sender never waits for it."""
+FRAMES_A_TURN: Final = 4
+"""Frames of one write after which the loop gets a turn, which costs more than a frame."""
 CREDIT_WAIT_S: Final = 5.0
 """Seconds a write waits for credit on a stream of the library's own, as the library does."""
 
@@ -232,17 +234,18 @@ class GuardedStream(YamuxStream):
             ConnectionClosedError: The connection is gone.
 
         """
-        sent = 0
+        sent, frames, view = 0, 0, memoryview(data)
         while sent < len(data):
             if self.send_closed or self.closed:
                 raise MuxedStreamError("Stream is closed for sending")
             if self.send_window <= 0:
                 await self._wait_credit()
                 continue
-            part = data[sent : sent + min(self.send_window, COALESCED_BYTES)]
+            part = view[sent : sent + min(self.send_window, COALESCED_BYTES)]
             self.send_window -= len(part)
             sent += len(part)
-            await self.mux.write_data(self.stream_id, part)
+            await self.mux.write_data(self.stream_id, part, turn=not frames % FRAMES_A_TURN)
+            frames += 1
 
     def write_now(self, data: bytes) -> bool:
         """Send one frame without waiting; return False, with no effect, if that is impossible."""
@@ -648,8 +651,12 @@ class GuardedYamux(Yamux):
             await self.secured_conn.close()
             raise ConnectionClosedError("the peer takes nothing any more")
 
-    async def write_data(self, stream_id: int, data: bytes) -> None:
+    async def write_data(
+        self, stream_id: int, data: bytes | memoryview, *, turn: bool = True
+    ) -> None:
         """Write data as one frame; a failure ends the connection.
+
+        Without ``turn``, other tasks run only if the frame has to wait.
 
         Raises:
             ConnectionClosedError: It was gone, or took longer than `write_timeout_s`.
@@ -657,7 +664,9 @@ class GuardedYamux(Yamux):
         """
         if (charged := account()) is not None:
             charged.served(len(data))
-        await self.write_frame(_frame(TYPE_DATA, 0, stream_id, len(data)) + data)
+        frame = _frame(TYPE_DATA, 0, stream_id, len(data)) + data
+        if turn or not self._write_at_once(frame):
+            await self.write_frame(frame)
 
     def write_now(self, stream_id: int, data: bytes) -> bool:
         """Send data as one frame without waiting; return False if it would have to wait.
