@@ -31,7 +31,8 @@ BEHIND_S: Final = 0.5
 """The sender gives up when a commit's payloads are this far behind `BYTES_PER_S_MIN`."""
 PAUSE_S: Final = 2.0
 PAUSE_MAX_S: Final = 300.0
-"""It then sends no pieces for a time that doubles up to this, because each attempt wastes some."""
+"""Each attempt wastes some bytes, so it then sends no pieces for a time. That doubles with each
+slow write of the failed attempts: a peer that has stalled causes one, and a slow link many."""
 _PLACE: Final = Struct(">HI")
 
 
@@ -41,7 +42,7 @@ class PieceSender:
     def __init__(self) -> None:
         self.paused_until = -math.inf
         self._size_bytes = LEAST_BYTES
-        self._failures = 0
+        self._failures = self._slow_writes = 0
         self._left: deque[Payload] = deque()
         self._offset = 0
         self._due = math.inf
@@ -49,7 +50,7 @@ class PieceSender:
     def begin(self, payloads: Sequence[Payload], now: float) -> None:
         """Take the payloads of the next commit."""
         self._left = deque(payloads if now >= self.paused_until else ())
-        self._offset, self._due = 0, now + BEHIND_S
+        self._offset, self._slow_writes, self._due = 0, 0, now + BEHIND_S
 
     def take(self, now: float) -> bytes | None:
         """Return the next frame; None when the commit is to follow."""
@@ -57,7 +58,7 @@ class PieceSender:
             return None
         if now > self._due:
             self._left.clear()
-            self._failures += 1
+            self._failures += max(1, self._slow_writes)
             self.paused_until = now + doubled(PAUSE_S, self._failures, PAUSE_MAX_S)
             return None
         field, data = self._left[0]
@@ -74,6 +75,7 @@ class PieceSender:
 
     def written(self, took_s: float) -> None:
         """Take the time for which the write of the last piece has waited."""
+        self._slow_writes += took_s >= PROMPT_S
         size_bytes = 2 * self._size_bytes if took_s < PROMPT_S else self._size_bytes // 2
         self._size_bytes = max(LEAST_BYTES, min(size_bytes, MOST_BYTES))
 

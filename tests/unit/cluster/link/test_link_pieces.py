@@ -45,7 +45,7 @@ def test_a_slow_link_wastes_little_on_pieces_and_is_used_again_once_it_is_fast(b
     while link.now < 3600:
         assert link.send(BOTH) == [b"", b""]
         link.now += 1
-    assert sum(link.sizes) < 0.005 * 3600 * link.bytes_per_s
+    assert sum(link.sizes) < 0.004 * 3600 * link.bytes_per_s
     assert max(link.sizes) < 0.2 * link.bytes_per_s
     link.bytes_per_s, link.now = 1e8, link.now + pieces.PAUSE_MAX_S
     assert link.send(BOTH) == [BLOB, SIDECAR]
@@ -84,3 +84,9 @@ def test_pieces_that_fit_no_payload_or_exceed_the_limit_are_refused(sent, commit
 
     with pytest.raises(FrameError):
         receive()
+
+
+def test_one_attempt_is_enough_to_leave_a_slow_link_alone():
+    link = Link(1e6 / 8)
+    link.send(BOTH)
+    assert link.sender.paused_until > link.now + 30
