@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import errno
+import os
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._os.system import open_file
 from luxrelay._parsing.textfile import chunks_of, read_lines
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus._seals.lines import LINE_BYTES_MAX, ExportReader
@@ -21,7 +26,7 @@ from luxrelay.errors import BusArgumentError, InputError
 
 EXIT_CODES: Final = {"verified": 0, "failed": 1, "open": 3, "lost": 4, "unknown": 5, "partial": 6}
 _SUMMARIES: Final = {
-    "verified": "the export has every message that the signers have stored, and no other",
+    "verified": "the export has every message that the signers' seals list, and no other",
     "failed": "the export does not prove the period",
     "open": "a signer was still expecting messages when it signed",
     "lost": "the export has what the signers have stored, but messages may not have reached them",
@@ -35,6 +40,8 @@ _FAULTS: Final = {
     "invalid": "{which} of sender {sender}",
 }
 _SIGNERS_MAX: Final = 256
+_COMPRESSED: Final = b"PK\3\4", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zX", b"BZh", b"7z\xbc"
+"""How files of zip, gzip, zstd, xz, bzip2 and 7-Zip begin."""
 
 
 def period_of(since_ms: int, until_ms: int) -> Period:
@@ -82,13 +89,28 @@ def open_export(path: Path, files: ExitStack) -> ExportReader:
 
     def lines() -> Iterator[bytes]:
         try:
-            yield from read_lines(chunks_of(files.enter_context(path.open("rb"))), LINE_BYTES_MAX)
+            yield from read_lines(_chunks(path, files), LINE_BYTES_MAX)
         except OSError as error:
             what = f"the export cannot be read: {error.strerror or error}"
             hint = "name a file from `prove` or `archive prove`"
             raise InputError(what, where=str(path), hint=hint) from error
 
     return ExportReader(lines(), str(path))
+
+
+def _chunks(path: Path, files: ExitStack) -> Iterator[bytes]:
+    file = files.enter_context(open(path, "rb", opener=_open_at_once))  # noqa: SIM115
+    if (start := file.read(len(_COMPRESSED[0]))).startswith(_COMPRESSED):
+        raise OSError(errno.EILSEQ, "it is compressed: unpack it first")
+    return chain([start], chunks_of(file))
+
+
+def _open_at_once(path: str, flags: int) -> int:
+    """Open a file or a pipe; a pipe that nobody writes to is empty, and is not waited for."""
+    handle = open_file(Path(path), flags)
+    if not stat.S_ISREG(os.fstat(handle).st_mode):
+        os.set_blocking(handle, True)
+    return handle
 
 
 def verdict_lines(question: PeriodQuestion, verdict: PeriodVerdict) -> Iterator[str]:

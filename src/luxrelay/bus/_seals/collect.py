@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 from luxrelay.bus._seals.seal import Period, Seal, read_seal
 from luxrelay.errors import ProofError
 
-PARTS_MAX: Final = 256
-"""Of one seal, so that a lying relay cannot answer for ever. That is a million runs."""
+PARTS_MAX: Final = 1024
+"""Of one seal, so that a lying relay cannot answer for ever. That is four million runs, and
+100,000 senders that publish in each hour of a day make 2.4 million."""
 
 
 class SealRequest(NamedTuple):
@@ -54,4 +55,4 @@ def seal_parts(
         if not part.stop:
             return
         before, request = part, request._replace(signer=signer, start=part.stop)
-    raise ProofError(f"the seal has more than {PARTS_MAX} parts", where=request.signer)
+    raise ProofError(f"the seal has more than {PARTS_MAX:,} parts", where=request.signer)

@@ -52,7 +52,7 @@ def export_lines(
         for note in records.seals(day):
             if messages:
                 _, part = read_seal(note)
-                if not part.start:
+                if not (part.start and tallies):
                     tallies.append(RunTally(day))
                 tallies[-1].add(part.runs)
             yield lines.seal_line(note)

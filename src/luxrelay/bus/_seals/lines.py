@@ -19,6 +19,8 @@ from luxrelay.errors import HeaderError, ProofError
 FORMAT: Final = "luxrelay-proof/3"
 LINE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 """The largest payload in hex, and the rest."""
+_EMPTY_LINES_MAX: Final = 1000
+"""In a row; without a limit an endless stream of them would never be refused."""
 _FORMAT: Final = re.compile("luxrelay-proof/([1-9][0-9]{0,8})")
 _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "format": {"format": str, "topic": str, "sinceMs": int, "untilMs": int},
@@ -30,9 +32,11 @@ _MEMBERS: Final[dict[str, dict[str, Any]]] = {
 }
 """For each kind of line, its members with their types."""
 _ONE_MESSAGE: Final = "this file is the proof of one message, or no export of a period"
+_INDENTED: Final = "this file is the proof of one message, or an export whose JSON was indented"
+_CUT_SHORT: Final = "it was cut short; get it again"
 _SAVED_AGAIN: Final = (
-    "if a mail program or an editor has wrapped or changed its lines, get the file again, as an "
-    "attachment or compressed"
+    "if the file was cut short, or a mail program or an editor has wrapped or changed its lines, "
+    "get it again, as an attachment or compressed"
 )
 
 
@@ -174,17 +178,22 @@ class ExportReader:
             self._advance()
 
     def _next_line(self) -> bytes:
-        self._number, line = next((x for x in self._lines if x[1].strip()), (self._number, b""))
-        return line
+        for count, (self._number, line) in enumerate(self._lines):  # noqa: B020
+            if line.strip():
+                return line
+            if count >= _EMPTY_LINES_MAX:
+                raise self.error(f"more than {_EMPTY_LINES_MAX:,} lines in a row are empty")
+        return b""
 
     def _advance(self) -> None:
         if not (line := self._next_line()):
-            raise self.error("the file ends too early", "it was cut short; get it again")
+            what = "the file ends too early" if self._kind else "the file is empty"
+            raise self.error(what, _CUT_SHORT)
         try:
             value = parse_json(line, depth_max=4)
         except ValueError as error:
             if not self._kind and line.strip() == b"{":
-                raise self.error(_ONE_MESSAGE) from error
+                raise self.error(_INDENTED, "`jq -c .` puts an export's lines back") from error
             what = f"this line is not one JSON object: {clean(error, 100)}"
             raise self.error(what, _SAVED_AGAIN) from error
         self._members = value if isinstance(value, dict) else {}

@@ -92,7 +92,10 @@ class Run(NamedTuple):
     digest: bytes
     """`chained` over the messages, from `EMPTY_DIGEST` on."""
     is_rival: bool = False
-    """It is one message, whose sequence the signer had already stored with another content."""
+    """It is one message, whose sequence the signer had already stored with another content.
+
+    A seal lists it even outside its period: a run may reach that far, and must not be given it.
+    """
 
 
 class Doubt(NamedTuple):
@@ -148,9 +151,9 @@ class Seal:
         yield f"issued {self.issued_ms}"
         yield f"retries {'listed' if self.has_retries else 'omitted'}"
         yield f"part {self.start.hex() or '-'} {self.stop.hex() or '-'}"
-        yield from (f"source {each}" for each in self.sources)
+        yield from (f"source {re.sub('[^!-~]', '?', x[:64]) or '?'}" for x in self.sources)
         for kind, since_ms, until_ms, cause in self.doubts:
-            plain = re.sub("[^ -~]", "?", cause[:CAUSE_CHARS_MAX])
+            plain = re.sub("[^ -~]", "?", cause[:CAUSE_CHARS_MAX]) or "?"
             yield f"doubt {kind} {since_ms} {until_ms} {plain}"
         for x in self.runs:
             yield (
@@ -234,7 +237,8 @@ def _run(found: re.Match[str], period: Period) -> Run:
     _require(
         0 < first <= last <= min(c.MAX_U64, first if is_rival else first + RUN_MESSAGES_MAX - 1)
         and period.day * DAY_MS <= oldest_ms <= newest_ms < (period.day + 1) * DAY_MS
-        and period.meets(oldest_ms, newest_ms),
+        and (first < last or oldest_ms == newest_ms)
+        and (is_rival or period.meets(oldest_ms, newest_ms)),
         "a run has impossible sequences or times",
     )
     ids = bytes.fromhex(lane), bytes.fromhex(sender)

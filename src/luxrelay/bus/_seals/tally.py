@@ -7,9 +7,11 @@ is kept.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from itertools import chain
 from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
@@ -20,8 +22,10 @@ from luxrelay.bus.header import MsgHeader
 _OVERLAPS_MAX: Final = 64
 """Unfinished runs of a lane that a message is tried against. An honest signer has one, or a few if
 it has stored a message twice; without a limit, a lying one could make the work quadratic."""
+_BEGUN_MAX: Final = 65_536
+"""Unfinished runs of a lane. Beyond that the lowest is given up, so that an insertion is cheap."""
 _PACKED: Final = Struct(">Q20s20sQQQ32s")
-"""A run that has not begun, in a quarter of the memory; it sorts by its oldest timestamp."""
+"""A run that has not begun, in little memory; it sorts by its oldest timestamp."""
 _FIRST: Final = attrgetter("run.first")
 
 
@@ -36,9 +40,14 @@ class Mismatch(NamedTuple):
 @dataclass(slots=True)
 class _Progress:
     run: Run
-    next_seq: int
+    taken: int = 0
+    """A bit for each sequence that had a message, so that gaps take no further memory."""
     digest: bytes = EMPTY_DIGEST
-    missing: list[tuple[int, int]] = field(default_factory=list)
+
+    def mismatch(self) -> Mismatch:
+        first, last = self.run.first, self.run.last
+        gaps = re.finditer("0+", f"{self.taken:0{last - first + 1}b}"[::-1])
+        return Mismatch(self.run, [(first + x.start(), first + x.end() - 1) for x in gaps])
 
 
 class RunTally:
@@ -56,15 +65,21 @@ class RunTally:
         self._begun: dict[bytes, list[_Progress]] = {}
         """By lane, in the order of their first sequences."""
         self._rivals: dict[bytes, Run] = {}
-        """By digest, until their message has come."""
-        self._mismatches: list[Mismatch] = []
+        """Those of the period by digest, until their message has come."""
+        self._other_rivals: set[bytes] = set()
+        """The digests of those outside the period, whose messages the export need not have."""
+        self._failed: list[_Progress] = []
         self.reach = period
         """The period with the times of those runs, some of which begin or end outside it."""
 
     def add(self, runs: Iterable[Run]) -> None:
         """Take the runs of one part."""
         since_ms, until_ms = self.reach
-        for x in (each for each in runs if self._period.meets(each.oldest_ms, each.newest_ms)):
+        for x in runs:
+            if not self._period.meets(x.oldest_ms, x.newest_ms):
+                if x.is_rival:
+                    self._other_rivals.add(x.digest)
+                continue
             since_ms, until_ms = min(since_ms, x.oldest_ms), max(until_ms, x.newest_ms + 1)
             if x.is_rival:
                 self._rivals[x.digest] = x
@@ -76,18 +91,21 @@ class RunTally:
     def take(self, header: MsgHeader) -> bool:
         """Count the next message; return whether a run has a place for it."""
         self._begin_runs(header.timestamp)
-        if self._rivals and (alone := chained(EMPTY_DIGEST, header.content_id)) in self._rivals:
-            del self._rivals[alone]
-            return True
+        if self._rivals or self._other_rivals:
+            alone = chained(EMPTY_DIGEST, header.content_id)
+            if self._rivals.pop(alone, None):
+                return True
+            if alone in self._other_rivals:
+                return False
         begun, seq, is_listed = self._begun.get(header.namespace_id, []), header.seq, False
         end = bisect_right(begun, seq, key=_FIRST)
         for at in reversed(range(max(0, end - _OVERLAPS_MAX), end)):
             each = begun[at]
             is_over = each.run.newest_ms < header.timestamp
-            if not is_over and each.next_seq <= seq <= each.run.last:
-                if each.next_seq < seq:
-                    each.missing.append((each.next_seq, seq - 1))
-                each.next_seq, each.digest = seq + 1, chained(each.digest, header.content_id)
+            place = seq - each.run.first
+            if not is_over and seq <= each.run.last and each.taken.bit_length() <= place:
+                each.taken |= 1 << place
+                each.digest = chained(each.digest, header.content_id)
                 is_listed, is_over = True, seq == each.run.last
             if is_over:
                 self._end(begun.pop(at))
@@ -101,8 +119,8 @@ class RunTally:
             for each in begun:
                 self._end(each)
         self._begun = {}
-        yield from self._mismatches
-        for run in (*self._rivals.values(), *map(_unpacked, reversed(self._waiting))):
+        yield from (each.mismatch() for each in self._failed)
+        for run in chain(self._rivals.values(), map(_unpacked, reversed(self._waiting))):
             yield Mismatch(run, [(run.first, run.last)])
 
     def _begin_runs(self, timestamp: int) -> None:
@@ -112,14 +130,14 @@ class RunTally:
             self._is_sorted = True
         while waiting and int.from_bytes(waiting[-1][:8]) <= timestamp:
             run = _unpacked(waiting.pop())
-            insort(self._begun.setdefault(run.lane, []), _Progress(run, run.first), key=_FIRST)
+            insort(begun := self._begun.setdefault(run.lane, []), _Progress(run), key=_FIRST)
+            if len(begun) > _BEGUN_MAX:
+                self._end(begun.pop(0))
 
     def _end(self, progress: _Progress) -> None:
-        run, missing = progress.run, progress.missing
-        if progress.next_seq <= run.last:
-            missing.append((progress.next_seq, run.last))
-        if missing or progress.digest != run.digest:
-            self._mismatches.append(Mismatch(run, missing))
+        run = progress.run
+        if progress.taken.bit_count() <= run.last - run.first or progress.digest != run.digest:
+            self._failed.append(progress)
 
 
 def _unpacked(packed: bytes) -> Run:

@@ -1,4 +1,4 @@
-"""`PeriodVerdict`: what the verifier has found. It is bounded, whatever the export has."""
+"""`PeriodVerdict`: what the verifier has found. Only its list of seals grows with the days."""
 
 from __future__ import annotations
 

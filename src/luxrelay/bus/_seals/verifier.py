@@ -2,23 +2,21 @@
 
 The promise: if the state is ``verified`` and one required signer is honest, the export has every
 message of the topic and the period that this signer had stored when it signed, and the signer then
-expected no more. So topic, period and signers come from the caller, and never from the file.
+expected no more; but a seal for a partner says nothing of retries. Topic, period and signers come
+from the caller, and never from the file. For each day:
 
-A *witness* is one required signer, with all keys that may sign for it. For each day:
-
-1. Its seals cover the period, and for each instant one of them has no doubt.
-2. Every run of every one of its seals is rebuilt from the export.
-3. Every message is valid, and one of its seals lists it.
-
-Seals that the reader has kept from earlier are witnesses of their own in rules 2 and 3. Otherwise a
-later seal could vouch for a message that was added since.
+1. The seals of each required signer cover the period, and for each instant one has no doubt.
+2. Every run of every seal is rebuilt from the export.
+3. Every message is valid.
+4. Each witness lists every message. A *witness* is one signer's seals in one file: the export, or
+   one that the reader has kept. So a later seal cannot vouch for a message that was added since.
 
 Memory grows with the runs of one day, and not with the messages or the days.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -29,7 +27,7 @@ from luxrelay._parsing.text import clean
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._seals.lines import ExportReader
-from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, RUN_MESSAGES_MAX, Doubt, Period, Seal
+from luxrelay.bus._seals.seal import DAY_MS, Doubt, Period, Seal
 from luxrelay.bus._seals.tally import RunTally
 from luxrelay.bus._seals.verdict import SHOWN_MAX, Fault, PeriodVerdict, SealSummary
 from luxrelay.bus._signatures import verify_headers
@@ -40,8 +38,12 @@ from luxrelay.errors import BusArgumentError, ProofError
 
 SEALS_MAX: Final = 256
 """That count on one day; each is compared with each message."""
-RUNS_MAX: Final = 4 * 1024 * 1024
-"""In all those seals together, and likewise the erased ranges of a day."""
+RUNS_MAX: Final = 16 * 1024 * 1024
+"""In all those seals together."""
+DAY_DOUBTS_MAX: Final = 128 * 1024
+"""Likewise; a doubt that several parts of a seal repeat counts once."""
+ERASED_MAX: Final = 1024 * 1024
+"""Erased ranges of a day."""
 _BATCH: Final = 256
 """Headers whose signatures are verified together."""
 
@@ -61,6 +63,7 @@ class _Whole:
 
     summary: SealSummary
     tally: RunTally
+    file: ExportReader
     doubts: set[Doubt] = field(default_factory=set)
     certain: SeqRanges = ()
     """The times without a doubt."""
@@ -143,14 +146,14 @@ class _KeptFile:
 
 
 class _Day:
-    """The three rules on one UTC day."""
+    """The rules on one UTC day."""
 
     def __init__(self, question: PeriodQuestion, period: Period, verdict: PeriodVerdict) -> None:
         self._signers, self._period, self._verdict = question.signers, period, verdict
         self._topic: NamespaceId = topic_namespace(question.topic)
         self._seals: list[_Whole] = []
-        self._runs = 0
-        self._signing: tuple[str, bool] | None = None
+        self._runs = self._doubts = 0
+        self._is_bound: bool | None = None
 
     def add_seals(self, reader: ExportReader, *, is_kept: bool) -> int:
         """Take the seals of a file that count; return their number."""
@@ -167,19 +170,23 @@ class _Day:
         return len(self._seals) - before
 
     def _add_part(self, reader: ExportReader, signer: str, part: Seal, *, is_kept: bool) -> None:
-        self._signing = self._signing or (part.network, part.is_bound)
-        if self._signing != (part.network, part.is_bound):
+        # One name for all days: a key that serves two networks has empty seals of the other one.
+        self._verdict.network = self._verdict.network or part.network
+        self._is_bound = part.is_bound if self._is_bound is None else self._is_bound
+        if (self._verdict.network, self._is_bound) != (part.network, part.is_bound):
             raise reader.error("this seal is of another network than the one before")
         if not part.start:
             first = SealSummary(signer, part.period, part.issued_ms, (), part.has_retries, is_kept)
-            self._seals.append(_Whole(first, RunTally(self._period)))
+            self._seals.append(_Whole(first, RunTally(self._period), reader))
         seal, self._runs = self._seals[-1], self._runs + len(part.runs)
         if len(self._seals) > SEALS_MAX or self._runs > RUNS_MAX:
             raise reader.error(f"a day has more than {SEALS_MAX} seals, or {RUNS_MAX:,} runs")
         seal.tally.add(part.runs)
-        seal.doubts.update(x for x in part.doubts if self._period.meets(*_span(x)))
-        if len(seal.doubts) > 16 * DOUBTS_MAX:
-            raise reader.error("this seal has too many doubts")
+        doubts = {x for x in part.doubts if self._period.meets(*_span(x))} - seal.doubts
+        seal.doubts |= doubts
+        self._doubts += len(doubts)
+        if self._doubts > DAY_DOUBTS_MAX:
+            raise reader.error(f"a day has more than {DAY_DOUBTS_MAX:,} doubts")
         # The parts are signed one after another, and the whole holds for the earliest of them.
         sources = set(part.sources) & set(seal.summary.sources) if part.start else part.sources
         seal.summary = seal.summary._replace(
@@ -194,7 +201,6 @@ class _Day:
         """Rule 1. Another seal can clear a time that is open or unknown, but never a loss."""
         day, verdict = self._period, self._verdict
         verdict.seals += (each.summary for each in self._seals)
-        verdict.network = self._signing[0] if self._signing else verdict.network
         for seal in self._seals:
             seal.certain = seal.times(day, without={"open", "unknown", "lost"})
             self._report([seal], "lost", [_span(day)])
@@ -212,8 +218,10 @@ class _Day:
     def _report(self, seals: Iterable[_Whole], kind: str, times: SeqRanges) -> None:
         for seal in seals if times else ():
             for doubt in sorted(each for each in seal.doubts if each.kind == kind):
-                if parts := seq_ranges.within(times, *_span(doubt)):
-                    shown = doubt._replace(since_ms=parts[0][0], until_ms=parts[-1][1] + 1)
+                if places := _meeting(times, *_span(doubt)):
+                    since_ms = max(doubt.since_ms, times[places[0]][0])
+                    until_ms = min(doubt.until_ms, times[places[-1]][1] + 1)
+                    shown = doubt._replace(since_ms=since_ms, until_ms=until_ms)
                     self._verdict.add_doubt(seal.summary.signer, shown)
 
     def _witnesses(self) -> Iterator[list[int]]:
@@ -221,20 +229,19 @@ class _Day:
         named = {key for keys in self._signers for key in keys}
         others = ({x} for x in sorted({each.summary.signer for each in self._seals} - named))
         for keys in *self._signers, *others:
-            for is_kept in False, True:
-                yield [
-                    at
-                    for at, each in enumerate(self._seals)
-                    if each.summary.signer in keys and each.summary.is_kept == is_kept
-                ]
+            by_file: dict[ExportReader, list[int]] = {}
+            for at, each in enumerate(self._seals):
+                if each.summary.signer in keys:
+                    by_file.setdefault(each.file, []).append(at)
+            yield from by_file.values()
 
     def check_messages(self, export: ExportReader) -> None:
-        """Rule 3."""
-        headers = self._headers(export, [each for each in self._witnesses() if each])
-        network, is_bound = self._signing or ("", False)
+        """Rules 3 and 4."""
+        headers = self._headers(export, list(self._witnesses()))
+        network = self._verdict.network if self._is_bound else ""
         while batch := list(islice(headers, _BATCH)):
             # Without a seal the kind of signature is unknown, and the day has failed already.
-            valid = verify_headers(batch, network * is_bound) if self._signing else ()
+            valid = verify_headers(batch, network) if self._seals else ()
             for header in (x for x, is_valid in zip(batch, valid, strict=False) if not is_valid):
                 self._invalid(header, "the sender's signature is invalid")
 
@@ -291,8 +298,8 @@ class _Day:
         """Rule 2."""
         declared: dict[bytes, list[tuple[int, int]]] = {}
         for count, (name, first, last) in enumerate(export.erased()):
-            if count >= RUNS_MAX:
-                raise export.error(f"a day has more than {RUNS_MAX:,} erased ranges")
+            if count >= ERASED_MAX:
+                raise export.error(f"a day has more than {ERASED_MAX:,} erased ranges")
             declared.setdefault(name, []).append((first, last))
         declared = {name: seq_ranges.union(ranges) for name, ranges in declared.items()}
         verdict, counts = self._verdict, [(0, 0)]
@@ -322,8 +329,14 @@ def _without(missing: SeqRanges, erased: SeqRanges) -> SeqRanges:
     """Return the missing sequences that are not erased, without reading all erased ranges."""
     if not missing:
         return []
-    start = bisect_left(erased, missing[0][0], key=itemgetter(1))
-    return seq_ranges.minus(missing, erased[start : start + RUN_MESSAGES_MAX])
+    places = _meeting(erased, missing[0][0], missing[-1][1])
+    return seq_ranges.minus(missing, erased[places.start : places.stop])
+
+
+def _meeting(ranges: SeqRanges, low: int, high: int) -> range:
+    """Return the places of the ranges that have something from ``low`` to ``high``."""
+    start = bisect_left(ranges, low, key=itemgetter(1))
+    return range(start, bisect_right(ranges, high, key=itemgetter(0)))
 
 
 def _count(ranges: SeqRanges) -> int:
