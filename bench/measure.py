@@ -24,8 +24,11 @@ FOLDER = Path(__file__).resolve().parent
 PARTS = {
     "defaults": ("client.defaults",),
     "shapes": ("client.shapes",),
-    "release": ("client.release",),
-    "packs": ("client.packs",),
+    "release": ("client.release", "client.packs release"),
+    "packs": ("client.packs rates",),
+    "payloads": ("client.payloads",),
+    "speedups": ("client.packs speedups",),
+    "footprint": ("client.packs disk memory",),
     "mesh": ("network.mesh",),
     "consortium": ("network.consortium",),
     "large-store": ("relay.large_store",),
@@ -54,10 +57,10 @@ PARTS = {
 }
 """Each part's programs, as modules of this package, with their arguments."""
 ON_REQUEST = {
-    "archive-spark", "archive-growth", "archive-stream", "large-store", "packs", "spark-reads",
-    "pipeline", "whole",
+    "archive-spark", "archive-growth", "archive-stream", "footprint", "large-store",
+    "spark-reads", "pipeline", "release", "speedups", "whole",
 }  # fmt: skip
-"""Parts that are measured only when they are named: each takes ten minutes or more."""
+"""Parts that are measured only when they are named: each takes about ten minutes or more."""
 TIMEOUT_S = 5_400
 """Longest that a program may take on a machine that has other work."""
 

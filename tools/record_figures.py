@@ -11,7 +11,7 @@ pages are then written from that file, at these marks:
     <!-- ratio: PART/ROW --> … <!-- /ratio -->       its ratio alone
     <!-- row: PART/ROW --> …                         its cells, to the end of the line
     <!-- plan --> … <!-- /plan -->                   the machines for a fleet of devices
-    <!-- source --> … <!-- /source -->               where the page's rows were measured
+    <!-- source --> … <!-- /source -->               where the figures of its section were measured
 
 The pages have two significant digits, since the machine's speed varies by more than that.
 """
@@ -39,10 +39,13 @@ VALUE: Final = re.compile(r"<!-- (figure|ratio): ([\w-]+)/(.+?) -->.*?<!-- /\1 -
 ROW: Final = re.compile(r"<!-- row: ([\w-]+)/(.+?) -->.*")
 PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
-UNRECORDED: Final = ", beside the release"
-"""Ends the names of rows that compare with an earlier release; the pages describe only this one."""
+SECTION: Final = re.compile(r"^(?=## )", re.MULTILINE)
+UNRECORDED: Final = {"defaults/read", "defaults/replicated", "shapes/publish-replicated"}
+"""Rows whose measure the part `packs` has too."""
 RATIO_ONLY: Final = re.compile(r", with speedups$|^packed, three relays listed$")
 """Rows that repeat another row's measure in rounds of their own, for the sake of a ratio."""
+PEER_REPEATS: Final = frozenset({"ten times the records"})
+"""The same for the figure that a row is compared with."""
 
 # The assumptions of the plan; the performance page states them.
 FLEETS: Final = (10_000, 100_000)
@@ -86,12 +89,15 @@ def plan(runs: Runs) -> str:
     return f"A cluster is given {rate:,.0f} messages a second, {basis}.\n\n{_markdown(heads, rows)}"
 
 
-def source(parts: set[str], runs: Runs) -> str:
-    """Return a sentence on the machines and commits of some parts."""
-    recorded = [runs[part] for part in parts if part in runs]
-    machines = " and ".join(sorted({run["machine"] for run in recorded}))
-    commits = len({run["commit"] for run in recorded})
-    return f"Measured on {machines}, at {'one commit' if commits == 1 else f'{commits} commits'}."
+def source(section: str, runs: Runs) -> str:
+    """Return the parts, commits and machines of the figures in a section of a page."""
+    shown = ROW.findall(section) + [each[1:] for each in VALUE.findall(section)]
+    places: dict[str, list[str]] = {}
+    for part in dict.fromkeys(part for part, name in shown if _find(runs, part, name)):
+        place = f"at {runs[part]['commit']} on {runs[part]['machine']}"
+        places.setdefault(place, []).append(f"`{part}`")
+    said = "; ".join(f"{', '.join(names)} {place}" for place, names in places.items())
+    return said or "none yet"
 
 
 def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
@@ -104,6 +110,7 @@ def _cells(row: dict[str, Any]) -> list[str]:
     if RATIO_ONLY.search(row["name"]):
         return ["", peer or figure, _rounded(row["ratio"]) + _range(row.get("ratio_spread"))]
     against = f"{peer}{colon}{_all_rounded(figure)}" if colon else figure
+    against = peer if row["name"] in PEER_REPEATS else against
     spread = _range(row.get("spread"))
     return [f"{_rounded(row['value'])} {row['unit']}{spread}", against, _rounded(row["ratio"])]
 
@@ -123,6 +130,7 @@ def _rounded_cells(row: dict[str, Any]) -> list[str]:
 
     against = re.sub(r"nats-py and JetStream[^:]*", "JetStream", row["against"])
     against = re.sub(r": ([\d,.]+)(.*)", peer, against)
+    against = against.partition(":")[0] if row["name"] in PEER_REPEATS else against
     return [f"{_rounded(row['value'])} {row['unit']}", against, _rounded(row["ratio"])]
 
 
@@ -158,9 +166,11 @@ def filled(page: str, runs: Runs) -> str:
         text = " | ".join(_rounded_cells(row) if row else ["not recorded", "", ""])
         return f"<!-- row: {found[1]}/{found[2]} -->{text} |"
 
-    parts = {part for part, _ in ROW.findall(page)}
+    def with_source(section: str) -> str:
+        return SOURCE.sub(f"<!-- source -->{source(section, runs)}<!-- /source -->", section)
+
     page = PLAN.sub(lambda _: f"<!-- plan -->\n\n{plan(runs)}\n\n<!-- /plan -->", page)
-    page = SOURCE.sub(lambda _: f"<!-- source -->{source(parts, runs)}<!-- /source -->", page)
+    page = "".join(map(with_source, SECTION.split(page)))
     return ROW.sub(cells, VALUE.sub(value, BLOCK.sub(block, page)))
 
 
@@ -175,7 +185,7 @@ def main() -> None:
         if rows := [
             row
             for row in run["results"]
-            if row["part"] == part and not row["name"].endswith(UNRECORDED)
+            if row["part"] == part and f"{part}/{row['name']}" not in UNRECORDED
         ]:
             runs[part] = run | {"results": rows}
             print(f"recorded {part}")

@@ -1,8 +1,8 @@
 """Records of 100 random bytes through `Client`, one call for each: packed, batched and awaited.
 
 There are three relays of `cluster init` and ``replicas=2``, beside a stream of JetStream with three
-replicas that sync. Only LuxRelay signs and verifies. bench/figures.md describes each row. A rate is
-the median of the rounds, to two digits.
+replicas that sync. JetStream runs twice: as it is, and with a client that signs and verifies.
+bench/figures.md describes each row. A rate is the median of the rounds, to two digits.
 
 ``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed; the shape
 `speedups` measures both.
@@ -31,6 +31,8 @@ from statistics import median_low
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from nacl.signing import SigningKey
+
 from bench.client.defaults import FETCH_MAX
 from bench.client.packs_client import RECORD_BYTES, SAMPLES, records
 from bench.support.last_release import RELEASE, ROOT, unpack_release
@@ -44,6 +46,9 @@ PACKED, PLAIN, AWAITED, LONG = 1_000_000, 16_000, 800, 10_000_000
 """Records of one run."""
 LENGTH_BYTES = 4
 PEER = "nats-py and JetStream, synced"
+SIGNED = ", both sign"
+"""Ends the name of a row for which JetStream's client signs and verifies."""
+KEY = SigningKey(bytes(32))
 Row = dict[str, Any]
 
 
@@ -96,6 +101,11 @@ def unpacked_by_hand(message: bytes) -> Iterator[bytes]:
         yield message[start:end]
 
 
+def signed(message: bytes) -> bytes:
+    """Return a message after its Ed25519 signature."""
+    return bytes(KEY.sign(message))
+
+
 async def consumed(stream: Any, subject: str) -> AsyncIterator[bytes]:
     """Yield the stored messages of a subject, and acknowledge each."""
     consumer = await stream.pull_subscribe(subject, subject.removeprefix("b."))
@@ -107,26 +117,27 @@ async def consumed(stream: Any, subject: str) -> AsyncIterator[bytes]:
             left -= 1
 
 
-async def run_peer(system: JetStream, step: Step, scale: float) -> float:
-    """Return JetStream's records a second."""
+async def run_peer(system: JetStream, step: Step, scale: float, *, signs: bool = False) -> float:
+    """Return JetStream's records a second; with ``signs``, its client signs and verifies."""
     count, subject = math.ceil(scale * step.records), f"b.{step.topic}"
     payloads = records(count)
 
     async def send() -> None:
         messages = packed_by_hand(payloads) if step.pack else payloads
         pending: list[Awaitable[object]] = []
-        for message in messages:
+        for message in map(signed, messages) if signs else messages:
             pending.append(await stream.publish_async(subject, message))
             if step.pack and len(pending) % FETCH_MAX == 0:  # 32 MiB, as our queue
                 await pending[-FETCH_MAX // 2]
         await asyncio.gather(*pending)
 
     async def publish() -> None:
-        for payload in payloads:
-            await stream.publish(subject, payload)
+        for message in map(signed, payloads) if signs else payloads:
+            await stream.publish(subject, message)
 
     async def read() -> None:
-        async for message in consumed(stream, subject):
+        async for data in consumed(stream, subject):
+            message = KEY.verify_key.verify(data) if signs else data
             received = unpacked_by_hand(message) if step.pack else [message]
             if any(payload != next(payloads) for payload in received):
                 raise RuntimeError("a record is missing or out of order")
@@ -171,18 +182,24 @@ def rates(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
             ours = {name: run(relays, step, scale)["rate"] for name, step in STEPS.items()}
         with their_servers(folder / f"theirs-{number}", replicated=True) as peer:
             theirs = {name: asyncio.run(run_peer(peer, x, scale)) for name, x in STEPS.items()}
-        found.append((ours, theirs))
+        with their_servers(folder / f"signing-{number}", replicated=True) as peer:
+            signing = {
+                name: asyncio.run(run_peer(peer, x, scale, signs=True)) for name, x in STEPS.items()
+            }
+        found.append((ours, theirs, signing))
     # A rate stands in several rows, so each is its own median and is the same in all of them.
-    ours, theirs = (
+    ours, theirs, signing = (
         {name: median_low(each[name] for each in side) for name in STEPS}
         for side in zip(*found, strict=True)
     )
-    spreads = {name: spread(each[name] for each, _ in found) for name in STEPS}
+    spreads = {name: spread(each[name] for each, *_ in found) for name in STEPS}
     for name, (plain, aim) in AGAINST_PLAIN.items():
         yield compared(name, (ours[name], theirs[plain]), PEER, aim) | spreads[name]
     for name, step in STEPS.items():
         label = f"{name} on both sides" if step.pack else name
         yield compared(label, (ours[name], theirs[name]), PEER) | spreads[name]
+    for name in STEPS:
+        yield compared(name + SIGNED, (ours[name], signing[name]), PEER) | spreads[name]
 
 
 def release(folder: Path, rounds: int, scale: float) -> Iterator[Row]:

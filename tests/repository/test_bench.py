@@ -135,13 +135,17 @@ def test_the_plan_and_the_chosen_rows_follow_the_figures(capacity, machines) -> 
     runs = {
         "shapes": {"machine": "m", "commit": "one", "results": [row]},
         "group": {"machine": "m", "commit": "two", "results": []},
+        "mesh": {"machine": "m", "commit": "three", "results": [row]},
     }
     page = "<!-- row: shapes/most-replicated -->\n<!-- row: group/x -->\n"
+    page += "<!-- figure: mesh/most-replicated --><!-- /figure -->\n"
+    source = "<!-- source --><!-- /source -->\n"
 
-    text = tool.filled(f"{page}<!-- source --><!-- /source --><!-- plan --><!-- /plan -->", runs)
+    text = tool.filled(f"{page}{source}## Next\n{source}<!-- plan --><!-- /plan -->", runs)
 
     assert f"-->{capacity:,} /s |  |  |\n<!-- row: group/x -->not recorded |" in text
-    assert "Measured on m, at 2 commits." in text
+    assert "-->`shapes` at one on m; `mesh` at three on m<!-- /source -->\n## Next" in text
+    assert "## Next\n<!-- source -->none yet<" in text
     assert f"| 5 | {machines} |" in text
 
 
