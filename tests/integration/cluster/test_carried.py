@@ -76,12 +76,12 @@ class Doors:
 
     def status(self) -> dict[str, Any]:
         """Return the status page."""
-        with urllib.request.urlopen(f"http://{self.runtime.http}/status", timeout=10) as answer:
+        with urllib.request.urlopen(f"http://{self.runtime.http}/status", timeout=120) as answer:
             return dict(json.load(answer))
 
     def metric(self, name: str) -> float:
         """Return a metric without labels."""
-        with urllib.request.urlopen(f"http://{self.runtime.http}/metrics", timeout=10) as answer:
+        with urllib.request.urlopen(f"http://{self.runtime.http}/metrics", timeout=120) as answer:
             lines = answer.read().decode().splitlines()
         return next(float(line.split()[1]) for line in lines if line.startswith(name + " "))
 

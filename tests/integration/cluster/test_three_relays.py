@@ -44,7 +44,7 @@ class Lane:
 
 def mesh_size(address: str) -> int:
     """Return how many mesh peers a relay has."""
-    with urllib.request.urlopen(f"http://{address}/status", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{address}/status", timeout=120) as answer:
         return sum(json.load(answer)["mesh"].values())
 
 
@@ -123,7 +123,7 @@ def test_a_relay_may_close_its_stream(
 
 def sample(address: str, name: str) -> float:
     """Return a number of the metrics page."""
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=120) as answer:
         lines = answer.read().decode().splitlines()
     return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
 
@@ -169,7 +169,7 @@ def test_gateway_fetches_a_blob_that_its_relay_lacks(
     commitment = sha3_commitment(blob)
 
     url = f"http://{other.gateway}/v1/blobs/{commitment.hex()}"
-    with urllib.request.urlopen(url, timeout=10) as answer:
+    with urllib.request.urlopen(url, timeout=120) as answer:
         assert answer.read() == blob
     with RelaySyncClient(other.sync) as reader:
         assert reader.get_blob(commitment) == blob

@@ -166,7 +166,7 @@ def test_a_forged_storage_receipt_does_not_count(scene):
     options = {"replicas": 2, "trusted_relays": trusted, "config": PublisherConfig(wait_s=5)}
     with pytest.raises(ReplicationError), relay.application(**options) as client:
         client.publish(ORDERS, b"kept once")
-    assert b"kept once" in mock.payloads()
+    wait_for(lambda: b"kept once" in mock.payloads(), "the copy at the partner")
 
 
 @pytest.mark.long

@@ -26,9 +26,9 @@ def rivals(firms):
     return shipper, south
 
 
-def both(firms, *relays):
+def both(firms, *relays, connect_s=120):
     """Return a connection with a token for each; a callback differs from every other token."""
-    return connect({each.url: lambda: firms.token for each in relays}, connect_s=1)
+    return connect({each.url: lambda: firms.token for each in relays}, connect_s=connect_s)
 
 
 def test_a_limited_topic_waits_for_a_relay_within_the_limit(firms, rivals):
@@ -85,7 +85,7 @@ def test_a_client_that_has_never_reached_its_own_relay_does_not_take_a_partners(
     shipper, south = rivals
     shipper.end()
     one_token = connect([shipper.url, south.url], firms.token, connect_s=1)
-    for relays in both(firms, shipper, south), one_token:
+    for relays in both(firms, shipper, south, connect_s=1), one_token:
         with Client(relays) as client:
             with pytest.raises(LuxRelayError):
                 client.publish(ORDERS, b"an order", timeout_s=1)
@@ -95,7 +95,7 @@ def test_a_client_that_has_never_reached_its_own_relay_does_not_take_a_partners(
     with closing(LogHandler(ORDERS, token=tokens, key=firms.folder / "log.pem", wait_s=1)) as log:
         log.handle(logging.makeLogRecord({"msg": "a record"}))
     signer = LaneSigner(SigningKey.generate(), topic_namespace(ORDERS))
-    with both(firms, shipper, south).client() as low_level:
+    with both(firms, shipper, south, connect_s=1).client() as low_level:
         low_level.name_topic(ORDERS)
         with pytest.raises(ClientUnreachableError, match="the roster limits"):
             low_level.publish([signer.sign(b"signed by hand", now_ms())])

@@ -323,7 +323,7 @@ class RunningGateway:
         except urllib.error.HTTPError as error:
             return Answer(error.code, dict(error.headers), error.read())
 
-    def raw(self, data: bytes, *, seconds: float = 10.0, admin: bool = False) -> bytes:
+    def raw(self, data: bytes, *, seconds: float = 120.0, admin: bool = False) -> bytes:
         """Send bytes, close our side, and return all that comes until the end."""
         host, _, port = (self.admin_address if admin else self.address).rpartition(":")
         received = b""

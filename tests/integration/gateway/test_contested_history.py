@@ -105,7 +105,7 @@ def test_a_subscription_starts_at_a_displaced_message(stand, start):
     )
     with Client(stand.address) as client:
         reader = client.subscribe(TOPIC, start=Last(1) if start == "last" else moment)
-        assert b"new" in (each.payload for each in iter(lambda: reader.receive(10), None))
+        assert b"new" in (each.payload for each in iter(lambda: reader.receive(120), None))
 
 
 def test_the_command_lists_both(stand_with, capsys):

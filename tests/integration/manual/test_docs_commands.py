@@ -796,7 +796,7 @@ def test_how_to_operate_the_archive(terminal: Terminal, eventually: Callable[...
 def _shows(page: str, metric: str) -> bool:
     """Return whether a page of metrics has one that is above zero."""
     try:
-        with urllib.request.urlopen(page, timeout=10) as answer:  # noqa: S310  our own address
+        with urllib.request.urlopen(page, timeout=120) as answer:  # noqa: S310  our own address
             text = answer.read().decode()
     except OSError:
         return False

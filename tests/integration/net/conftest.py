@@ -63,7 +63,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-async def until(condition: Callable[[], bool], *, seconds: float = 30.0) -> None:
+async def until(condition: Callable[[], bool], *, seconds: float = 120.0) -> None:
     """The condition holds, or the test has failed."""
     with trio.fail_after(seconds):
         while not condition():  # noqa: ASYNC110 - the condition is somebody else's state

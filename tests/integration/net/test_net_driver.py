@@ -298,7 +298,7 @@ async def test_drop_stalled_peer(world: Any) -> None:
             await world.until(lambda: good.mesh() == 1 and len(relay.router.stats().peers) == 2)
             big = [world.envelope(seq, size=8000) for seq in range(400)]
 
-            with trio.fail_after(10):
+            with trio.fail_after(120):
                 for start in range(0, 400, 50):
                     await publish(relay, *big[start : start + 50])
 

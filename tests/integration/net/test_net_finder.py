@@ -79,7 +79,7 @@ async def test_answer_with_signed_records_of_greeted_peers_only(world: Any) -> N
         await silent.dial(relay.address)
         stream = await silent.open_stream(relay.host.peer_id, PROTOCOL)
 
-        with trio.fail_after(10):
+        with trio.fail_after(120):
             while await asked(stream, b"any") != [friend.host.peer_id]:  # noqa: ASYNC110 - theirs
                 await trio.sleep(0.2)
 

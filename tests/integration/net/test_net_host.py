@@ -235,13 +235,13 @@ def plaintext_client(seed: bytes) -> IHost:
     return new_host(key_pair=keys, sec_opt=security, listen_addrs=[ANY_PORT])
 
 
-async def plaintext_gets_in(seed: bytes, address: str) -> bool:
+async def plaintext_gets_in(seed: bytes, address: str, seconds: float = 2.0) -> bool:
     """Whether a plaintext peer gets a connection."""
     client = plaintext_client(seed)
     host, _, peer = address.partition("/p2p/")
     async with client.run([ANY_PORT]):
         try:
-            with trio.fail_after(2.0):
+            with trio.fail_after(seconds):
                 await client.connect(PeerInfo(ID.from_string(peer), [Multiaddr(host)]))
         except BROKEN:
             return False
@@ -253,7 +253,7 @@ async def plaintext_gets_in(seed: bytes, address: str) -> bool:
 async def test_stock_lets_plaintext_in(world: Any) -> None:
     """The stock host accepts a peer that encrypts nothing."""
     async with stock_host(world.seed("stock")) as server:
-        assert await plaintext_gets_in(world.seed("plain"), full_address(server))
+        assert await plaintext_gets_in(world.seed("plain"), full_address(server), 120)
 
 
 @pytest.mark.usefixtures("leaky")

@@ -243,7 +243,7 @@ async def test_validators_reach_the_nodes_router(world: Any, tmp_path: Path) -> 
 
 def page(address: str, path: str) -> bytes:
     """Return a page of a running node."""
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=120) as answer:
         body: bytes = answer.read()
         return body
 

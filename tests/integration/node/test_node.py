@@ -26,7 +26,7 @@ HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 def page(address: str, path: str) -> bytes:
     """Return a page of a running node."""
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=120) as answer:
         body: bytes = answer.read()
         return body
 
@@ -249,7 +249,7 @@ def test_garbage_on_every_port_leaves_it_alive(new_node: Callable[[str], Any]) -
     for port in ports:
         for number in range(HOSTILE):
             data = begins[number % len(begins)] + rng.randbytes(rng.randint(0, 500))
-            with socket.create_connection(("127.0.0.1", port), timeout=5) as client:
+            with socket.create_connection(("127.0.0.1", port), timeout=120) as client:
                 try:
                     client.sendall(data)
                     client.shutdown(socket.SHUT_WR)

@@ -286,7 +286,7 @@ def metrics(node: NodeProcess) -> dict[str, float]:
     """Return what the node's page says of channels in its process."""
     runtime = read_runtime(node.folder / "data")
     assert runtime is not None
-    with urllib.request.urlopen(f"http://{runtime.http}/metrics", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{runtime.http}/metrics", timeout=120) as answer:
         text = answer.read().decode()
     found = re.findall(r'luxrelay_channel_payloads_total\{what="(\w+)"\} (\S+)', text)
     return {what: float(value) for what, value in found}

@@ -20,7 +20,7 @@ TOPIC = "/chat/1/room"
 
 def page(address: str, path: str) -> bytes:
     """Return a page of a running node."""
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=120) as answer:
         body: bytes = answer.read()
         return body
 

@@ -278,7 +278,7 @@ def test_cancel_a_call_that_hangs(harbour: Any) -> None:
     )
     run.start()
 
-    run.join(timeout=10)
+    run.join(timeout=120)
     ended = not run.is_alive()
     release.set()
 

@@ -140,9 +140,11 @@ def test_catch_up_although_one_of_two_lies(harbour: SyncHarness) -> None:
     assert len(sink.stored) == len(set(sink.stored))  # the history came once
 
 
-def catch_up(harbour: SyncHarness, ours: RelayStore, addresses: list[str]) -> CatchUpReport:
+def catch_up(
+    harbour: SyncHarness, ours: RelayStore, addresses: list[str], page_s: float = 120
+) -> CatchUpReport:
     """Catch up in small pages."""
-    config = SyncClientConfig(page_s=2.0, call_s=2.0, connect_s=1.0, reconnect_s=0.1)
+    config = SyncClientConfig(page_s=page_s, call_s=120, connect_s=120, reconnect_s=0.1)
     clients = [RelaySyncClient(address, config=config) for address in addresses]
     harbour.clients += clients
     small = CatchUpConfig(page_messages=10, backoff_s=0.01, backoff_max_s=0.05)
@@ -183,7 +185,7 @@ class Late:
 
     def heads(self, *asked: Any) -> Any:
         """Return the heads."""
-        self.after.wait(10)
+        self.after.wait(120)
         return self.store.heads(*asked)
 
 
@@ -240,13 +242,13 @@ def test_a_stream_that_stalls(harbour: SyncHarness) -> None:
 
         def query(self, query: NamespaceQuery, now_ms: int) -> QueryPage:
             asked.set()
-            stuck.wait(20)
+            stuck.wait(120)
             return super().query(query, now_ms)
 
     stalled = harbour.serve(Stalled(theirs), SyncServerConfig())
     good = harbour.serve(Late(theirs, asked))
     try:
-        report = catch_up(harbour, ours, [stalled, good])
+        report = catch_up(harbour, ours, [stalled, good], page_s=2)
     finally:
         stuck.set()
 

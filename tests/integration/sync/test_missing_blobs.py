@@ -199,12 +199,12 @@ def test_callers_that_wait_are_bounded_and_sent_away_at_the_end(
     with ThreadPoolExecutor(CALLERS_MAX + 2) as pool:
         calls = [pool.submit(ours.missing.one, commitment) for _ in range(CALLERS_MAX + 1)]
         try:
-            assert asked.wait(10)
-            done, waiting = wait(calls, timeout=10, return_when=FIRST_COMPLETED)
+            assert asked.wait(120)
+            done, waiting = wait(calls, timeout=120, return_when=FIRST_COMPLETED)
             assert [each.result() for each in done] == [None]
             closing = pool.submit(ours.missing.close)
-            assert [each.result(10) for each in waiting] == [None] * CALLERS_MAX
+            assert [each.result(120) for each in waiting] == [None] * CALLERS_MAX
         finally:
             release.set()
-        closing.result(10)
+        closing.result(120)
     assert ours.missing.one(commitment) is None

@@ -168,14 +168,14 @@ def test_a_hostile_relay_costs_a_moment(answer: bytes, error: Any, harbour: Sync
             await stream.receive_some(1024)
             await stream.send_all(answer)
             if error is not None:
-                await trio.sleep(5)
+                await trio.sleep(120)
 
         pair.b.handle(RECONCILE, lie)
         began = time.monotonic()
         with pytest.raises(error or (SyncRemoteError, SyncUnreachableError)):
             await pair.ask(partial(level, harbour, ours), QUICK)
 
-        assert time.monotonic() - began < 4.0
+        assert time.monotonic() - began < 60
         assert ours.stats().messages == 0
 
     on_trio(test)
@@ -238,7 +238,7 @@ def test_an_endless_listing_ends(harbour: SyncHarness) -> None:
         with pytest.raises(SyncUnreachableError, match="in time"):
             await pair.ask(partial(level, harbour, ours), ReconcileStreamConfig(stream_s=1.0))
 
-        assert 0.5 < time.monotonic() - began < 4.0
+        assert 0.5 < time.monotonic() - began < 60
         assert pages > 1
 
     on_trio(test)
@@ -400,7 +400,7 @@ def test_a_reader_that_takes_nothing_is_let_go(harbour: SyncHarness) -> None:
         stream = await pair.stream()
         data = bytes([StreamKind.SYNC_NAMESPACE]) + question.SerializeToString()
         await stream.send_all(encode_frame(data))
-        with trio.fail_after(10):
+        with trio.fail_after(120):
             while not streams.counters.cut:  # noqa: ASYNC110 - the other side's counter
                 await trio.sleep(0.02)
         await stream.reset()

@@ -53,7 +53,7 @@ def seqs(page: SyncPage) -> list[int]:
 def raw_frames(address: str, request: pb.SyncRequest) -> list[pb.StoredMessage]:
     """Return the frames of a page as they come from the wire."""
     with grpc.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
-        return list(RelaySyncStub(channel).SyncNamespace(request, timeout=10))
+        return list(RelaySyncStub(channel).SyncNamespace(request, timeout=120))
 
 
 def refused(address: str, request: pb.SyncRequest) -> grpc.RpcError:
@@ -297,7 +297,7 @@ def test_refuse_too_many_ids(harbour: Any) -> None:
         grpc.insecure_channel(client.address) as channel,
         pytest.raises(grpc.RpcError) as caught,
     ):
-        RelaySyncStub(channel).GetMessages(pb.GetMessagesRequest(ids=ids), timeout=10)
+        RelaySyncStub(channel).GetMessages(pb.GetMessagesRequest(ids=ids), timeout=120)
 
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert "1001 ids" in caught.value.details()
@@ -372,7 +372,7 @@ def test_keep_the_source_private(harbour: Any) -> None:
     frames = raw_frames(client.address, pb.SyncRequest(namespace_id=author.lane))
     with grpc.insecure_channel(client.address) as channel:
         ids = [message_id(author.lane, 1)]
-        answer = RelaySyncStub(channel).GetMessages(pb.GetMessagesRequest(ids=ids), timeout=10)
+        answer = RelaySyncStub(channel).GetMessages(pb.GetMessagesRequest(ids=ids), timeout=120)
 
     assert frames[0].source_peer == b""
     dump = b"".join(frame.SerializeToString() for frame in frames) + answer.SerializeToString()
@@ -388,7 +388,7 @@ def test_answer_a_client_of_the_plain_protocol(harbour: Any) -> None:
 
     with grpc.insecure_channel(client.address) as channel:
         call = channel.unary_stream("/lux.relay.v1.RelaySync/SyncNamespace")
-        first = next(iter(call(request, timeout=10)))
+        first = next(iter(call(request, timeout=120)))
 
     header = message.header.encode()
     assert 128 <= len(header) < 256  # two bytes of varint
@@ -425,10 +425,10 @@ def test_refuse_bad_ids(harbour: Any) -> None:
     with grpc.insecure_channel(address) as channel:
         stub = RelaySyncStub(channel)
         calls = [
-            lambda: stub.GetNamespaceHead(pb.NamespaceHeadRequest(namespace_id=b"x"), timeout=5),
-            lambda: list(stub.ListHeads(pb.ListHeadsRequest(parent_id=b"x"), timeout=5)),
-            lambda: list(stub.ListHeads(pb.ListHeadsRequest(cursor=b"x"), timeout=5)),
-            lambda: stub.GetMessages(pb.GetMessagesRequest(ids=[b"x"]), timeout=5),
+            lambda: stub.GetNamespaceHead(pb.NamespaceHeadRequest(namespace_id=b"x"), timeout=120),
+            lambda: list(stub.ListHeads(pb.ListHeadsRequest(parent_id=b"x"), timeout=120)),
+            lambda: list(stub.ListHeads(pb.ListHeadsRequest(cursor=b"x"), timeout=120)),
+            lambda: stub.GetMessages(pb.GetMessagesRequest(ids=[b"x"]), timeout=120),
         ]
         for call in calls:
             with pytest.raises(grpc.RpcError) as caught:
@@ -444,10 +444,10 @@ def test_refuse_a_request_that_is_too_large(harbour: Any) -> None:
 
     with grpc.insecure_channel(address) as channel:
         with pytest.raises(grpc.RpcError) as caught:
-            RelaySyncStub(channel).GetMessages(pb.GetMessagesRequest(ids=ids), timeout=10)
+            RelaySyncStub(channel).GetMessages(pb.GetMessagesRequest(ids=ids), timeout=120)
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         RelaySyncStub(channel).GetNamespaceHead(
-            pb.NamespaceHeadRequest(namespace_id=bytes(20)), timeout=10
+            pb.NamespaceHeadRequest(namespace_id=bytes(20)), timeout=120
         )
 
 
@@ -458,15 +458,15 @@ def test_outlive_garbage(harbour: Any) -> None:
     host, port = client.address.split(":")
 
     for garbage in (b"GET / HTTP/1.0\r\n\r\n", os.urandom(4_096), b"PRI * HTTP/2.0\r\n\r\nSM\r\n"):
-        with socket.create_connection((host, int(port)), timeout=5) as peer:
+        with socket.create_connection((host, int(port)), timeout=120) as peer:
             peer.sendall(garbage)
     with grpc.insecure_channel(client.address) as channel:
         call = channel.unary_stream("/lux.relay.v1.RelaySync/SyncNamespace")
         with pytest.raises(grpc.RpcError) as caught:
-            list(call(b"\xff" * 100, timeout=10))
+            list(call(b"\xff" * 100, timeout=120))
         assert caught.value.code() in {grpc.StatusCode.INTERNAL, grpc.StatusCode.INVALID_ARGUMENT}
         with pytest.raises(grpc.RpcError) as caught:
-            channel.unary_unary("/lux.relay.v1.RelaySync/NoSuchCall")(b"", timeout=10)
+            channel.unary_unary("/lux.relay.v1.RelaySync/NoSuchCall")(b"", timeout=120)
         assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
     assert seqs(client.sync_page(author.lane)) == [1]
@@ -907,7 +907,7 @@ def test_refuse_a_bad_publication(harbour: Any) -> None:
         client.publish([PublishItem(header=b"h")] * 3)
     request = node_pb.PublishRequest(items=[node_pb.PublishItem(header=b"h", parent_id=b"short")])
     with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as caught:
-        list(RelayNodeStub(channel).Publish(iter([request]), timeout=10))
+        list(RelayNodeStub(channel).Publish(iter([request]), timeout=120))
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert "parent_id" in caught.value.details()
 
@@ -1055,7 +1055,7 @@ def test_leave_a_publication(harbour: Any) -> None:
     gone = threading.Event()
 
     def requests() -> Iterator[node_pb.PublishRequest]:
-        gone.wait(10)
+        gone.wait(120)
         yield from ()
 
     with grpc.insecure_channel(address) as channel:
@@ -1102,7 +1102,7 @@ def test_end_a_publication_that_stalls(harbour: Any) -> None:
     ended = threading.Event()
 
     def requests() -> Iterator[node_pb.PublishRequest]:
-        ended.wait(10)
+        ended.wait(120)
         yield from ()
 
     with grpc.insecure_channel(address) as channel:
@@ -1121,7 +1121,7 @@ def test_give_up_on_a_page_at_its_deadline(harbour: Any) -> None:
 
     class Hanging:
         def head(self, namespace_id: bytes) -> Any:
-            release.wait(10)
+            release.wait(120)
             raise StoreError(namespace_id.hex())
 
     client = harbour.client(harbour.serve(Hanging()), SyncClientConfig(page_s=0.1))

@@ -33,7 +33,7 @@ AUTHORITY = TestAuthority("ca", at_ms=time.time_ns() // 1_000_000)
 STRANGERS = TestAuthority("strangers", at_ms=time.time_ns() // 1_000_000)
 RELAY = AUTHORITY.sign("relay.example")
 CLIENT = AUTHORITY.sign("client")
-QUICK = SyncClientConfig(call_s=5.0)
+PATIENT = SyncClientConfig(call_s=120.0)
 
 
 def secured(
@@ -51,7 +51,7 @@ def secured(
 
 def client(harbour: SyncHarness, address: str, tls: ClientTls | None) -> RelaySyncClient:
     """Return a client that gives up soon."""
-    found = RelaySyncClient(address, config=QUICK, tls=tls)
+    found = RelaySyncClient(address, config=PATIENT, tls=tls)
     harbour.clients.append(found)
     return found
 
@@ -135,7 +135,7 @@ def test_health_and_reflection(harbour: SyncHarness) -> None:
     with grpc.insecure_channel(address) as channel:
         health = health_pb2_grpc.HealthStub(channel)
         for name in ("", "lux.relay.v1.RelaySync", "lux.relay.v1.RelayNode"):
-            answer = health.Check(health_pb2.HealthCheckRequest(service=name), timeout=5)
+            answer = health.Check(health_pb2.HealthCheckRequest(service=name), timeout=120)
             assert answer.status == health_pb2.HealthCheckResponse.SERVING
         described = ProtoReflectionDescriptorDatabase(channel)
         assert "lux.relay.v1.RelaySync" in described.get_services()

@@ -188,9 +188,9 @@ def test_a_port_that_is_no_relay_is_told_with_the_reason(
 ) -> None:
     """Exit 1 in bounded time with what happened, never '0 messages are missing still'."""
     short = SyncClientConfig(call_s=2.0, page_s=2.0, reconcile_s=2.0, connect_s=1.0)
-    monkeypatch.setattr(connection, "SyncClientConfig", lambda: short)
     place.write([place.relay([])])
     assert run(place) == 0  # the store to compare with
+    monkeypatch.setattr(connection, "SyncClientConfig", lambda: short)
     capsys.readouterr()
     with other_port(act) if act is not None else closed_port() as port:
         place.write([port])

@@ -347,7 +347,7 @@ def test_gossip_refuses_what_is_not_paid(
     there = loose.start()
 
     def ignored() -> float:
-        with urllib.request.urlopen(f"http://{place.http}/metrics", timeout=10) as page:
+        with urllib.request.urlopen(f"http://{place.http}/metrics", timeout=120) as page:
             text = page.read().decode()
         name = 'luxrelay_verdicts_total{code="fee_too_low",door="gossip",verdict="ignore"} '
         return sum(float(line[len(name) :]) for line in text.splitlines() if line.startswith(name))
@@ -532,7 +532,7 @@ def test_a_payload_that_a_relay_would_lose_is_not_paid_for(
     peer.start()
 
     def has_peer():
-        with urllib.request.urlopen(f"http://{first.http}/status", timeout=10) as answer:
+        with urllib.request.urlopen(f"http://{first.http}/status", timeout=120) as answer:
             return any(json.load(answer)["mesh"].values())
 
     eventually(has_peer)

@@ -106,7 +106,7 @@ def test_another_machine_is_served_over_tls(tmp_path: Path) -> None:
         assert [head.namespace_id for head in client.list_heads()] == [NS]
         assert [message.seq for message in client.search().messages] == [1]
     with (
-        RelaySyncClient(address, config=SyncClientConfig(call_s=5)) as stranger,
+        RelaySyncClient(address, config=SyncClientConfig(call_s=120)) as stranger,
         pytest.raises(SyncUnreachableError),
     ):
         list(stranger.list_heads())

@@ -281,7 +281,7 @@ def test_want_of_descriptors_frees_a_place_and_ends_nothing(
         with connect(server) as client:
             client.sendall(ASK)
             assert rest(client).endswith(b"ok")
-        idle.settimeout(5)
+        idle.settimeout(120)
         assert rest(idle) == b""
     assert [kind for kind, _ in failures.seen] == ["accept", "accept"]
     assert server.stats().cut == 1

@@ -44,7 +44,7 @@ def test_one_reads_at_a_time() -> None:
         thread = threading.Thread(target=later)
         thread.start()
         assert not read.wait(0.01)
-    assert read.wait(5)
+    assert read.wait(120)
     thread.join()
     first.close()
     second.close()
@@ -61,7 +61,7 @@ def test_a_stalled_reader_is_cancelled() -> None:
     with passage.turn() as turn:
         turn.read(10)
 
-    assert cancelled.wait(5)
+    assert cancelled.wait(120)
     assert scheduler.stalled == 1
     passage.close()
     scheduler.shut()
@@ -82,7 +82,7 @@ def test_let_a_waiting_thread_go_when_its_call_ends() -> None:
         thread = threading.Thread(target=wait)
         thread.start()
         second.end()
-        assert failed.wait(5)
+        assert failed.wait(120)
     thread.join()
     with pytest.raises(SyncUnreachableError), second.turn():
         raise AssertionError

@@ -39,7 +39,7 @@ def test_cancel_what_outlives_its_time() -> None:
     cancelled = threading.Event()
 
     ticket, _ = gate.enter(cancelled.set)
-    ended = cancelled.wait(10)
+    ended = cancelled.wait(120)
     still, _ = gate.enter(lambda: None)
     assert ticket is not None
     gate.leave(ticket)
@@ -177,7 +177,7 @@ def test_renewed_stream_lives_on() -> None:
     while not idle.wait(0.01):
         gate.renew(ticket)
     outlived = not used.is_set()
-    ended = used.wait(10)
+    ended = used.wait(120)
     gate.renew(ticket)
     gate.close()
 

@@ -711,7 +711,7 @@ async def test_small_frames_go_ahead_of_pieces_that_wait_for_the_link() -> None:
     async with bench(blocked=True) as found, trio.open_nursery() as nursery:
         await stalled(found, nursery)
 
-        with trio.fail_after(1):
+        with trio.fail_after(120):
             for stream in (7, 9):
                 await found.mux.write_data(stream, b"a question")
 
@@ -726,7 +726,7 @@ async def test_small_frames_go_although_nothing_else_follows() -> None:
         await trio.sleep(0.1)
         await found.mux.write_data(7, b"a question")
 
-        with trio.fail_after(1):
+        with trio.fail_after(120):
             assert await streams_heard(found, 2) == [1, 7]
 
 

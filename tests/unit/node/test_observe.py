@@ -29,7 +29,7 @@ def observer() -> Iterator[Observer]:
 
 def get(observer: Observer, path: str) -> tuple[int, bytes]:
     """Return status and body of one page."""
-    connection = http.client.HTTPConnection(observer.address, timeout=5)
+    connection = http.client.HTTPConnection(observer.address, timeout=120)
     try:
         connection.request("GET", path)
         answer = connection.getresponse()
@@ -51,7 +51,7 @@ def test_garbage_leaves_it_alive(observer: Observer) -> None:
     """Bytes that are no request are answered or dropped, and the next request is served."""
     host, _, port = observer.address.rpartition(":")
     for garbage in (b"\x00" * 4096 + b"\r\n\r\n", b"GET\r\n\r\n", b"PUT / HTTP/1.1\r\n\r\n"):
-        with socket.create_connection((host, int(port)), timeout=5) as client:
+        with socket.create_connection((host, int(port)), timeout=120) as client:
             client.sendall(garbage)
             client.shutdown(socket.SHUT_WR)
             while client.recv(4096):

@@ -93,7 +93,7 @@ def test_a_lane_that_is_just_being_stored_is_no_damage(
 
     def later(*arguments: Any) -> None:
         written.set()
-        assert told.wait(10)
+        assert told.wait(120)
         publish(*arguments)
 
     monkeypatch.setattr(Ledger, "publish", later)
