@@ -24,7 +24,7 @@ from luxrelay._api.http.directory_routes import directory_routes
 from luxrelay._api.http.group_routes import GroupRoutes
 from luxrelay._api.http.handlers import Handlers
 from luxrelay._api.http.openapi import document_route
-from luxrelay._api.http.resolved_route import resolved_route
+from luxrelay._api.http.period_routes import period_routes
 from luxrelay._api.http.routes import public_routes
 from luxrelay._api.http.server import GatewayPort
 from luxrelay._api.http.stream_counters import StreamCounters
@@ -119,7 +119,7 @@ class GatewayService:
         version = str(relay.parts.info.get("version", ""))
         groups = GroupRoutes(relay)
         public = [*public_routes(Handlers(relay), self._streams), *groups.public()]
-        public += [*directory_routes(relay), resolved_route(relay)]
+        public += [*directory_routes(relay), *period_routes(relay)]
         blocks = BlockRoutes(relay, self._streams)
         public += [blocks.public(), *dashboard.routes()]
         public.append(document_route(public, "LuxRelay gateway", version))

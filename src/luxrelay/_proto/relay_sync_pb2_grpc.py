@@ -85,6 +85,11 @@ class RelaySyncStub:
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ResolvedRequest.SerializeToString,
                 response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.Resolved.FromString,
                 _registered_method=True)
+        self.GetSeal = channel.unary_unary(
+                '/lux.relay.v1.RelaySync/GetSeal',
+                request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.SealRequest.SerializeToString,
+                response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.SealPart.FromString,
+                _registered_method=True)
 
 
 class RelaySyncServicer:
@@ -190,6 +195,13 @@ class RelaySyncServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetSeal(self, request, context):
+        """Since 0.7.0. One part of a relay's signed list of what it has stored of a topic in a period.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelaySyncServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -262,6 +274,11 @@ def add_RelaySyncServicer_to_server(servicer, server):
                     servicer.GetResolved,
                     request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ResolvedRequest.FromString,
                     response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.Resolved.SerializeToString,
+            ),
+            'GetSeal': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSeal,
+                    request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.SealRequest.FromString,
+                    response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.SealPart.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -642,6 +659,33 @@ class RelaySync:
             '/lux.relay.v1.RelaySync/GetResolved',
             luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.ResolvedRequest.SerializeToString,
             luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.Resolved.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSeal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/lux.relay.v1.RelaySync/GetSeal',
+            luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.SealRequest.SerializeToString,
+            luxrelay_dot_sync_dot_rpc_dot_relay__sync__pb2.SealPart.FromString,
             options,
             channel_credentials,
             insecure,

@@ -67,6 +67,8 @@ class RelaySyncStub:
     """A topic's changes of owner, newest policy version and closures; one page a call."""
     GetResolved: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.ResolvedRequest, _relay_sync_pb2.Resolved]
     """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
+    GetSeal: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.SealRequest, _relay_sync_pb2.SealPart]
+    """Since 0.7.0. One part of a relay's signed list of what it has stored of a topic in a period."""
 
 @_typing.type_check_only
 class RelaySyncAsyncStub(RelaySyncStub):
@@ -103,6 +105,8 @@ class RelaySyncAsyncStub(RelaySyncStub):
     """A topic's changes of owner, newest policy version and closures; one page a call."""
     GetResolved: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.ResolvedRequest, _relay_sync_pb2.Resolved]  # type: ignore[assignment]
     """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
+    GetSeal: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.SealRequest, _relay_sync_pb2.SealPart]  # type: ignore[assignment]
+    """Since 0.7.0. One part of a relay's signed list of what it has stored of a topic in a period."""
 
 class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -220,5 +224,13 @@ class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_relay_sync_pb2.Resolved, _abc.Awaitable[_relay_sync_pb2.Resolved]]:
         """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
+
+    @_abc_1.abstractmethod
+    def GetSeal(
+        self,
+        request: _relay_sync_pb2.SealRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_relay_sync_pb2.SealPart, _abc.Awaitable[_relay_sync_pb2.SealPart]]:
+        """Since 0.7.0. One part of a relay's signed list of what it has stored of a topic in a period."""
 
 def add_RelaySyncServicer_to_server(servicer: RelaySyncServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -21,6 +21,7 @@ from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved.notices import LossNotices
 from luxrelay._relay.resolved.outlook import PartnerOutlook
 from luxrelay._relay.resolved.service import ResolvedTime
+from luxrelay._relay.seals.service import SealService
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -105,6 +106,7 @@ class RelayParts:
     """The archive that is asked for what has left the store."""
     group_peers: GroupPeers | None = None
     resolved: ResolvedTime | None = None
+    seals: SealService | None = None
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
     load: PublishLoad = field(default_factory=PublishLoad)

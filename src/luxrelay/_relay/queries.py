@@ -35,6 +35,7 @@ from luxrelay.bus import Digest, MessageId, NamespaceId, topic_namespace
 from luxrelay.bus._closure import Closure
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._policy_pages import PolicyPage, page_of
+from luxrelay.bus._seals.collect import SealAnswer, SealRequest
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
@@ -383,6 +384,17 @@ class Queries:
             return await self._work.run(partial(ask, wanted, period, members))
         except BusArgumentError as error:
             raise GatewayError(error.what, where=error.where, hint=error.hint) from None
+
+    def authorize_topic(self, topic: NamespaceId) -> None:
+        """Refuse a caller that may not read a topic."""
+        authorize(self._caller, Scope.READ, topics=[topic])
+
+    async def seal(self, request: SealRequest) -> SealAnswer:
+        """Return one part of this relay's seal, or of another relay that has the topic."""
+        self.authorize_topic(NamespaceId(request.topic))
+        if (seals := self._parts.seals) is None:
+            raise _absent("this relay signs no seals", request.topic)
+        return await self._work.run(partial(seals.answer, request, await seals.fetched(request)))
 
     async def pattern_heads(
         self,

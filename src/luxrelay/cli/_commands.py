@@ -46,6 +46,7 @@ _SECTIONS: Final = {
     ),
     "For analysts and auditors": (
         Command("resolved", "_resolved", "say whether a period is complete, or wait for that"),
+        Command("prove", "_prove", "export a period of a topic, with the seals of the relays"),
         Command("archive", "archive", "archive the relays' messages; query and audit the archive"),
         Command("verify", "verify", "verify the proof of a message or of a period offline"),
     ),

@@ -27,6 +27,7 @@ from luxrelay._cluster.policies import PolicyStreams, policy_problems
 from luxrelay._cluster.refill import StartupRefill
 from luxrelay._cluster.replicas.replicas import ReplicaCollector
 from luxrelay._cluster.revocations import RevocationStreams
+from luxrelay._cluster.seals import SealStreams
 from luxrelay._mesh.catch_up.displaced import DisplacedSync
 from luxrelay._mesh.catch_up.gossip_blame import GossipBlame
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
@@ -52,6 +53,7 @@ from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.resolved.keeper import ResolvedKeeper
 from luxrelay._relay.resolved.notices import LossNotices
 from luxrelay._relay.rounds import Rounds
+from luxrelay._relay.seals.service import SealService
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.wakeup import LoopWakeup
@@ -102,6 +104,7 @@ from luxrelay.node._parts.only_copies import confirming_of, only_copies_of
 from luxrelay.node._parts.refill import refill_of
 from luxrelay.node._parts.repair import repair_notices_of, repairer_of
 from luxrelay.node._parts.replicas import replicas_of
+from luxrelay.node._parts.seals import seals_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
@@ -147,6 +150,8 @@ class Parts:
     links: PeerLinks
     resolved: ResolvedKeeper
     losses: LossNotices
+    seals: SealService
+    seal_streams: SealStreams
     consortium: MemberTable | None
     onward: OnwardGossip
     network: NetworkHealth
@@ -190,6 +195,7 @@ def assemble(
         config, identity, store, policies, rng=rng, store_is_new=store_is_new, clock_ms=clock_ms
     )
     blobs, checks = blob_side_of(base), health_parts_of(base)
+    seals, seal_streams = seals_of(base)
     progress, catch_up_due = catch_up_state_of(base), LoopWakeup()
 
     # Validating and storing.
@@ -250,7 +256,9 @@ def assemble(
     revocations = Revocations(config.data_dir, has_peers=bool(config.gossip_peers))
     revocations.check()
     subscriptions = subscriptions_of(base, ingest, feed)
-    server = sync_server_of(base, client_ingest, subscriptions, replicas, blobs.uplink)
+    server = sync_server_of(
+        base, client_ingest, subscriptions, replicas, blobs.uplink, sealer=seals.answer_in_thread
+    )
     streams = reconcile_streams_of(base, server)
 
     repairer = repairer_of(
@@ -306,6 +314,8 @@ def assemble(
         links=links,
         resolved=ResolvedKeeper(base.resolved, store, ingest, base.hosted),
         losses=base.losses,
+        seals=seals,
+        seal_streams=seal_streams,
         consortium=consortium_of(base, links),
         feed=feed,
         peer_heads=peer_heads,

@@ -399,6 +399,7 @@ class Node:
             parts.streams.listen()
             parts.revocation_streams.listen()
             parts.erasure_streams.listen()
+            parts.seal_streams.listen()
             async with trio.open_nursery() as nursery:
                 with named("gossip", "listen"):
                     self._gossip = tuple(await nursery.start(parts.host.run))

@@ -64,6 +64,7 @@ slice-indexed         no rows                                exists while the ``
                                                              complete: `maintenance.topic_index`
 slice-letters         see `erasure.letters`
 slice-forgotten       see `luxrelay.store._forgotten_list`
+slice-runs            see `sealing.table`
 ====================  =====================================  =================================
 
 *Deviations*: the message key has the whole content id, where P5 has an 8-byte prefix of the digest.
@@ -106,6 +107,7 @@ FAMILIES: Final = (NAMESPACES, LANES, FORGOTTEN, META)
 INDEXED: Final = "slice-indexed"
 LETTERS: Final = "slice-copies"
 FORGOTTEN_LIST: Final = "slice-forgotten"
+RUNS: Final = "slice-runs"
 
 HEADERS: Final = b"h"
 TIMES: Final = b"t"

@@ -30,6 +30,7 @@ from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.index import DisplacedIndex
 from luxrelay.store.namespaces import NamespaceHead, NamespaceState
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.table import RunTable
 from luxrelay.store.slices import Slices
 
 
@@ -56,6 +57,7 @@ class Ledger:
         "quotas",
         "released",
         "returning",
+        "runs",
         "size_bytes",
         "slices",
         "states",
@@ -98,6 +100,7 @@ class Ledger:
         """The number of unlisted namespaces, whose heads are only on disk."""
         self.horizons = Horizons(config, self.watermark)
         self.deletions = Deletions(config)
+        self.runs = RunTable(slices.database, config)
         self.holds = Holds()
         self.held = 0
         """The number of expired messages that wait for the archive."""
@@ -161,6 +164,7 @@ class Ledger:
             if state.latest > state.contiguous:
                 _find_runs(ledger, state)
             ledger.publish([state], state.messages, state.size_bytes)
+        ledger.runs.load()
         ledger.holds.load(database)
         ledger.horizons.load(database)
         ledger.deletions.load(database)

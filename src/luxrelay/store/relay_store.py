@@ -60,6 +60,7 @@ from luxrelay.store.reading.following import FollowerReads
 from luxrelay.store.reading.store_reading import StoreReading
 from luxrelay.store.retention import Collector, CycleStats
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.records import SealRecords
 from luxrelay.store.stats import StoreStats
 from luxrelay.store.writing.batch import new_row
 from luxrelay.store.writing.writer import StoreWriter
@@ -103,11 +104,10 @@ class RelayStore(StoreReading):
             trees.forget(folder.path)
         self.queues = QueueReleases()
         self._attach(found)
-        if not read_only:
-            self._writer.letters.complete()
         self.loss = marks.compare(mark, sequence, self._ledger)
         """The data loss that was detected when the store was opened; None if there was none."""
         if not read_only:
+            self._writer.letters.complete()
             has_heads = bool(self._ledger.states or self._ledger.forgotten)
             has_gone_back = self.loss is not None or copies.is_copy(folder.path)
             with suppress(StoreError):  # the marks alone then say what was forgotten
@@ -119,6 +119,7 @@ class RelayStore(StoreReading):
         self._deliveries = DeliveryRecords(
             database, self._gate, config, lambda: self._ledger, self._read_row
         )
+        self._seals = SealRecords(self._gate, lambda: (self._ledger.runs, self._writer))
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )
@@ -614,6 +615,10 @@ class RelayStore(StoreReading):
             stats = self._collector.cycle(now_ms, now, doubted=doubted)
             if not stats.paused:
                 self._writer.drop_displaced(now_ms)
+            with self._writer.lock:
+                has_shrunk = self._ledger.runs.trim(None if stats.paused else now_ms)
+            if has_shrunk:  # no new row sorts among those days, so RocksDB would keep their files
+                self._database.compact(self._database.table(layout.RUNS))
             self._make_durable()  # it moves contiguous heads, which a power cut must not undo
             # Short-lived messages are deleted while still in memory, so no write buffer fills, and
             # one unflushed head would keep the write-ahead log of all of them.

@@ -218,6 +218,10 @@ class RowBatch:
         """Remove a row; nothing when there is none."""
         self.native.delete(key, self._tables[family].handle)  # type: ignore[arg-type]  # opaque here
 
+    def delete_range(self, family: str, start: bytes, stop: bytes) -> None:
+        """Remove the rows from ``start`` to below ``stop``."""
+        self.native.delete_range(start, stop, self._tables[family].handle)  # type: ignore[arg-type]  # opaque here
+
     def put_rows(self, table: RocksTable, rows: Iterable[tuple[bytes, bytes]]) -> None:
         """Add rows to one table."""
         put, handle = self.native.put, table.handle

@@ -201,7 +201,7 @@ class Slices:
             counts_blobs = config.blob_bound() is not None
             found[-1].load(counts_blobs=counts_blobs, tree=trees.get(number))
         slices.live = tuple(sorted(found, key=lambda each: each.first_ms))
-        known = {layout.INDEXED, layout.LETTERS, layout.FORGOTTEN_LIST}
+        known = {layout.INDEXED, layout.LETTERS, layout.FORGOTTEN_LIST, layout.RUNS}
         known.update(_name(each.number) for each in found)
         for name in database.names if not read_only else ():
             if name.startswith(_NAME) and name not in known:

@@ -80,6 +80,7 @@ class _PublicServer(RelaySyncServer):
             counters=counters,
             directory=parts.names,
             resolver=parts.resolved,
+            sealer=None if parts.seals is None else parts.seals.answer_in_thread,
             documents=PolicySource(
                 parts.info.get("network", ""), lambda: parts.policies.chains, parts.hosted
             ),

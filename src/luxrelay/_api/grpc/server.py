@@ -44,6 +44,7 @@ from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import SyncUnreachableError, cannot_listen
 from luxrelay.sync.rpc._readiness import ReadinessServicer
 from luxrelay.sync.rpc._resolved_answers import Resolver
+from luxrelay.sync.rpc._seal_calls import Sealer
 from luxrelay.sync.rpc._topic_answers import Directory
 from luxrelay.sync.rpc.backing import (
     ArchiveFallback,
@@ -132,6 +133,7 @@ class RelaySyncServer:
         directory: The names of topics; None answers ListTopics with UNIMPLEMENTED.
         documents: Likewise the signed policies, for ListPolicyDocuments.
         resolver: Likewise the resolved time, for GetResolved.
+        sealer: Likewise what answers GetSeal.
 
     """
 
@@ -167,6 +169,7 @@ class RelaySyncServer:
         directory: Directory | None = None,
         documents: PolicySource | None = None,
         resolver: Resolver | None = None,
+        sealer: Sealer | None = None,
     ) -> None:
         self.config = config or SyncServerConfig()
         self.meter = meter
@@ -197,6 +200,7 @@ class RelaySyncServer:
             network=network,
             directory=directory,
             resolver=resolver,
+            sealer=sealer,
             documents=documents,
             uplink=uplink or BlobUplink(time.monotonic),
         )

@@ -62,6 +62,10 @@ async def _parents(queries: Queries, request: pb.ResolvedRequest) -> None:
         await queries.require(request.parent_ids)
 
 
+async def _sealed(queries: Queries, request: pb.SealRequest) -> None:
+    queries.authorize_topic(NamespaceId(request.parent_id))
+
+
 async def _displaced(queries: Queries, request: pb.ListDisplacedRequest) -> None:
     if request.parent_id:
         await queries.require([request.parent_id])
@@ -108,6 +112,7 @@ _CHECKS: Final[dict[str, Callable[[Queries, Any], Awaitable[Any]]]] = {
     "RelaySync/ListChangedHeads": _scoped,
     "RelaySync/ListTopics": _scoped,
     "RelaySync/GetResolved": _parents,
+    "RelaySync/GetSeal": _sealed,
     "RelaySync/GetDigests": _namespace,
     "RelaySync/ListPolicyDocuments": _namespace,
     "RelaySync/GetNamespaceHead": _head,

@@ -219,6 +219,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             ),
         }
     ),
+    "SealPart": _object(
+        {"note": _TEXT, "signers": {"type": "object", "additionalProperties": _TEXT}}
+    ),
     "PossibleLoss": _object(
         {"source": _TEXT, "topic": _TEXT, "sinceMs": _U64, "untilMs": _U64, "reason": _TEXT}
     ),

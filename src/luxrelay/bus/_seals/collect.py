@@ -11,6 +11,8 @@ from luxrelay.errors import ProofError
 PARTS_MAX: Final = 1024
 """Of one seal, so that a lying relay cannot answer for ever. That is four million runs, and
 100,000 senders that publish in each hour of a day make 2.4 million."""
+FETCH_S: Final = 20.0
+"""How long a relay waits for a part of another relay's seal."""
 
 
 class SealRequest(NamedTuple):

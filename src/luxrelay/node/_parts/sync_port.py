@@ -21,6 +21,7 @@ from luxrelay.bus._policy_pages import PolicySource
 from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.serving import serving_of
+from luxrelay.sync.rpc._seal_calls import Sealer
 from luxrelay.sync.rpc.uplink import BlobUplink
 
 _SUBSCRIBER_THREADS: Final = 8
@@ -32,6 +33,8 @@ def sync_server_of(
     followed: GrpcSubscriptions,
     replicas: ReplicaCollector,
     uplink: BlobUplink,
+    *,
+    sealer: Sealer,
 ) -> RelaySyncServer:
     """Return the server; it does not listen yet."""
     config, store = base.config, base.store
@@ -54,6 +57,7 @@ def sync_server_of(
         tls=base.certificates.sync,
         directory=base.names,
         resolver=base.resolved,
+        sealer=sealer,
         documents=PolicySource(config.network, lambda: base.policies.store.chains, base.hosted),
     )
 

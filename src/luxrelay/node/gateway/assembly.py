@@ -70,6 +70,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         hosted=node.hosted,
         names=node.names,
         resolved=node.resolved.time,
+        seals=node.seals,
         partners=PartnerOutlook(node.resolved.time, node.store) if node.consortium else None,
         losses=node.losses if node.consortium else None,
         policies=node.policies.store,

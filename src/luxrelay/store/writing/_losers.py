@@ -32,4 +32,6 @@ class LoserGroup(PendingWrite):
         blob = message.blob if header.blob_len else b""
         stored = StoredMessage(header.encode(), blob, message.received_at, expires_at)
         row = DisplacedRow(stored, message.sidecar, state.parent, min(own or slot), now_ms)
-        return self._keep_loser(row)
+        if is_new := self._keep_loser(row):
+            self._record(state, message, rival=True)
+        return is_new

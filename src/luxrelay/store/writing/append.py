@@ -22,6 +22,7 @@ from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER, Slice, expiry_of
 from luxrelay.store.writing.rows import Part, stage_state
 
@@ -47,6 +48,7 @@ class Append:
         self._room_bytes = config.max_storage_bytes - ledger.counted_bytes
         """The least that is free in the store and in the accounts of the lanes."""
         self._first_ms = self._due_ms = NEVER
+        self._runs = SealedWrite(ledger.runs, ledger.quotas.foreign)
 
     def take(self, messages: Iterable[IncomingMessage], now_ms: int) -> int:
         """Add messages up to the first that needs a decision; return how many that were."""
@@ -86,6 +88,8 @@ class Append:
         self._size_bytes += charge
         self._first_ms, self._due_ms = min(self._first_ms, timestamp), min(self._due_ms, expires_at)
         self._add_rows(message, encoded, expires_at)
+        if blob or not header.blob_len:
+            self._runs.add(header, parent, blob, message.received_at, rival=False)
         return True
 
     def _add_rows(self, message: IncomingMessage, encoded: bytes, expires_at: int) -> None:
@@ -130,6 +134,7 @@ class Append:
             part.stage(batch)
             stage_state(batch, state, ledger.states[name])
             states.append(state)
+        self._runs.stage(batch)
         contents = b"".join(self._contents)
         with ledger.lock:
             self._database.write(batch)
@@ -138,6 +143,7 @@ class Append:
                 part.publish()
             where.tree.extend(contents)
             ledger.tree.extend(contents)
+        self._runs.publish()
         ledger.hot.keep_all(self._cached, self._due_ms)
         ledger.came(self._first_ms)
         return True

@@ -37,6 +37,7 @@ from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import ClientMessage, IncomingMessage, PutOutcome, StoredMessage
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER, Slice, Slices, expiry_of
 from luxrelay.store.writing.rows import Rows, stage_state
 
@@ -165,6 +166,7 @@ class PendingWrite:
         """The newest date and arrival of what goes, by lane and whether a link has brought it."""
         self._touched = TouchedSlots(ledger.slices)
         self._released = RunChanges(ledger.released, self._batch)
+        self._runs = SealedWrite(ledger.runs, ledger.quotas.foreign)
         self._messages = 0
         self._size_bytes = 0
         self._accounts: dict[NamespaceId, NamespaceId] = {}
@@ -207,7 +209,7 @@ class PendingWrite:
         if not rows and state.holds(header.seq) and self._stays_empty(state, slot, message):
             return PutOutcome.LOST_SLOT
         leaving: list[ContentId] = []
-        known_equivocations = self.equivocations
+        known_equivocations, is_rival = self.equivocations, bool(rows)
         if rows:
             held = rows.get(content)
             if held is not None:
@@ -231,7 +233,15 @@ class PendingWrite:
             self._keep_displaced(state, slot, layout.decode_row(rows[gone]), content, now_ms)
             self._take_out(state, slot, rows, gone)
         self._add(state, rows, message, row, charge)
+        self._record(state, message, rival=is_rival)
         return PutOutcome.STORED
+
+    def _record(self, state: NamespaceState, message: IncomingMessage, *, rival: bool) -> None:
+        """Add a message that is stored to a run, if it is whole."""
+        if message.blob or not message.header.blob_len:
+            self._runs.add(
+                message.header, state.parent, message.blob, message.received_at, rival=rival
+            )
 
     def _keep_displaced(
         self, state: NamespaceState, slot: bytes, row: MessageRow, winner: ContentId, now_ms: int
@@ -467,6 +477,7 @@ class PendingWrite:
             stage_state(self._batch, state, before or self._revived.get(state.namespace_id))
         ledger = self._ledger
         self.displaced.stage(self._batch, self._config.max_storage_bytes)
+        self._runs.stage(self._batch)
         if not len(self._batch):
             return False
         marks = ledger.horizons.stage(self._database, self._batch, self._forgotten)
@@ -485,6 +496,7 @@ class PendingWrite:
             ledger.forgotten -= len(revived)
             ledger.returning = {}
         self._released.publish()
+        self._runs.publish()
         self._rows.warm(ledger.hot, self._touched.rows)
         ledger.held += self._held
         ledger.holding |= self._holding
@@ -539,9 +551,27 @@ class PendingWrite:
         if state.messages:
             name = state.namespace_id
             self._rows.reparent(self._touched.messages_between(name, layout.after(name)), former)
+            self._record_again(state)
         after = self._account(state)
         self._growth[before] = self._growth.get(before, 0) - state.size_bytes
         self._growth[after] = self._growth.get(after, 0) + state.size_bytes
+
+    def _record_again(self, state: NamespaceState) -> None:
+        """Add a lane's messages to the runs of its topic, which was unknown when they came."""
+        name, before = state.namespace_id, 0
+        for _, value in sorted(self._touched.messages_between(name, layout.after(name))):
+            row = layout.decode_row(value)
+            header = MsgHeader.decode(row.header)
+            blob = (
+                self._payload(row.commitment)
+                if row.place is BlobLocation.APART
+                else row.inline_blob
+            )
+            if blob or not header.blob_len:
+                self._runs.add(
+                    header, state.parent, blob, row.received_at, rival=header.seq == before
+                )
+            before = header.seq
 
     def _account(self, state: NamespaceState) -> NamespaceId:
         account = self._accounts.get(state.namespace_id)
@@ -674,6 +704,8 @@ class PendingWrite:
         if sidecar:
             self._rows.add_sidecar(where, key, sidecar)
         self._note_unwritten(row, blob, sidecar)
+        if blob:
+            self._record(state, message, rival=len(rows) > 1)
         self.displaced.winner_completed(state.namespace_id, content)
         self._first_time = min(self._first_time, message.header.timestamp)
         self._change(state)

@@ -28,6 +28,7 @@ from luxrelay.sync.rpc._displaced_answers import list_displaced
 from luxrelay.sync.rpc._earlier_store import completed
 from luxrelay.sync.rpc._listing_answers import ListingAnswers
 from luxrelay.sync.rpc._resolved_answers import Resolver, get_resolved
+from luxrelay.sync.rpc._seal_calls import Sealer, get_seal
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
 from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
@@ -66,9 +67,11 @@ class SyncServicer(RelaySyncServicer):
         directory: Directory | None = None,
         documents: PolicySource | None = None,
         resolver: Resolver | None = None,
+        sealer: Sealer | None = None,
     ) -> None:
         self._store = None if store is None else completed(store)
         self._directory, self._documents, self._resolver = directory, documents, resolver
+        self._sealer = sealer
         self._uplink = uplink
         self._beyond = beyond
         self._hold = hold
@@ -250,6 +253,19 @@ class SyncServicer(RelaySyncServicer):
                 call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this server has no resolved time")
             found = get_resolved(self._resolver, request)
             turn.read(found.ByteSize())
+            return found
+        raise AssertionError  # the call above returns or aborts
+
+    def GetSeal(  # noqa: N802 - the name in relay_sync.proto
+        self, request: pb.SealRequest, context: grpc.ServicerContext
+    ) -> pb.SealPart:
+        """Return one part of a seal; it takes no turn while it waits for another relay."""
+        with self._calls.call("GetSeal", context) as call:
+            if self._sealer is None:
+                call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this server signs no seals")
+            found = get_seal(self._sealer, request)
+            with call.turn() as turn:
+                turn.read(found.ByteSize())
             return found
         raise AssertionError  # the call above returns or aborts
 

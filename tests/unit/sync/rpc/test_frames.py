@@ -129,6 +129,7 @@ def test_golden_service_names() -> None:
         "ListTopics",
         "ListPolicyDocuments",
         "GetResolved",
+        "GetSeal",
     ]
     calls = [method.name for method in node.methods]
     assert calls == [

@@ -1,0 +1,86 @@
+"""prove: export a period of a topic from a relay, with the seals of all relays that have it."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from typing import Final
+
+from luxrelay.bus._patterns import is_name, looks_like_pattern
+from luxrelay.bus._seals.seal import DAY_MS, Period
+from luxrelay.bus._seals.verifier import PeriodQuestion
+from luxrelay.cli._dates import add_period
+from luxrelay.cli._export import add_export_options, write_export
+from luxrelay.cli._relay_records import RelayRecords
+from luxrelay.cli._verify_period import EXIT_CODES, period_of
+from luxrelay.cli.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.gateway import add_gateway, chosen_relays
+from luxrelay.cli.output import printable
+from luxrelay.errors import BusArgumentError
+
+_DAYS_MAX: Final = 32
+"""A relay can sign for no more."""
+_WAIT_S: Final = 90
+"""A period closes about 35 s after its end, and the runs that reach beyond it as much later."""
+
+
+def register(commands: SubParsers) -> None:
+    """Add the command."""
+    parser = add_command(
+        commands,
+        "prove",
+        "export a period of a topic with the relays' seals; the exit codes are those of `verify`",
+        "luxrelay prove /orders --since yesterday --until today > day.proof",
+        _run,
+    )
+    parser.add_argument("topic", metavar="TOPIC", help="its name")
+    add_period(parser, required=True, end="now")
+    parser.add_argument("--without-payload", action="store_true", help="leave out the payloads")
+    add_export_options(parser)
+    parser.add_argument(
+        "--wait",
+        type=whole_number(0, 24 * 3600),
+        default=_WAIT_S,
+        metavar="SECONDS",
+        help=f"wait this long for a period that has ended and is still open (default: {_WAIT_S})",
+    )
+    add_gateway(parser)
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    topic: str = arguments.topic
+    if not is_name(topic) or looks_like_pattern(topic):
+        raise BusArgumentError("an export has one topic; give its name", where="TOPIC")
+    # Up to the next whole second, which is easier to pass on to the auditor.
+    now_ms = (int(time.time()) + 1) * 1000
+    period = period_of(arguments.since, now_ms if arguments.until is None else arguments.until)
+    if period.until_ms - period.since_ms > _DAYS_MAX * DAY_MS:
+        what = f"a relay signs for the last 30 days, so the period may have {_DAYS_MAX} at most"
+        raise BusArgumentError(what, hint="export a longer one with `luxrelay archive prove`")
+    with chosen_relays(arguments).client() as client:
+        records = RelayRecords(client, topic, arguments.wait, _warn)
+        question = PeriodQuestion(topic, period, _required(records, period))
+        code = write_export(arguments, question, records)
+        if code == EXIT_CODES["failed"] and records.resolved(period).expired:
+            _warn("the relay has deleted messages of that time; export them from an archive")
+    return code
+
+
+def _required(records: RelayRecords, period: Period) -> list[list[str]]:
+    """Return the relays of this firm, and those of each member that can vouch for the period."""
+    own, firms = records.survey(period), dict[str, list[str]]()
+    for signer, firm in records.signers.items():
+        firms.setdefault(firm, []).append(signer)
+    required = [firms.pop(records.signers[own])]
+    is_known = bool(firms) and records.resolved(period).state != "unknown"
+    for firm, signers in sorted(firms.items()):
+        if is_known and (found := records.resolved(period, [firm])).state == "unknown":
+            _warn(f"the seals of {firm} do not count, because {found.reason}")
+        else:
+            required.append(signers)
+    return required
+
+
+def _warn(sentence: str) -> None:
+    print(f"luxrelay: {printable(sentence)}", file=sys.stderr)

@@ -1,0 +1,175 @@
+"""`RelayRecords`: the seals and messages of one topic, read from a relay for an export."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from itertools import pairwise
+from struct import Struct
+from typing import Final, TypeVar
+from urllib.parse import urlencode
+
+from luxrelay._model.history import CURSOR_BYTES
+from luxrelay._model.resolution import Resolution
+from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
+from luxrelay.bus._seals.lines import order_of
+from luxrelay.bus._seals.seal import Period
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.client import Checks, RelayClient, calls
+from luxrelay.client._core.resolved import POLL_S, resolved_call
+from luxrelay.client.calls import Call, GatewayResponse
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, InputError, ProofError
+
+_Result = TypeVar("_Result")
+_PAGE_MESSAGES: Final = 1000
+_RATE_WAIT_S: Final = 120.0
+_LENGTHS: Final = Struct(">Ii")
+"""Of a header and its blob in the temporary file; -1 without a blob."""
+
+
+class RelayRecords:
+    """See `TopicRecords`; every call may raise the errors of the client.
+
+    Args:
+        client: Of the relay.
+        topic: Its name.
+        wait_s: How long to wait, in all, for a period that has ended and is still open.
+        warn: Shows a sentence to the user.
+
+    """
+
+    def __init__(
+        self, client: RelayClient, topic: str, wait_s: float, warn: Callable[[str], None]
+    ) -> None:
+        self._client, self._name, self._topic = client, topic, topic_namespace(topic)
+        self._wait_s, self._warn = wait_s, warn
+        self.signers: dict[str, str] = {}
+        """The relays that are asked for their seals, with their members; see `survey`."""
+        self._failed: set[str] = set()
+        self._until_ms = 0
+        client.name_topic(topic)
+
+    def survey(self, period: Period) -> str:
+        """Learn the `signers` of a period; return the peer id of the relay itself."""
+        self._until_ms, own = period.until_ms, ""
+        for day in period.days():
+            try:
+                answer, own, _ = next(seal_parts(self._ask, SealRequest(self._topic, day)))
+            except ClientRefusedError as error:
+                if error.status == 404:
+                    error.hint = "a relay signs seals from release 0.7.0 on"
+                raise
+            self.signers |= {own: ""} | dict(answer.signers)
+        return own
+
+    def resolved(self, period: Period, members: list[str] | None = None) -> Resolution:
+        """Return what the relay says of a period now."""
+        return self._call(resolved_call(self._name, *period, members)[0])
+
+    def seals(self, period: Period) -> Iterator[str]:
+        """Yield the seal of each signer that gives one."""
+        for signer in [each for each in self.signers if each not in self._failed]:
+            try:
+                yield from self._seal(SealRequest(self._topic, period, signer))
+            except (ClientRefusedError, ProofError) as error:
+                if isinstance(error, ClientRefusedError) and error.status != 404:
+                    raise
+                self._failed.add(signer)  # or each further day would wait for it again
+                self._warn(error.what if signer in error.what else f"{signer}: {error.what}")
+
+    def _seal(self, request: SealRequest) -> list[str]:
+        while True:
+            parts = seal_parts(self._ask, request)
+            answer, _, first = next(parts)
+            is_open = any(each.kind == "open" for each in first.doubts)
+            if not (is_open and self._has_waited(request.period)):
+                return [answer.note, *(each.note for each, _, _ in parts)]
+
+    def _has_waited(self, period: Period) -> bool:
+        """Wait a moment for a period to close; False if it has not ended, or the time is up."""
+        # The sender's clock, which has dated the last message, may be ahead of this one.
+        if self._wait_s <= 0 or period.until_ms > 1000 * time.time() + 30_000:
+            return False
+        time.sleep(POLL_S)
+        self._wait_s -= POLL_S
+        return True
+
+    def messages(self, period: Period) -> Iterator[tuple[MsgHeader, bytes | None]]:
+        """Yield the messages, the oldest first. A relay pages backwards, so a file turns them."""
+        if period.until_ms > self._until_ms and len(self.signers) > 1:
+            # Another relay's run goes on after the period, and its end may still be under way.
+            rest = Period(self._until_ms, period.until_ms)
+            while self.resolved(rest).state == "open" and self._has_waited(rest):
+                pass
+        try:
+            with tempfile.TemporaryFile() as file:
+                ends = [0]
+                for page in self._pages(period):
+                    ends.append(ends[-1] + file.write(b"".join(map(_packed, page))))
+                for start, stop in reversed(list(pairwise(ends))):
+                    file.seek(start)
+                    yield from _unpacked(file.read(stop - start))
+        except OSError as error:
+            what = f"a day's messages do not fit into a temporary file: {error.strerror or error}"
+            raise InputError(what, hint="set TMPDIR to a folder with more room") from error
+
+    def _pages(self, period: Period) -> Iterator[list[tuple[MsgHeader, bytes | None]]]:
+        before = f"{period.until_ms:016x}".ljust(2 * CURSOR_BYTES, "0")
+        checks = Checks(signatures=False)  # the export is verified as a whole
+        while int(before[:16], 16) >= period.since_ms:
+            call = calls.history(self._topic, _PAGE_MESSAGES, before, checks, displaced=True)
+            page = self._call(call)
+            found = sorted(page.messages, key=lambda each: order_of(each.header))
+            yield [(x.header, x.blob) for x in found if x.header.timestamp >= period.since_ms]
+            if not page.has_more:
+                return
+            with suppress(ValueError):
+                if 0 < int(page.next_cursor, 16) < int(before, 16):
+                    before = page.next_cursor
+                    continue
+            raise ClientRemoteError("the relay's pages of history do not advance")
+
+    def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
+        """Return what the heads of some lanes say was erased."""
+        return {lane: self._call(calls.head(NamespaceId(lane))).erased for lane in missing}
+
+    def _ask(self, request: SealRequest) -> SealAnswer:
+        fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
+        query = urlencode(fields | {"start": request.start.hex()})
+        return self._call(Call(target=f"/v1/seals?{query}", read=_answer))
+
+    def _call(self, call: Call[_Result]) -> _Result:
+        """Wait out the relay's limit on requests, which a long export reaches."""
+        until = time.monotonic() + _RATE_WAIT_S
+        while True:
+            try:
+                return self._client.call(call)
+            except ClientRefusedError as error:
+                wait_s = error.retry_after or POLL_S
+                if error.status != 429 or time.monotonic() + wait_s > until:
+                    raise
+            time.sleep(wait_s)
+
+
+def _answer(response: GatewayResponse) -> SealAnswer:
+    found = json.loads(response.body)
+    return SealAnswer(str(found["note"]), {k: str(v) for k, v in found["signers"].items()})
+
+
+def _packed(message: tuple[MsgHeader, bytes | None]) -> bytes:
+    header, blob = message[0].encode(), message[1]
+    return _LENGTHS.pack(len(header), -1 if blob is None else len(blob)) + header + (blob or b"")
+
+
+def _unpacked(data: bytes) -> Iterator[tuple[MsgHeader, bytes | None]]:
+    at = 0
+    while at < len(data):
+        header_bytes, blob_bytes = _LENGTHS.unpack_from(data, at)
+        start = at + _LENGTHS.size
+        middle = start + header_bytes
+        at = middle + max(0, blob_bytes)
+        yield MsgHeader.decode(data[start:middle]), None if blob_bytes < 0 else data[middle:at]

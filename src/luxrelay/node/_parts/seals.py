@@ -1,0 +1,29 @@
+"""Builds the parts that sign and fetch seals."""
+
+from __future__ import annotations
+
+from luxrelay._cluster.seals import SealStreams
+from luxrelay._relay.resolved.values import AHEAD_MS
+from luxrelay._relay.seals.service import SealService
+from luxrelay._relay.seals.signer import SealSigner
+from luxrelay.node._parts.foundation import BaseParts
+
+
+def seals_of(base: BaseParts) -> tuple[SealService, SealStreams]:
+    """Return them, and have the store record its runs; raises `StoreError`."""
+    config, records = base.config, base.store._seals  # noqa: SLF001  no user needs it
+    if config.peering.bootstrap:  # on the open network no period closes, so no seal proves one
+        records.record_from(None)
+    else:
+        floor_ms = 0 if base.store_is_new else base.clock.now_ms() + AHEAD_MS
+        records.record_from(floor_ms, f"{config.network} {config.signing}".encode())
+    signer = SealSigner(
+        base.identity,
+        records,
+        base.resolved,
+        base.membership,
+        network=config.network,
+        is_bound=config.signing == "bound",
+    )
+    streams = SealStreams(base.host, signer, base.membership, base.meters.peers)
+    return SealService(signer, streams.fetch), streams

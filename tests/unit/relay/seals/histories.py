@@ -1,0 +1,278 @@
+"""Random histories of two firms, checked against the six properties of seals.
+
+Two relays of one firm and one of a partner store what senders publish, in any order and with
+restarts, expiry and repeats. A faulty history adds a sender that signs twice, losses, erasure,
+wipes and rollbacks. The first firm then exports random periods.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+from luxrelay.bus import seq_ranges
+from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus._retry import is_private_retry
+from luxrelay.bus._seals.seal import Period, read_seal
+
+from . import world
+from .world import HOUR_MS, MIDNIGHT_MS, PRIVATE, SHARED, Holdings, seals_of, sent, verdict_of
+
+TWICE, RETRYING, SECRET, FORGER = 5, 6, 7, 8
+"""Senders beside the ordinary 1 to 4."""
+RETRY = MessageEnvelope(retry=True, groups=("workers",))
+
+
+class SealHistory:
+    def __init__(self, seed, folder, stack):
+        self.rng, self.is_faulty = Random(seed), seed % 2 == 1
+        self.began_ms = self.now_ms = MIDNIGHT_MS - self.rng.randrange(3 * HOUR_MS)
+        ttl_ms = self.rng.choice((120_000, HOUR_MS, 72 * HOUR_MS))
+        self.relays = [
+            stack.enter_context(world.opened(folder, each, self, cold_store_ttl_ms=ttl_ms))
+            for each in range(3)
+        ]
+        self.first, self.second, self.partner = self.relays
+        self.signers = (self.first, ""), (self.second, ""), (self.partner, "partner")
+        self.published, self.seqs, self.last_ms = [], {}, {}
+        self.ttl_ms, self.has_doubts = ttl_ms, False
+        self.earlier = []
+        """Periods with the seals that were made before the end, and what the signers had."""
+
+    # What happens.
+
+    def publish(self):
+        rng = self.rng
+        sender = rng.choice((1, 2, 3, 4, RETRYING, SECRET, *[TWICE] * 2 * self.is_faulty))
+        topic, at = PRIVATE if sender == SECRET else SHARED, rng.choice((self.first, self.second))
+        # Sender 4 writes to the topic's own namespace, and each of the others has its lane.
+        if self.now_ms - self.last_ms.get(sender, self.now_ms) > 2 * self.ttl_ms + 120_000:
+            self.seqs[sender] *= rng.random() < 0.5  # its lane is forgotten, and begins again
+        if sender == TWICE:
+            self.seqs[sender] = max(0, self.seqs.get(sender, 0) - rng.randrange(4))
+        batch, self.last_ms[sender] = [], self.now_ms
+        for _ in range(rng.choice((1, 1, 3, 12))):
+            self.seqs[sender] = seq = self.seqs.get(sender, 0) + 1
+            blob = rng.randbytes(rng.choice((0, 8, 8, 8, 200)) or 8 * (sender == TWICE))
+            blob = wrap(blob, RETRY) if sender == RETRYING and rng.random() < 0.5 else blob
+            dated_ms = self.now_ms + rng.choice((0, 0, 0, rng.randint(-30_000, 30_000)))
+            batch.append(sent(sender, seq, dated_ms, blob, topic, in_lane=sender != 4))
+        self.published += batch
+        for relay in self.relays:
+            is_own = relay is not self.partner
+            relay.expected += (x for x in batch if is_own or self.crosses(x))
+        at.offer(batch)
+
+    @staticmethod
+    def crosses(message):
+        return message.topic == SHARED and not is_private_retry(message.blob)
+
+    def deliver(self):
+        relay = self.rng.choice(self.relays)
+        some = self.rng.sample(relay.expected, self.rng.randint(0, len(relay.expected)))
+        if self.rng.random() < 0.6:
+            some = relay.expected[: len(some)]
+        if self.rng.random() < 0.2:
+            relay.offer([each for each in some if each.blob], whole=False)
+        else:
+            relay.offer(some)
+
+    def repeat(self):
+        relay = self.rng.choice(self.relays)
+        relay.offer([each for each in self.published[-20:] if each in relay.had])
+
+    def settle(self):
+        for relay in self.relays:
+            relay.offer(relay.expected)
+
+    def wait(self):
+        if not self.is_faulty or self.rng.random() < 0.8:
+            self.settle()
+        self.now_ms += self.rng.choice((1, 500, 40_000, HOUR_MS // 3, 2 * HOUR_MS))
+        for relay in self.relays:
+            relay.store.expire(self.now_ms)
+
+    def restart(self):
+        self.rng.choice(self.relays).restart()
+
+    def accident(self):
+        relay, self.has_doubts = self.rng.choice(self.relays), True
+        relay.wipe() if self.rng.random() < 0.5 else relay.restart(as_older_release=True)
+
+    def erase(self):
+        for victim in self.rng.sample(self.published, min(1, len(self.published))):
+            order = Order(OrderScope.MESSAGE, victim.header.content_id, self.now_ms + 60_000)
+            eraser = self.rng.choice(self.relays).store.eraser
+            eraser.enforce([order]), eraser.sweep([order])
+
+    def keep_seals(self):
+        period = self.some_period()
+        had = {relay: set(relay.had) for relay in self.relays}
+        self.earlier.append((period, seals_of(period, *self.signers), had))
+
+    def some_period(self):
+        times = [self.began_ms - 40_000, MIDNIGHT_MS, self.now_ms - 31_000]
+        times += (each.header.timestamp + self.rng.randrange(2) for each in self.published[::7])
+        since_ms, until_ms = sorted(self.rng.sample(times, 2))
+        return Period(since_ms, max(until_ms, since_ms + 1))
+
+    def run(self):
+        steps = {self.publish: 10, self.deliver: 8, self.wait: 4, self.repeat: 1, self.restart: 0.3}
+        steps |= {self.keep_seals: 0.7}
+        if self.is_faulty:
+            steps |= {self.accident: 0.1, self.erase: 0.3}
+        for step in self.rng.choices([*steps], [*steps.values()], k=self.rng.randint(10, 70)):
+            step()
+        self.settle()
+        self.now_ms = max(self.now_ms, MIDNIGHT_MS) + 120_000
+        for period, notes, had in self.earlier:
+            self.check_sound(period, notes, had)
+            self.check_whole(period, kept=notes)
+        for period in Period(self.began_ms - 40_000, self.now_ms - 40_000), self.some_period():
+            notes = seals_of(period, *self.signers)
+            self.check_sound(period, notes, {relay: relay.had for relay in self.relays})
+            if self.check_whole(period):
+                self.check_tampering(period, notes)
+                self.check_liar(period, notes)
+            self.check_private(notes)
+
+    # The properties.
+
+    @property
+    def shared(self):
+        return [each for each in self.published if each.topic == SHARED]
+
+    @property
+    def firms(self):
+        return [self.first, self.second], [self.partner]
+
+    def within(self, period, messages):
+        return [x for x in messages if period.meets(x.header.timestamp, x.header.timestamp)]
+
+    def check_sound(self, period, notes, had):
+        """Exit code 0 implies all that a required signer had, and that it expected no more."""
+        for relay in self.relays:
+            theirs = [x for x in self.within(period, self.shared) if x in had[relay]]
+            due = [x for x in self.within(period, self.shared) if self.crosses(x)]
+            rest = [x for x in self.shared if not self.within(period, [x])]
+            for held in theirs, [x for x in theirs if self.rng.random() < 0.95]:
+                if (
+                    verdict_of(period, Holdings(notes, [*held, *rest]), [[relay]]).state
+                    == "verified"
+                ):
+                    assert set(held) >= set(theirs), "an export lacks what its signer had"
+                    assert set(held) >= set(due), "a signer still expected a message"
+
+    def check_whole(self, period, kept=None):
+        """A whole export verifies, also against earlier seals; only a fault may keep it from it."""
+        notes = seals_of(period, *self.signers)
+        verdict = verdict_of(period, Holdings(notes, self.shared), self.firms, kept)
+        culprits = {fault.sender for fault in verdict.faults}
+        assert culprits <= {sent(TWICE, 1, 0).header.sender_address}, verdict.faults
+        assert not verdict.unsealed
+        if not self.has_doubts and not any(each.losses for each in self.relays) and not culprits:
+            assert verdict.state == "verified", verdict
+            assert verdict.messages == len(set(self.within(period, self.shared)))
+        assert self.is_faulty or verdict.state == "verified", verdict
+        return verdict.state == "verified"
+
+    def check_tampering(self, period, notes):
+        """Dropping, altering or adding a message never leaves exit code 0."""
+        rng, held, inside = self.rng, self.shared, self.within(period, self.shared)
+        dated_ms = rng.randrange(*period)
+        changes = [
+            [*held, sent(FORGER, 1, dated_ms)],
+            [*held, sent(FORGER, 1, dated_ms, wrap(b"", RETRY))],
+        ]
+        for victim in rng.sample(inside, min(3, len(inside))):
+            header, others = victim.header, [each for each in held if each != victim]
+            sender = next(
+                x for x in range(1, 8) if world.key_of(x).public_field == header.sender_pub_key
+            )
+            again = sent(sender, header.seq, header.timestamp, b"other", in_lane=sender != 4)
+            changes += others, [*others, again], [*held, again]
+            changes += [[*others, replace(victim, blob=bytes(len(victim.blob)))]] * bool(
+                victim.blob
+            )
+            changes.append([x for x in held if x.header.sender_pub_key != header.sender_pub_key])
+            erased = {header.namespace_id: seq_ranges.of_seqs([header.seq])}
+            state = verdict_of(period, Holdings(notes, others, erased), self.firms).state
+            assert state == "partial" or (state == "failed" and sender == TWICE), state
+        for each in changes:
+            assert verdict_of(period, Holdings(notes, each), self.firms).state == "failed"
+        if inside:
+            omitted = verdict_of(period, Holdings(notes, held), self.firms, payloads=False)
+            assert omitted.state == ("partial" if any(x.blob for x in inside) else "verified")
+        lacking = notes | {rng.choice(sorted(notes)): []}
+        assert verdict_of(period, Holdings(lacking, held), self.firms).state == "failed"
+
+    def check_liar(self, period, notes):
+        """A firm that hides a message in its own seals is exposed by the other, and only so."""
+        crossed = [x for x in self.within(period, self.shared) if self.crosses(x)]
+        for victim in self.rng.sample(crossed, min(1, len(crossed))):
+            lane = victim.header.namespace_id
+
+            def hidden(note, lane=lane):
+                signer, seal = read_seal(note)
+                number = [each.id for each in self.relays].index(signer)
+                seal = replace(seal, runs=tuple(x for x in seal.runs if x.lane != lane))
+                return (
+                    note if signer == self.partner.id else seal.signed(world.key_of(1000 + number))
+                )
+
+            lies = {day: list(map(hidden, each)) for day, each in notes.items()}
+            holdings = Holdings(lies, [x for x in self.shared if x.header.namespace_id != lane])
+            verdict = verdict_of(period, holdings, self.firms)
+            assert {(x.kind, x.signer, x.lane) for x in verdict.faults} == {
+                ("missing", self.partner.id, lane)
+            }
+            assert verdict_of(period, holdings, self.firms[:1], notes).state == "failed"
+            honest = Holdings(lies, list(filter(self.crosses, self.shared)))
+            assert verdict_of(period, honest, self.firms[1:]).state == "verified"
+
+    def check_private(self, notes):
+        """A seal for a partner has runs only of the messages that have crossed."""
+        crossed = {(x.header.namespace_id, x.header.seq) for x in self.shared if self.crosses(x)}
+        for day in notes:
+            for note in self.first.seal(
+                Period(day * world.DAY_MS, (day + 1) * world.DAY_MS), "partner"
+            ):
+                for run in read_seal(note)[1].runs:
+                    assert {(run.lane, x) for x in range(run.first, run.last + 1)} <= crossed
+
+
+def check(seed):
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        SealHistory(seed, folder, stack).run()
+
+
+def failure(seed):
+    try:
+        check(seed)
+    except AssertionError as error:
+        return f"seed {seed}: {error}"[:600]
+    return ""
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--count", type=int, default=1000)
+    parser.add_argument("--seed", type=int, default=0, help="the first one")
+    parser.add_argument("--jobs", type=int, default=1)
+    arguments = parser.parse_args()
+    seeds = range(arguments.seed, arguments.seed + arguments.count)
+    with ProcessPoolExecutor(arguments.jobs) as pool:
+        failures = list(filter(None, pool.map(failure, seeds, chunksize=10)))
+    print(*failures[:10], f"{len(failures)} of {len(seeds)} seeds failed", sep="\n")
+    return bool(failures)
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
