@@ -292,7 +292,7 @@ operations: $(STAMPS)/promtool  ## check the alert rules of deploy/ with promtoo
 	cd deploy/prometheus && promtool check rules alerts.yml && promtool test rules alerts_test.yml
 
 .PHONY: interop
-interop: $(STAMPS)/packages $(STAMPS)/interop-js/peer.mjs $(STAMPS)/interop-go-peer $(STAMPS)/interop-negentropy $(STAMPS)/interop-rpc/client.mjs $(STAMPS)/interop-sds/peer.mjs  ## one mesh with js-libp2p and go-libp2p-pubsub, one channel with @waku/sds, and a node of an earlier commit; MESSAGES=50 for a short run
+interop: $(STAMPS)/packages $(STAMPS)/interop-js/peer.mjs $(STAMPS)/interop-go-peer $(STAMPS)/interop-negentropy $(STAMPS)/interop-note $(STAMPS)/interop-rpc/client.mjs $(STAMPS)/interop-sds/peer.mjs  ## one mesh with js-libp2p and go-libp2p-pubsub, one channel with @waku/sds, and a node of an earlier commit; MESSAGES=50 for a short run
 	LUXRELAY_INTEROP_MESSAGES=$(MESSAGES) LUXRELAY_INTEROP_SDS_MESSAGES=$(if $(filter 1000,$(MESSAGES)),200,$(MESSAGES)) $(PYTEST) tests/interop
 
 .PHONY: browser
@@ -478,6 +478,10 @@ $(STAMPS)/interop-go-peer: $(wildcard tests/interop/go/*)
 $(STAMPS)/interop-negentropy: $(wildcard tests/interop/negentropy/go/*)
 	@mkdir -p $(STAMPS)
 	cd tests/interop/negentropy/go && CGO_ENABLED=0 $(GO) build -trimpath -ldflags="-s -w" -o $(CURDIR)/$@ .
+
+$(STAMPS)/interop-note: $(wildcard tests/interop/note/*)
+	@mkdir -p $(STAMPS)
+	cd tests/interop/note && CGO_ENABLED=0 $(GO) build -trimpath -ldflags="-s -w" -o $(CURDIR)/$@ .
 
 $(STAMPS)/interop-rpc/client.mjs: $(wildcard tests/interop/rpc/*)
 	@mkdir -p $(STAMPS)/interop-rpc

@@ -5,12 +5,18 @@ A function returns True when the bytes decoded. Anything else that is raised is 
 
 from __future__ import annotations
 
+import json
+from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
 
-from luxrelay.bus import MsgHeader, NamespacePolicy, validate_structure
+from luxrelay.bus import MsgHeader, NamespacePolicy, SignatureScheme, SigningKey, validate_structure
 from luxrelay.bus._kzg_blob import claimed
 from luxrelay.bus._policy_chain import decode_document
+from luxrelay.bus._seals.lines import ExportReader
+from luxrelay.bus._seals.seal import _key_id
+from luxrelay.bus._seals.verifier import PeriodQuestion, verify_export
+from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.fee import FeeProof
 from luxrelay.bus.kzg import KzgCommitment, polynomial_count
 from luxrelay.bus.policy_json import policy_from_json, policy_to_json
@@ -21,12 +27,14 @@ from luxrelay.channel._proof_frame import attach_proof, detach_proof
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
 from luxrelay.channel.segments import Segment
 from luxrelay.channel.wire import SdsMessage
+from luxrelay.cli._verify_period import verdict_lines
 from luxrelay.errors import (
     ChannelWireError,
     EnvelopeError,
     FeeError,
     HeaderError,
     PolicyError,
+    ProofError,
     ReconcileError,
     SegmentError,
     SidecarError,
@@ -44,6 +52,8 @@ from luxrelay.sync.idset import SortedIds
 from luxrelay.sync.negentropy import Initiator, NegentropyResponder
 
 SEGMENTATIONS = [SegmentationConfig(revision=revision) for revision in SegmentRevision]
+LIAR = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
+LIAR_ID = peer_text(LIAR.public_field[1:])
 
 
 def header(data: bytes) -> bool:
@@ -83,6 +93,28 @@ def policy_exchange(data: bytes) -> bool:
     except PolicyError:
         return False
     assert _policy_exchange.decode(_policy_exchange.encode(states)) == states
+    return True
+
+
+def _signed_again(line: bytes) -> bytes:
+    """A mutated seal with a valid signature, as its signer could make it."""
+    with suppress(ValueError, RecursionError):
+        if line.startswith(b'{"seal":"'):
+            text = str(json.loads(line)["seal"]).partition("\n\n")[0] + "\n"
+            signature = b64encode(_key_id(LIAR_ID) + LIAR.sign(text.encode())).decode()
+            return json.dumps({"seal": f"{text}\n\N{EM DASH} {LIAR_ID} {signature}\n"}).encode()
+    return line
+
+
+def export(data: bytes) -> bool:
+    """An export with the seals of a liar gets a verdict that can be printed, or the one error."""
+    try:
+        reader = ExportReader(map(_signed_again, data.split(b"\n")), "the file")
+        question = PeriodQuestion("/freight/1/charges", reader.period, [[LIAR_ID]])
+        verdict = verify_export(question, reader)
+    except ProofError:
+        return False
+    assert all(line.isprintable() for line in verdict_lines(question, verdict))
     return True
 
 
@@ -178,6 +210,7 @@ def segment(data: bytes) -> bool:
 
 TARGETS: dict[str, Callable[[bytes], bool]] = {
     "envelope": envelope,
+    "export": export,
     "fee": fee,
     "header": header,
     "kzg": kzg,

@@ -9,6 +9,7 @@ import pytest
 FOLDER = Path(__file__).parent
 TARGETS = (
     "envelope",
+    "export",
     "fee",
     "header",
     "kzg",

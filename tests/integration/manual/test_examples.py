@@ -109,6 +109,19 @@ def test_node_with_channel(new_node: Callable[[str], Any]) -> None:
     assert said == "in room, open requests: 0\n"
 
 
+def test_verify_period() -> None:
+    """The sample holds, by a program that imports nothing of ours; the vectors test the rest."""
+    sample = EXAMPLES / "period.proof"
+    signers = re.findall(r"12D3KooW\w{44}", sample.read_text())
+
+    said = run(
+        "verify_period.py", str(sample), "/freight/1/charges", "2027-03-01", "2027-03-02", *signers
+    )
+
+    assert said == "holds: 4 messages in the network freight\n"
+    assert not re.search(r"(import|from) luxrelay", (EXAMPLES / "verify_period.py").read_text())
+
+
 def test_verify_proof() -> None:
     """The sample holds, by a program of 80 lines at most that imports nothing of ours."""
     program, sample = EXAMPLES / "verify_proof.py", EXAMPLES / "proof.json"

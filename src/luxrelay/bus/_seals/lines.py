@@ -101,7 +101,7 @@ class ExportReader:
     """
 
     def __init__(self, lines: Iterable[bytes], name: str) -> None:
-        self._lines, self.name, self._number = enumerate(lines, 1), name, 0
+        self._lines, self.name, self._number = enumerate(lines, 1), name, 1
         self._kind, self._members = "", dict[str, Any]()
         self._advance()
         if self._kind != "format":

@@ -182,7 +182,8 @@ def read_seal(note: str) -> tuple[str, Seal]:
         check_version(int(version[1]), supported=1, name="a seal", where="seal", error=ProofError)
     text, _, last = note.rpartition("\n\n")
     head, signed = _HEAD.match(text := text + "\n"), _SIGNATURE.fullmatch(last)
-    if head is None or signed is None or not text.isascii():
+    _require(text.isascii(), "it is not ASCII; an editor may have replaced its punctuation")
+    if head is None or signed is None:
         raise _malformed("its first lines or its signature line have another form")
     signer, signature = signed[1], b64decode(signed[2])
     if not (

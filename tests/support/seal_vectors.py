@@ -1,0 +1,310 @@
+"""Writes vectors/seals and examples/period.proof: `python tests/support/seal_vectors.py`.
+
+Each expected exit code is written down from docs/reference/seals.md, and not computed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from sealed_exports import (
+    ALICE,
+    BOB,
+    CARRIER,
+    DAY,
+    SHIPPER,
+    SPARE,
+    TOPIC,
+    TOPIC_ID,
+    Message,
+    day,
+    export,
+    hour,
+    message,
+    peer,
+    run,
+    seal,
+    signed_note,
+)
+
+from luxrelay.bus import SignatureScheme, SigningKey
+from luxrelay.bus._seals.lines import ErasedRange, erased_line
+from luxrelay.bus._seals.seal import Doubt, Period
+from luxrelay.bus.namespace import topic_namespace
+
+ROOT = Path(__file__).resolve().parents[2]
+Case = dict[str, Any]
+
+A1, A2, A3 = (message(ALICE, seq, hour(8 + seq)) for seq in (1, 2, 3))
+B1 = message(BOB, 1, hour(9.5))
+ALL = A1, A2, A3, B1
+RUNS = run(A1, A2, A3), run(B1)
+OURS, THEIRS = seal(SHIPPER, *RUNS), seal(CARRIER, *RUNS, has_retries=False)
+LATE = message(ALICE, 4, hour(12))
+WITH_LATE = seal(SHIPPER, run(A1, A2, A3, LATE), run(B1), issued_ms=hour(99))
+BOTH = [[SHIPPER], [CARRIER]]
+MORNING, EVENING = Period(hour(0), hour(10.5)), Period(hour(10.5), hour(24))
+NEXT_DAY, TWO_DAYS = Period(hour(24), hour(48)), Period(hour(0), hour(48))
+OTHER_TOPIC = topic_namespace("/freight/1/other")
+
+
+def case(
+    name: str,
+    code: int,
+    body: Iterable[bytes] | bytes,
+    *,
+    period: Period = DAY,
+    signers: Sequence[Sequence[SigningKey]] = ((SHIPPER,),),
+    kept: Iterable[bytes] = (),
+) -> Case:
+    file = body if isinstance(body, bytes) else export(body, period)
+    given = {"topic": TOPIC, "sinceMs": period.since_ms, "untilMs": period.until_ms}
+    given["signers"] = [list(map(peer, each)) for each in signers]
+    given |= {"export": file.decode(), "kept": [each.decode() for each in kept]}
+    return {"name": name, "given": given, "expect": {"exitCode": code}}
+
+
+def doubting(relay: SigningKey, *kinds: str, since: int = 20, until: int = 24) -> str:
+    doubts = tuple(Doubt(each, hour(since), hour(until), "a relay is away") for each in kinds)
+    return seal(relay, *RUNS, doubts=doubts)
+
+
+def _coverage() -> Iterator[Case]:
+    yield case("one signer", 0, day([OURS], ALL))
+    yield case("two signers", 0, day([OURS, THEIRS], ALL), signers=BOTH)
+    yield case("an idle day", 0, day([seal(SHIPPER)]))
+    yield case("any id of a signer", 0, day([OURS], ALL), signers=[[SPARE, SHIPPER]])
+    yield case("a seal that does not count", 0, day([OURS, seal(SPARE, run(LATE))], ALL))
+    yield case("no seal", 1, day([], ALL))
+    yield case("no seal of the second signer", 1, day([OURS], ALL), signers=BOTH)
+    early, late = seal(SHIPPER, *RUNS, period=MORNING), seal(SPARE, RUNS[0], period=EVENING)
+    yield case("two ids share a day", 0, day([early, late], ALL), signers=[[SHIPPER, SPARE]])
+    short = seal(SHIPPER, *RUNS, period=Period(hour(0), hour(24) - 1))
+    yield case("no seal of the last millisecond", 1, day([short], ALL))
+    for name, code, notes in (
+        ("two days", 0, [seal(SHIPPER, period=NEXT_DAY)]),
+        ("no seal of an idle day", 1, []),
+        ("a seal of the day before", 1, [seal(SHIPPER)]),
+        ("a day of another network", 1, [seal(SHIPPER, period=NEXT_DAY, network="test")]),
+        ("a day of bound signatures", 0, [seal(SHIPPER, period=NEXT_DAY, is_bound=True)]),
+    ):
+        yield case(name, code, day([OURS], ALL) + day(notes, [], NEXT_DAY), period=TWO_DAYS)
+    yield case("a day is left out", 1, day([OURS], ALL), period=TWO_DAYS)
+    yield case("a seal of another topic", 1, day([seal(SHIPPER, topic=OTHER_TOPIC)]))
+
+
+def _doubts() -> Iterator[Case]:
+    for kinds, code in ("open", 3), ("lost", 4), ("unknown", 5), ("lost open", 3):
+        yield case(f"doubts: {kinds}", code, day([doubting(SHIPPER, *kinds.split())], ALL))
+    opened, unknown, lost = (doubting(SHIPPER, each) for each in ("open", "unknown", "lost"))
+    yield case("open and unknown in one seal", 5, day([doubting(SHIPPER, "open", "unknown")], ALL))
+    yield case("open and unknown in two seals", 3, day([opened, unknown], ALL))
+    yield case("a later seal clears open and unknown", 0, day([opened, unknown, OURS], ALL))
+    yield case("no seal clears a loss", 4, day([lost, OURS], ALL))
+    yield case("another signer clears nothing", 3, day([opened, THEIRS], ALL), signers=BOTH)
+    yield case("a doubt after the period", 0, day([lost], [A1, A2, B1, A3.bare]), period=MORNING)
+    yield case("open, and a message is missing", 1, day([opened], ALL[1:]))
+    busy = doubting(SHIPPER, "open", since=12)
+    yield case("an unlisted message in an open time", 3, day([busy], [*ALL, LATE]))
+
+
+def _runs() -> Iterator[Case]:
+    for name, gone in ("first", A1), ("middle", A2), ("last", A3), ("only", B1):
+        yield case(f"a sender's {name} message is dropped", 1, day([OURS], set(ALL) - {gone}))
+    lying = seal(SHIPPER, run(A1, A2), run(B1))
+    yield case(
+        "one of two signers drops it too", 1, day([lying, THEIRS], [A1, A2, B1]), signers=BOTH
+    )
+    other = message(ALICE, 2, hour(10), b"charge 2, changed")
+    yield case("a message is signed again", 1, day([OURS], [A1, other, A3, B1]))
+    yield case("a message is added", 1, day([OURS], [*ALL, LATE]))
+    yield case(
+        "one of two signers adds it", 1, day([WITH_LATE, THEIRS], [*ALL, LATE]), signers=BOTH
+    )
+    yield case("a later seal has more", 0, day([OURS, WITH_LATE], [*ALL, LATE]))
+    yield case("a later seal has less", 1, day([OURS, lying], [A1, A2, B1]))
+    yield case("runs overlap", 0, day([seal(SHIPPER, *RUNS, run(A2, A3))], ALL))
+    back, same = message(ALICE, 4, hour(9.75)), message(ALICE, 5, hour(9.75), b"")
+    stepped = seal(SHIPPER, *RUNS, run(back, same))
+    yield case("a clock steps back, and a payload is empty", 0, day([stepped], [*ALL, back, same]))
+    backwards = seal(SHIPPER, run(A1, A2, A3, back)._replace(newest_ms=hour(11)))
+    yield case("a run steps back", 1, day([backwards], [A1, A2, A3, back]))
+    rival = message(ALICE, 2, hour(9.25), b"charge 2, again")
+    listed = seal(SHIPPER, *RUNS, run(rival, is_rival=True))
+    yield case("a rival", 0, day([listed], [*ALL, rival]))
+    yield case("a rival is dropped", 1, day([listed], ALL))
+    yield case("a rival stands in for the first content", 1, day([listed], [A1, rival, A3, B1]))
+    yield case("a rival is added", 1, day([OURS], [*ALL, message(ALICE, 2, hour(10.5), b"again")]))
+    tail = [A1.bare, A2.bare, A3]
+    for name, code, messages in (
+        ("headers before the period", 0, tail),
+        ("a header before the period is dropped", 1, tail[1:]),
+        ("a payload before the period", 1, [A1, *tail[1:]]),
+        ("a rival before the period is left out", 0, tail),
+        ("a rival before the period is present", 0, [*tail, rival.bare]),
+    ):
+        runs = [RUNS[0], *[run(rival, is_rival=True)] * ("rival" in name)]
+        yield case(
+            name, code, day([seal(SHIPPER, *runs, period=EVENING)], messages), period=EVENING
+        )
+
+
+def _parts() -> Iterator[Case]:
+    first, last = seal(SHIPPER, RUNS[0], stop=b"\1"), seal(SHIPPER, RUNS[1], start=b"\1")
+    yield case("two parts", 0, day([first, last], ALL))
+    yield case("the last part is dropped", 1, day([first], ALL[:3]))
+    yield case("the first part is dropped", 1, day([last], [B1]))
+    yield case("parts are exchanged", 1, day([last, first], ALL))
+    yield case("a part is repeated", 1, day([first, last, last], ALL))
+    yield case(
+        "a part that does not count is dropped", 1, day([OURS, seal(SPARE, stop=b"\1")], ALL)
+    )
+    for name, code, other in (
+        ("a middle part is dropped", 1, seal(SHIPPER, start=b"\2")),
+        ("a part of another id", 1, seal(SPARE, start=b"\1")),
+        ("a part of another period", 1, seal(SHIPPER, start=b"\1", period=EVENING)),
+        ("a part for another firm", 1, seal(SHIPPER, start=b"\1", has_retries=False)),
+        ("a part of a later time", 0, seal(SHIPPER, start=b"\1", issued_ms=hour(99))),
+        (
+            "a doubt in the last part",
+            3,
+            seal(SHIPPER, start=b"\1", doubts=[Doubt("open", *DAY, "x")]),
+        ),
+    ):
+        yield case(name, code, day([first, other], ALL[:3]), signers=[[SHIPPER, SPARE]])
+
+
+def _messages() -> Iterator[Case]:
+    def alone(name: str, code: int, one: Message, **fields: Any) -> Case:
+        return case(name, code, day([seal(SHIPPER, run(one), **fields)], [one]))
+
+    yield alone("a payload is changed", 1, A1._replace(blob=b"charge 9"))
+    yield alone("a payload is left out", 6, A1.bare)
+    forged = replace(A1.header, signature=A2.header.signature)
+    yield alone("a sender's signature is invalid", 1, A1._replace(header=forged))
+    yield alone("the topic's own namespace", 0, message(BOB, 1, hour(1), namespace=TOPIC_ID))
+    yield alone("another topic", 1, message(BOB, 1, hour(1), namespace=OTHER_TOPIC))
+    yield alone("another's lane", 1, message(BOB, 1, hour(1), namespace=A1.header.namespace_id))
+    yield alone("the greatest sequence", 0, message(BOB, 2**64 - 1, hour(24) - 1))
+    ecdsa = SigningKey.from_seed(SignatureScheme.SECP256K1, (6).to_bytes(32))
+    yield alone("a secp256k1 sender", 0, message(ecdsa, 1, hour(0)))
+    bound = message(BOB, 1, hour(1), network="freight")
+    yield alone("a bound signature", 0, bound, is_bound=True)
+    yield alone("a signature bound to another network", 1, bound, is_bound=True, network="test")
+    yield alone("a literal signature in a bound network", 1, B1, is_bound=True)
+    yield case("a header of another day", 1, day([OURS], [*ALL, message(BOB, 2, hour(24)).bare]))
+    ours = day([OURS], ALL)
+    yield case("a message is repeated", 1, [*ours, ours[-1]])
+    yield case("messages are out of order", 1, [*ours[:2], ours[3], ours[2], *ours[4:]])
+    trailing = ours[-1].replace(b'","blob', b'00","blob')
+    yield case("a byte follows a header", 1, [*ours[:-1], trailing])
+
+
+def _retries() -> Iterator[Case]:
+    retry = message(ALICE, 4, hour(12), b"\xfflux.envelope.1\0\1" + bytes(10) + b"charge 1")
+    listed, every = seal(SHIPPER, *RUNS, run(retry)), [*ALL, retry]
+    yield case("a retry", 0, day([listed, THEIRS], every), signers=BOTH)
+    yield case("a retry is dropped", 1, day([listed, THEIRS], ALL), signers=BOTH)
+    yield case(
+        "no seal that counts lists a retry", 1, day([listed, THEIRS], every), signers=BOTH[1:]
+    )
+    whole = seal(CARRIER, *RUNS)
+    yield case("a seal with retries lacks one", 1, day([listed, whole], every), signers=BOTH)
+    yield case("a retry's header", 6, day([listed, THEIRS], [*ALL, retry.bare]), signers=BOTH)
+
+
+def _erasure() -> Iterator[Case]:
+    def erased(one: Message, first: int, last: int) -> bytes:
+        return erased_line(ErasedRange(one.header.namespace_id, first, last))
+
+    yield case("a message is erased", 6, [*day([OURS], [A1, A3, B1]), erased(A1, 2, 2)])
+    yield case("a sender is erased", 6, [*day([OURS], [B1]), erased(A1, 1, 2**64 - 1)])
+    yield case("more is missing than erased", 1, [*day([OURS], [A1, B1]), erased(A1, 2, 2)])
+    yield case("another lane is erased", 1, [*day([OURS], [A1, A3, B1]), erased(B1, 2, 2)])
+    yield case("nothing that is erased is missing", 0, [*day([OURS], ALL), erased(A1, 1, 9)])
+    other = message(ALICE, 2, hour(10), b"charge 2, changed")
+    yield case("erased, and changed", 1, [*day([OURS], [A1, other, A3, B1]), erased(A1, 2, 2)])
+    yield case("erased, and lost", 4, [*day([doubting(SHIPPER, "lost")], [B1]), erased(A1, 1, 3)])
+
+
+def _kept() -> Iterator[Case]:
+    before, since = export(day([OURS])), export(day([WITH_LATE]))
+    longer, fewer = day([WITH_LATE], [*ALL, LATE]), day([seal(SHIPPER, RUNS[0])], ALL[:3])
+    yield case("kept seals", 0, day([OURS], ALL), kept=[before])
+    yield case("kept seals cover the period", 0, day([], ALL), kept=[before])
+    yield case("a sender was dropped since", 1, fewer, kept=[before])
+    yield case("a message was added since", 1, longer, kept=[before])
+    yield case("a message was added between two kept files", 1, longer, kept=[before, since])
+    yield case("a kept seal of another signer", 1, longer, kept=[export(day([THEIRS]))])
+    opened = export(day([doubting(SHIPPER, "open", since=12)]))
+    yield case("a kept seal that was open", 0, longer, kept=[opened])
+    later = day([seal(SHIPPER, period=NEXT_DAY)], [], NEXT_DAY)
+    yield case("a kept file of more days", 1, fewer, kept=[export(day([OURS]) + later, TWO_DAYS)])
+    yield case("a kept file of another day", 1, day([OURS], ALL), kept=[export(later, NEXT_DAY)])
+
+
+def _forms() -> Iterator[Case]:
+    text, good = OURS.rpartition("\n\n")[0] + "\n", export(day([OURS], ALL))
+    head = "".join(text.splitlines(keepends=True)[:7])
+    for name, changed in {
+        "an unknown line": text + "note hello\n",
+        "a later version": text.replace("seal/1", "seal/2"),
+        "a leading zero": text.replace("issued ", "issued 0"),
+        "upper-case hex": text.replace(TOPIC_ID.hex(), TOPIC_ID.hex().upper()),
+        "a period of two days": text.replace(f"{hour(24)}\n", f"{hour(25)}\n"),
+        "a doubt outside its period": text + f"doubt open {hour(24)} {hour(25)} tomorrow\n",
+        "a control character": text + "source a\x1b[2J\n",
+        "a rival of three messages": text.replace("run ", "rival "),
+        "one message with two times": text.replace(f" {hour(9.5)} ", f" {hour(9)} ", 1),
+        "257 sources": text + "source a\n" * 257,
+    }.items():
+        yield case(f"a seal with {name}", 1, day([signed_note(SHIPPER, changed)], ALL))
+    yield case("a seal is changed", 1, day([head + OURS.removeprefix(text)]))
+    yield case(
+        "a seal that does not count is changed",
+        1,
+        day([OURS, THEIRS.replace("omitted", "listed")], ALL),
+    )
+    yield case(
+        "two signatures", 1, day([OURS + signed_note(SPARE, text).removeprefix(text + "\n")], ALL)
+    )
+    at = OURS.rindex(" ") + 1
+    yield case("another key id", 1, day([OURS[:at] + "AAAA" + OURS[at + 4 :]], ALL))
+    yield case("spare bits in base64", 1, day([OURS[:-3] + chr(ord(OURS[-3]) + 1) + "=\n"], ALL))
+    yield case("a file of another topic", 1, export(day([OURS], ALL), topic="/freight/1/other"))
+    yield case("a file of another period", 1, good, period=MORNING)
+    yield case("no last line", 1, good.removesuffix(b'{"end":true}\n'))
+    yield case("a line after the last", 1, good + b'{"end":true}\n')
+    yield case("an unknown member", 1, good.replace(b'{"end":true', b'{"end":true,"more":1'))
+    yield case("a member twice", 1, good.replace(b'{"end":true', b'{"end":false,"end":true'))
+    yield case("a fraction", 1, good.replace(b',"untilMs', b'.0,"untilMs'))
+    yield case("a seal after the messages", 1, day([], ALL) + day([OURS])[1:])
+    relaxed = (
+        good.replace(b"\n", b"\n\n").replace(b'":"0x', b'": "').replace(rb"\u2014", "—".encode())
+    )
+    yield case("blank lines, spaces, UTF-8 and hex without 0x", 0, relaxed)
+
+
+def files() -> dict[Path, bytes]:
+    """Each generated file with its bytes."""
+    groups = _coverage, _doubts, _runs, _parts, _messages, _retries, _erasure, _kept, _forms
+    cases = "".join(json.dumps(each) + "\n" for group in groups for each in group())
+    rival = run(message(ALICE, 2, hour(9.25), b"charge 2, again"), is_rival=True)
+    doubts = (Doubt("open", hour(20), hour(24), "a relay is away"),)
+    note = seal(SHIPPER, *RUNS, rival, sources=("carrier",), doubts=doubts)
+    sample = seal(SHIPPER, *RUNS, sources=("carrier",))
+    partner = seal(CARRIER, *RUNS, sources=("shipper",), has_retries=False)
+    return {
+        ROOT / "vectors/seals/exports.jsonl": cases.encode(),
+        ROOT / "vectors/seals/note.txt": note.encode(),
+        ROOT / "examples/period.proof": export(day([sample, partner], ALL)),
+    }
+
+
+if __name__ == "__main__":
+    for path, content in files().items():
+        path.write_bytes(content)
