@@ -89,7 +89,7 @@ class MarkSender:
 
     async def end_comparison(self) -> None:
         """Turn into losses what the comparison could not find, because it is gone."""
-        (cursor, floors), parts, gone = self._owed.position, self._parts, {}
+        (cursor, floors, _), parts, gone = self._owed.position, self._parts, {}
         if floors:
             times = cursor.answered_ms, min(floors.values()), parts.clock_ms()
             try:

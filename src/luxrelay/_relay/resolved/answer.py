@@ -75,7 +75,7 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
         asked, spans = _asked_of(table, source, question), list(_recorded(table, source, question))
         if asked and (row := table.rows.get(source)) is not None:
             if row.unknown and min(map(row.at, asked)) < question.until_ms:
-                if row.time_ms > max(table.joined_ms(source), table.taken_ms - PASSING_MS):
+                if _may_be_changing(table, source):
                     passing = passing or no_marks(source)
                 else:
                     untimed = untimed or no_marks(source)
@@ -107,6 +107,14 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
         known_since_ms=known_ms,
         members=tuple(share for _, share in sorted(shares.items()) if share),
     )
+
+
+def _may_be_changing(table: ResolvedTable, source: MarkSource) -> bool:
+    """Return whether a source's unknown row may be due to a change that is under way."""
+    time_ms = table.rows[source].time_ms
+    # No mark moves a row in its first 30 s, so an answer to a mark also shows a recent release.
+    has_marks = time_ms > table.joined_ms(source) or source in table.peer_floors
+    return has_marks and time_ms > table.taken_ms - PASSING_MS
 
 
 def unknown(table: ResolvedTable, question: PeriodQuery, reason: str) -> Resolution:

@@ -85,13 +85,15 @@ def decode_mark(data: bytes) -> Mark:
 
 def encode_position(position: MarkPosition) -> bytes:
     """Return the answer to a mark."""
-    return _json(cursor=position.cursor, floors=_by_source(position.floors, int))
+    floors = _by_source(position.floors, int)
+    return _json(cursor=position.cursor, floors=floors, forwards=position.forwards)
 
 
 def decode_position(data: bytes) -> MarkPosition:
     """Undo `encode_position`."""
     with _reading(data) as found:
-        return MarkPosition(_cursor_in(found["cursor"]), _sources_in(found["floors"], _time_in))
+        floors = _sources_in(found["floors"], _time_in)
+        return MarkPosition(_cursor_in(found["cursor"]), floors, bool(found.get("forwards")))
 
 
 def encode_times(table: ResolvedTable) -> bytes:

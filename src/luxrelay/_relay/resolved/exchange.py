@@ -115,7 +115,10 @@ class MarkExchange:
             pause = self._book.pauses.get(self._book.table.own)
             if pause is not None and 0 < pause.until_ms <= mark.yours_ms:
                 self._believers -= {peer}
-        return self._book.position(*link)
+        position = self._book.position(*link)
+        if self._membership.member_of(peer) is None and self.terms.forwards_for(link[1]):
+            return position._replace(forwards=True)
+        return position
 
     def _take(self, sender: MarkSource, relay: str, mark: Mark) -> None:
         book, now_ms = self._book, self._clock_ms()
@@ -174,6 +177,8 @@ class MarkExchange:
         if source.is_member:  # its own name for this firm may be any text, and is not saved
             floors = {book.table.own: min(floors.values(), default=0)}
             self.terms.confirmed(relay, owed.position, now_ms)
+        elif position.forwards:
+            self.terms.forwarded(relay, owed.position.cursor.answered_ms, now_ms)
         book.peer_floors[source] = floors
         owed.report(book.reset(source, position.cursor.marked_ms) or ())
         book.check_own(source, position.cursor.marked_ms, now_ms)

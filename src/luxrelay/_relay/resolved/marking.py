@@ -51,7 +51,7 @@ class MarkReader(NamedTuple):
 
 def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTable]) -> Mark:
     """Return the next mark; ``tables`` are the last few, the one in force last."""
-    table, (cursor, floors) = tables[-1], owed.position
+    table, (cursor, floors, _) = tables[-1], owed.position
     debts = owed.debts(max(row.time_ms for row in table.rows.values()), table.taken_ms)
     if reader.is_partner:  # a third firm's messages must not let a liar stall this firm's row
         del debts[AcceptedBy.PARTNER]

@@ -8,6 +8,9 @@ its firm that the member has not confirmed. Only those are a loss, which the clu
 member. The relays learn of the change at different times. So a mark to the member waits while a
 relay of the cluster has wider terms than its sender, and the member ignores a mark whose terms are
 wider than its own.
+
+A relay that the roster leaves out has no link on which a member could confirm anything. It looks
+only for the messages that its listed peers had not stored while the topic still crossed there.
 """
 
 from __future__ import annotations
@@ -67,6 +70,8 @@ class FirmTerms:
         self._links: Mapping[str, MarkSource] = {}
         self._stated: dict[str, tuple[str, ...]] = {}
         """What each partner's relay with an open link says that its firm shares."""
+        self._closed: dict[str, tuple[tuple[str, ...], int]] = {}
+        """The last such statement of each link that has just ended, and when it ended."""
         self._searched_ms: dict[str, int] = {}
         self._of_peers: tuple[str, ...] = ()
         self.shares: tuple[str, ...] = ()
@@ -86,6 +91,7 @@ class FirmTerms:
         self._peer_terms = {k: v for k, v in self._peer_terms.items() if k in cluster}
         self._deliveries = {k: v for k, v in self._deliveries.items() if k in links}
         self._stated = {k: v for k, v in self._stated.items() if k in links}
+        self._closed = {k: v for k, v in self._closed.items() if k in links}
         self._searched_ms = {}
         for name in self._terms:
             history = self._book.history(MarkSource(name, is_member=True))
@@ -124,7 +130,8 @@ class FirmTerms:
         told = (each.get(name) for each in self._peer_terms.values())
         # A relay without a link to the member learns the member's share from its cluster.
         heard = stated or [x.terms.theirs or () for x in told if x and x.is_linked]
-        theirs = tuple(sorted({x for each in heard for x in each})) if heard else old.terms.theirs
+        recent = [x for relay, (x, _) in self._closed.items() if self._links[relay] == member]
+        theirs = tuple(sorted(set().union(*heard, *recent))) if heard else old.terms.theirs
         terms = SharingTerms(self.shares, self._membership.closed_to(name), theirs)
         if stops_crossing(before := _completed(old.terms, terms), terms):
             self._note_undelivered(member, self._find_undelivered(member, before, terms, now_ms))
@@ -142,11 +149,36 @@ class FirmTerms:
         """Record the position with which a partner's relay has answered a mark."""
         floor_ms = min(position.floors.values(), default=0)
         self._deliveries[relay] = PartnerProgress(floor_ms, position.cursor.answered_ms, now_ms)
+        for peer in self._forwarders():  # the roster has come to list this relay
+            del self._deliveries[peer]
+
+    def forwarded(self, peer: str, answered_ms: int, now_ms: int) -> None:
+        """Record that a peer of the cluster answers for the messages that arrived before a time."""
+        if not self._membership.partners:
+            self._deliveries[peer] = PartnerProgress(0, answered_ms, now_ms)
+
+    def _forwarders(self) -> list[str]:
+        return [each for each in self._deliveries if not self._links[each].is_member]
+
+    def forwards_for(self, peer: str) -> bool:
+        """Return whether all that crosses by the terms of a peer of the cluster crosses here."""
+        # Two relays must never count on each other.
+        if not self._membership.partners or self._forwarders() or peer not in self._peer_terms:
+            return False
+        # The saved terms too, because only those cause a search after a restart.
+        for own in self._terms, self._book.table.terms:
+            for name, stated in self._peer_terms[peer].items():
+                if name not in own or stops_crossing(
+                    _completed(stated.terms, own[name].terms), own[name].terms
+                ):
+                    return False
+        return not self.further
 
     def _find_undelivered(
         self, member: MarkSource, before: SharingTerms, after: SharingTerms, now_ms: int
     ) -> list[LostSpan]:
         relays = [x for relay, x in self._deliveries.items() if self._links[relay] == member]
+        relays = relays or [self._deliveries[each] for each in self._forwarders()]
         # A relay that has been away for long gets the messages from its own cluster.
         latest_ms = max((each.heard_ms for each in relays), default=0)
         relays = [each for each in relays if each.heard_ms > latest_ms - AHEAD_MS]
@@ -172,6 +204,7 @@ class FirmTerms:
 
     def take_of_peer(self, peer: str, mark: Mark, now_ms: int) -> None:
         """Record what a relay of the cluster shares, and what it has found undelivered."""
+        self._forget_closed(now_ms)
         shares, known = mark.shares or (), (self._peer_shares, self._peer_terms)
         if self._peer_shares.get(peer) != shares:
             self.reshared_ms = now_ms if peer in self._peer_shares else self.reshared_ms
@@ -195,12 +228,27 @@ class FirmTerms:
             self._set(name, self._terms[name]._replace(is_stated=is_stated))
         if self._stated.get(relay) != (shares := _fitted(mark.shares)):
             self._stated[relay] = shares
+            self._closed.pop(relay, None)
             self._update_member(name, now_ms)
+        self._forget_closed(now_ms)
 
     def closed(self, relay: str, now_ms: int) -> None:
-        """Note that a partner's link has ended."""
-        if self._stated.pop(relay, None) is not None and self._links[relay].name in self._terms:
+        """Note that a partner's link has ended; the share that it stated counts for 30 s more.
+
+        A wider roster restarts the links. Meanwhile a relay of the member that still has the old
+        version may be the only one linked, and its share must not be taken for a narrowing.
+        """
+        shares = self._stated.pop(relay, None)
+        if shares is not None and self._links[relay].name in self._terms:
+            self._closed[relay] = shares, now_ms
             self._update_member(self._links[relay].name, now_ms)
+
+    def _forget_closed(self, now_ms: int) -> None:
+        for relay, (_, closed_ms) in list(self._closed.items()):
+            if not 0 <= now_ms - closed_ms < LIVE_TOLERANCE_MS:
+                del self._closed[relay]
+                if (name := self._links[relay].name) in self._terms:
+                    self._update_member(name, now_ms)
 
     def _handed_over_ms(self, member: MarkSource) -> int:
         """Return when this relay left a topic to its peers, if the row has yet to pass that; or 0.

@@ -268,6 +268,9 @@ class MarkPosition(NamedTuple):
     cursor: MarkCursor
     floors: Mapping[MarkSource, int]
     """The `SourceRow.floor_ms` of each row that the sender may move."""
+    forwards: bool = False
+    """To a relay of the cluster that the roster leaves out: the receiver passes the answered
+    messages on to every member, or reports them as undelivered. 0.6.0 does not send it."""
 
 
 class Mark(NamedTuple):
@@ -333,7 +336,7 @@ class ResolvedTable(NamedTuple):
     peer_terms: Mapping[str, Mapping[str, PeerTerms]] = _EMPTY
     """The terms of each peer of the cluster, unless that peer runs 0.6.0."""
     deliveries: Mapping[str, PartnerProgress] = _EMPTY
-    """By the peer id of a partner's relay."""
+    """By the peer id of a partner's relay, or of a peer that `MarkPosition.forwards`."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
     """For each member, this firm's messages that it lacked when their topics stopped crossing."""
     unlisted_since_ms: int = 0

@@ -340,6 +340,54 @@ def test_a_topic_that_stops_crossing_loses_only_what_the_member_has_not_answered
         assert [each.topics.name for each in spans] == lost
 
 
+@pytest.mark.parametrize(
+    ("answered_ms", "forwards", "lost"),
+    [(NOW + 6000, True, []), (NOW, True, [ORDERS]), (NOW + 6000, False, [ORDERS])],
+)
+def test_an_unlisted_relay_loses_only_what_no_listed_peer_has_taken_over(
+    shipper, answered_ms, forwards, lost
+):
+    relay, firms = (
+        Shipper(shipper.store, [PEER]),
+        [Firm("shipper", (), frozenset({PEER})), FIRMS[2]],
+    )
+    relay.take_roster(firms), say(relay, PEER, shares=(*SHARE,))
+    relay.names.learn([ORDERS]), relay.store.put_many(messages(3), NOW)
+    answer = codec.encode_position(MarkPosition(MarkCursor(0, answered_ms), {}, forwards))
+    relay.resolved.exchange.answered(PEER, codec.decode_position(answer), OwedMessages(str))
+    relay.membership.update(firms, SHARE, limits={ORDERS: frozenset({"shipper"})})
+    spans = relay.resolved.draft().undelivered.get(MarkSource("south", is_member=True), ())
+    assert [each.topics.name for each in spans] == lost
+
+
+def test_a_relay_takes_over_from_an_unlisted_peer_only_while_its_own_terms_are_as_wide(shipper):
+    (relay := Shipper(shipper.store, [PEER])).ask(ORDERS)
+    terms = relay.resolved.book.table.terms
+    mark = Mark(MarkCursor(), {}, {}, shares=(*SHARE,), heard=(), cluster_terms=terms)
+    assert relay.resolved.take(PEER, mark).forwards
+    relay.membership.update(FIRMS, SHARE, limits={ORDERS: frozenset({"shipper"})})
+    assert not relay.resolved.take(PEER, mark).forwards
+
+
+def test_a_member_keeps_its_share_for_a_moment_after_the_link_that_stated_it_has_ended(shipper):
+    (older,), south = FIRMS[2].peers, replace(FIRMS[2], peers=FIRMS[2].peers | {PEER})
+    shipper.take_roster([*FIRMS[:2], south])
+    say(shipper, PEER, shares=(*SHARE,)), shipper.resolved.closed(PEER)
+    for theirs in (SHARE[0], ORDERS), (ORDERS,):
+        say(shipper, older, shares=(ORDERS,))
+        assert shipper.resolved.draft().terms["south"].terms.theirs == theirs
+        shipper.now_ms += 30_000
+
+
+def test_a_change_at_a_member_whose_row_has_not_moved_yet_leaves_a_period_open(shipper):
+    say(shipper, *FIRMS[1].peers), mark_to(shipper, FIRMS[2], NOW)
+    changing = {MarkSource("south", is_member=True): SourceRow(0, unknown=True)}
+    shipper.resolved.take(*FIRMS[2].peers, Mark(MarkCursor(), changing, {}))
+    assert shipper.ask(ORDERS).state == "open"
+    shipper.now_ms += PASSING_MS
+    assert shipper.ask(ORDERS).state == "unknown"
+
+
 def test_a_mark_that_counts_on_a_dropped_topic_moves_no_row_and_the_answer_says_why(shipper):
     for closed, state in ((), "open"), (("/freight/north/**",), "complete"):
         say(shipper, *FIRMS[1].peers)
