@@ -141,11 +141,11 @@ class ChangeHistory(World):
         lacking = (x for each in self.cluster(relay.firm) for x in each.lacking)
         return relay.exchange.unconfirmed() == [] and all(x.relay != relay.label for x in lacking)
 
-    def without_traffic(self, topic, change):
-        """Make a change while nobody publishes to a topic."""
+    def without_traffic(self, topic, change, *, is_brief=False):
+        """Make a change while nobody publishes to a topic; a brief pause is a roster's drain."""
         if topic and (self.is_planned or self.rng.random() < 0.3):
             self.topics = [each for each in self.topics if each != topic]
-            self.calm(3, 20_000), self.calm(4, 1000)
+            self.calm(0 if is_brief else 3, 20_000), self.calm(5 if is_brief else 4, 1000)
         change()
         self.wait()
         self.topics = [*BY_ID.values()]
@@ -240,13 +240,16 @@ class ChangeHistory(World):
 
     def change_roster_share(self, _):
         self.sign(share=(share := WIDE if self.roster.share == NARROW else NARROW))
-        self.without_traffic(SCANS if share == NARROW else None, self.pass_roster_on)
+        self.restrict(SCANS if share == NARROW else None)
 
     def change_limit(self, firm):
         to = frozenset({"shipper", firm})
         limits = {} if self.roster.limits.get(QUOTES.name) == to else {QUOTES.name: to}
         self.sign(limits=limits)
-        self.without_traffic(QUOTES if limits else None, self.pass_roster_on)
+        self.restrict(QUOTES if limits else None)
+
+    def restrict(self, topic):
+        self.without_traffic(topic, self.pass_roster_on, is_brief=self.rng.random() < 0.7)
 
     # Properties.
 

@@ -83,10 +83,9 @@ class Membership(PeerMembership):
         if self._confirmed.get(peer) != limits:
             self._forget()
             super().confirm(peer, limits)
-            self._forget()
 
     def _forget(self):
-        for name in "shares_with", "may_have", "closed_to", "crossing_with", "withheld":
+        for name in "shares_with", "may_have", "closed_to", "crossing_with":
             setattr(self, name, cache(getattr(super(), name)))
 
 
@@ -118,6 +117,7 @@ class Relay:
         self.book = ResolvedBook(MarkSource(self.name), self.disk.table, self.now_ms)
         self.exchange = MarkExchange(self.book, known, self.id, self.arrivals, lambda: self.now_ms)
         known.changed.subscribe(self.exchange.follow)
+        known.changed.subscribe(self.drop_backlogs)
         self.has_lost = False
         if self.disk.is_copy:
             self.book.restored(self.now_ms)
@@ -131,6 +131,12 @@ class Relay:
         self.roster = roster
         firms = [Firm(name, (), frozenset(ids)) for name, ids in roster.members.items()]
         self.membership.update(firms, roster.share, limits=roster.limits)
+
+    def drop_backlogs(self):
+        """New terms end a partner's backlog at once, even while its link is down."""
+        for link in self.world.links:
+            if link.sender is self and link.terms and link.terms[0] != link.own_terms():
+                link.terms = None, *link.terms[1:]
 
     def new_draft(self):
         return self.exchange.terms.added_to(self.book.draft(self.now_ms))
@@ -249,6 +255,10 @@ class Link:
         asked = crosses(SharingTerms(self.terms[-1]), topics)
         return asked and sender.membership.may_have(receiver.id, topics.name)
 
+    def own_terms(self):
+        ours, receiver = self.sender.membership, self.receiver
+        return ours.crossing, ours.withheld(receiver.id), ours.closed_to(receiver.firm)
+
     def close(self):
         if self.is_open:
             self.receiver.exchange.closed(self.sender.id)
@@ -277,9 +287,8 @@ class Link:
         ours, theirs = sender.membership, receiver.membership
         if self.to_partner:  # new terms end the stream and its backlog
             ours.confirm(receiver.id, theirs.limits)
-            closed = ours.closed_to(receiver.firm), theirs.closed_to(sender.firm)
-            asked = theirs.crossing_with(sender.firm)
-            if self.terms != (terms := (ours.crossing, ours.withheld(receiver.id), closed, asked)):
+            closed, asked = theirs.closed_to(sender.firm), theirs.crossing_with(sender.firm)
+            if self.terms != (terms := (self.own_terms(), closed, asked)):
                 self.close()
                 self.owed, self.terms = None, terms
         elif unkept(ours.limits, theirs.limits):
