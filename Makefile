@@ -230,6 +230,10 @@ model-reader: $(STAMPS)/packages  ## 20,000 histories of a subscriber beside a l
 model-resolved: $(STAMPS)/packages  ## 10,000 histories of the resolved time in a consortium, in virtual time; ARGS=--help
 	$(BIN)/python -m tests.unit.relay.resolved.histories --jobs $(JOBS) $(ARGS)
 
+.PHONY: model-seals
+model-seals: $(STAMPS)/packages  ## 1,000 histories of two firms' stores, seals and exports, in virtual time; ARGS=--help
+	$(BIN)/python -m tests.unit.relay.seals.histories --jobs $(JOBS) $(ARGS)
+
 .PHONY: soak-whole
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"
 	$(BIN)/python -m bench.soak.soak_whole $(ARGS)

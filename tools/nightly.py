@@ -99,6 +99,9 @@ PARTS: dict[str, Part] = {
         )
         for n, first in enumerate(RESOLVED_SEEDS, 1)
     },
+    "model-seals": Part(
+        "a healthy period verifies, and no changed export does", "model-seals", "'ARGS=--count 40'"
+    ),
     "history": Part(
         "nothing acknowledged is lost under faults",
         "history SEEDS=1-15 'ARGS=--workloads messages'",

@@ -17,10 +17,12 @@ from luxrelay._cluster.link.wire import Entry, Kind
 from luxrelay._cluster.peer_fitness import FITNESS
 from luxrelay._cluster.replicas.wire import STORAGE, Ask
 from luxrelay._cluster.revocations import REVOCATIONS
+from luxrelay._cluster.seals import SEALS
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._relay.groups import exchange as groups
 from luxrelay._relay.groups.coordination import frames as members
 from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.bus._storage_receipt import NONCE_BYTES
 from luxrelay.gossip import rpc, topic_for_namespace
 from luxrelay.gossip._topics import TopicKind, global_topic
@@ -58,6 +60,11 @@ def _blob_questions(header: MsgHeader) -> Iterator[tuple[str, list[bytes]]]:
 
 def _storage_question(parent: bytes, header: MsgHeader) -> tuple[str, list[bytes]]:
     return STORAGE, [Ask(1, bytes(NONCE_BYTES), [parent], [header.content_id]).encode()]
+
+
+def _seal_question(parent: bytes, header: MsgHeader) -> tuple[str, list[bytes]]:
+    since_ms = header.timestamp // DAY_MS * DAY_MS
+    return SEALS, [parent + since_ms.to_bytes(8) + (since_ms + DAY_MS).to_bytes(8)]
 
 
 def _sync_questions(targets: Sequence[Target]) -> Iterator[bytes]:
@@ -99,6 +106,7 @@ def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[s
         yield protocol, list(_gossip_questions(mock, targets))
     for each in targets:
         yield _storage_question(each.entry.parent, each.header)
+        yield _seal_question(each.entry.parent, each.header)
         yield from _blob_questions(each.header) if each.header.blob_len else ()
 
 
@@ -133,6 +141,7 @@ def answers_about(mock: MockPartner, relay: str, target: Target, shared: str) ->
         offer = wire.encode(Kind.OFFER, [entry._replace(parent=parent).encode()])
         answers[f"an offer in {name}"] = mock.call(relay, offer)
         answers[f"a receipt in {name}"] = mock.ask(relay, *_storage_question(parent, header))
+    answers["a seal"] = mock.ask(relay, *_seal_question(entry.parent, header))
     key = entry.encode()[len(entry.parent) :]
     before = (int.from_bytes(key) - 1).to_bytes(len(key))
     comparison = wire.encode(Kind.COMPARE, [before, key, wire.digest([key])])

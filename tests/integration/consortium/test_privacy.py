@@ -18,6 +18,7 @@ from traces import Traces
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.replicas.wire import STORAGE
+from luxrelay._cluster.seals import SEALS
 from luxrelay._relay.access.revocations import user_id
 from luxrelay.bus import topic_namespace
 from luxrelay.net._blob_wire import BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS
@@ -137,12 +138,13 @@ def test_the_same_questions_find_every_kind_of_trace_within_the_cluster(scene):
     assert found.keys() == scene.private.kinds
     assert found["payload"] >= {wire.LINK, RECONCILE, BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH}
     assert POLICIES in found["policy"]
+    assert SEALS in found["lane"]
 
 
 def test_a_partner_has_only_the_protocols_that_keep_to_shared_topics(scene):
     """Whoever adds one here must first give `partner_questions` its widest question."""
     names = {each.rsplit("/", 2)[1] for each in scene.accepted[scene.partner]}
-    assert names <= {"id", "hello", "roster", "topics", "storage", "policies", "terms"}
+    assert names <= {"id", "hello", "roster", "topics", "storage", "policies", "terms", "seals"}
     assert STORAGE in scene.accepted[scene.partner]
 
 

@@ -32,12 +32,15 @@ class Names(dict):
             self[f"{firm.upper()}_RELAY"] = found[1].rpartition("/")[2]
         elif " keys new " in line:
             self["SHIPPER_KEY"] = re.search(r"address +(\w+)", said)[1]
-        elif " verify " in line:
+        elif " resolved " in line:
+            self["end"] = re.search(r"period .* to (.*) UTC", said)[1]
+        elif " verify order.json " in line:
             self["signed at"] = re.search(r"signed at +(.*) UTC", said)[1]
 
     def fill(self, line):
         line = re.sub(r"\b(SHIPPER|CARRIER)_\w+", lambda found: self[found[0]], line)
         line = re.sub("(?<=--since ')[^']+", lambda _: self["signed at"], line)
+        line = re.sub("(?<=--until ')[^']+", lambda _: self["end"], line)
         return f"{line}; test $? = 3" if " resolved " in line and "--wait" not in line else line
 
 
@@ -139,7 +142,9 @@ def test_on_two_machines(machines, eventually):
     (shipper, carrier), names, printed = machines, Names(), {}
     export = re.search(r"export LUXRELAY_CA_FILE.*", (ROOT / PAGE).read_text())[0]
     for line in (INIT_SHIPPER, INIT_CARRIER, *STEPS[2:]):
-        is_carriers = re.search(r"(--out|--config|--context|context add) carrier", line)
+        is_carriers = re.search(
+            r"(--out|--config|--context|context add) carrier|orders.proof", line
+        )
         firm, machine = ("carrier", carrier) if is_carriers else ("shipper", shipper)
         home = machine.folder / firm / "relay-1"
         if " node run " in line:
@@ -156,5 +161,6 @@ def test_on_two_machines(machines, eventually):
         else:
             names.learn(line, said := machine.type(names.fill(line)))
             printed[line.split()[1]] = said
+    assert printed["verify"].startswith("verified")
     assert printed["sub"] == f"{ORDER}\n"
     assert printed["resolved"].startswith("complete")
