@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
 from enum import IntFlag
 from struct import Struct
 from typing import Final
@@ -35,15 +34,17 @@ DAYS_KEPT: Final = 30
 PARTNERS: Final = b"partners"
 """The account of all runs that partners' messages begin. Any other account is a topic."""
 RUNS, DAYS = b"u", b"d"
-VALUE: Final = Struct(">20sQQQQ32s")
+_VALUE: Final = Struct(">20sQQQQ32s")
 _FLOOR: Final = b"z"
 _ROW_BYTES: Final = 128
 """On the disk, where neighbouring keys share their beginning."""
 _DAY_BYTES: Final = 4
 _COUNT_BYTES: Final = 4
 
-Tail = tuple[int, bytes, int, int, int, int, bytes]
-"""The count in the key of the latest run of a lane, and the fields of its value."""
+RunSeries = tuple[int, bytes, bytes, int]
+"""Day, topic, lane and `RunKind`; only the latest of their runs can grow."""
+Tail = tuple[bytes, bytes, int, int, int, int, bytes]
+"""The key of that run, and the fields of its value."""
 
 
 class RunKind(IntFlag):
@@ -69,8 +70,8 @@ class RunTable:
         """By day and account, since the store was opened."""
         self.overflown: set[tuple[int, bytes]] = set()
         """Days and accounts that have begun too many runs."""
-        self.tails: dict[bytes, Tail] = {}
-        """Of the lanes that were written last, by their keys without the count."""
+        self.tails: dict[RunSeries, Tail] = {}
+        """Of the lanes that were written last."""
 
     def load(self) -> None:
         """Read the counts of a store that records runs."""
@@ -130,15 +131,24 @@ class RunTable:
         self.overflown = {each for each in self.overflown if each[0] >= before_day}
         self.tails = {}
 
-    def tail(self, prefix: bytes) -> Tail | None:
-        """Return the latest run among the keys with a prefix."""
-        if (found := self.tails.get(prefix)) is not None:
+    def room(self, day: int, account: bytes) -> int:
+        """Return how many more runs an account may begin on a day."""
+        return self.rows_max // 2 - (self.begun[day][account] if day in self.begun else 0)
+
+    def tail(self, series: RunSeries) -> Tail | None:
+        """Return the latest run of a series."""
+        if (found := self.tails.get(series)) is not None:
             return found
-        rows = self.database.table(layout.RUNS).scan_back(prefix, layout.after(prefix), RUNS)
-        with closing(rows):  # type: ignore[type-var]  # a generator
-            for key, value in rows:
-                return int.from_bytes(key[-_COUNT_BYTES:]), *_fields(value)
-        return None
+        table, prefix = self.database.table(layout.RUNS), _prefix(series)
+        if (key := table.last_key(prefix, layout.after(prefix), RUNS)) is None:
+            return None
+        return RUNS + key, *_fields(table.get(RUNS + key) or b"")
+
+    @staticmethod
+    def next_key(series: RunSeries, tail: Tail | None) -> bytes:
+        """Return the key of the run after the latest."""
+        count = 0 if tail is None else int.from_bytes(tail[0][-_COUNT_BYTES:]) + 1
+        return RUNS + _prefix(series) + count.to_bytes(_COUNT_BYTES)
 
     def runs(self, topic: bytes, day: int, start: bytes) -> Iterator[tuple[bytes, RunKind, Run]]:
         """Yield a topic's runs of a day from a position on, each with its position and kind.
@@ -159,12 +169,17 @@ def day_key(day: int) -> bytes:
     return day.to_bytes(_DAY_BYTES)
 
 
-def run_row(prefix: bytes, tail: Tail) -> tuple[bytes, bytes]:
+def _prefix(series: RunSeries) -> bytes:
+    day, topic, lane, kind = series
+    return day_key(day) + topic + lane + bytes([kind])
+
+
+def run_row(tail: Tail) -> tuple[bytes, bytes]:
     """Return the key and the value of a run."""
-    return RUNS + prefix + tail[0].to_bytes(_COUNT_BYTES), VALUE.pack(*tail[1:])
+    return tail[0], _VALUE.pack(*tail[1:])
 
 
 def _fields(value: bytes) -> tuple[bytes, int, int, int, int, bytes]:
-    if len(value) != VALUE.size:
+    if len(value) != _VALUE.size:
         raise StoreError("the row of a run cannot be read", code="store.corrupt")
-    return VALUE.unpack(value)
+    return _VALUE.unpack(value)

@@ -120,6 +120,8 @@ class SealHistory:
         times = [self.began_ms - 40_000, MIDNIGHT_MS, self.now_ms - 31_000]
         times += (each.header.timestamp + self.rng.randrange(2) for each in self.published[::7])
         since_ms, until_ms = sorted(self.rng.sample(times, 2))
+        if self.rng.random() < 0.3:
+            since_ms, until_ms = since_ms // HOUR_MS * HOUR_MS, until_ms // HOUR_MS * HOUR_MS
         return Period(since_ms, max(until_ms, since_ms + 1))
 
     def run(self):
@@ -133,7 +135,9 @@ class SealHistory:
         self.now_ms = max(self.now_ms, MIDNIGHT_MS) + 120_000
         for period, notes, had in self.earlier:
             self.check_sound(period, notes, had)
-            self.check_whole(period, kept=notes)
+            # A wiped relay no longer lists the headers outside the period that its kept runs need.
+            if not self.has_doubts or not any(each % HOUR_MS for each in period):
+                self.check_whole(period, kept=notes)
         for period in Period(self.began_ms - 40_000, self.now_ms - 40_000), self.some_period():
             notes = seals_of(period, *self.signers)
             self.check_sound(period, notes, {relay: relay.had for relay in self.relays})
@@ -174,7 +178,9 @@ class SealHistory:
         notes = seals_of(period, *self.signers)
         verdict = verdict_of(period, Holdings(notes, self.shared), self.firms, kept)
         culprits = {fault.sender for fault in verdict.faults}
-        assert culprits <= {sent(TWICE, 1, 0).header.sender_address}, verdict.faults
+        # Only their own firm seals retries, and both of its relays may have lost their records.
+        suspects = TWICE, *[RETRYING] * self.has_doubts
+        assert culprits <= {sent(x, 1, 0).header.sender_address for x in suspects}, verdict.faults
         assert not verdict.unsealed
         if not self.has_doubts and not any(each.losses for each in self.relays) and not culprits:
             assert verdict.state == "verified", verdict

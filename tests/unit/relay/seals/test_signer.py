@@ -90,7 +90,7 @@ def test_a_seal_of_many_runs_has_parts(new_relay, clock):
 def test_a_commit_in_a_known_lane_reads_no_run(new_relay, clock, monkeypatch):
     relay = new_relay()
     relay.offer([sent(1, 1, clock.now_ms)])
-    monkeypatch.setattr(RocksTable, "scan_back", None)
+    monkeypatch.setattr(RocksTable, "last_key", None)
 
     relay.offer([sent(1, 2, clock.now_ms)])
 
