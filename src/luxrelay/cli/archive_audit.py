@@ -184,6 +184,7 @@ def _audit_json(found: AuditReport) -> dict[str, Any]:
             for each in found.behind
         ],
         "unreachable": list(found.unreachable),
+        "unready": list(found.unready),
         "denied": [{"topic": topic, "relay": relay} for topic, relay in found.denied],
         "lateStarts": [
             {"namespaceId": "0x" + each.namespace.hex(), "first": each.last + 1}

@@ -23,10 +23,12 @@ from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.upkeep import completeness
 from luxrelay.archive.upkeep._closing import saved_days
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
+from luxrelay.errors import ArchiveArgumentError
 from luxrelay.node.folder import read_runtime
 from luxrelay.store import RelayStoreConfig
 from luxrelay.sync import RelaySyncServer
@@ -214,3 +216,19 @@ def test_neither_ingest_nor_audit_passes_while_a_new_token_denies_a_topic(
         assert (run("ingest")[0], run("audit")[0]) == (0, 0)
     finally:
         stand.stop()
+
+
+def test_the_audit_does_not_pass_while_a_relay_is_being_refilled(spark, tmp_path):
+    with bare_relay.bare_relay(tmp_path / "relay", FOR_DAYS) as relay:
+        options = {"relays": [relay.address], "out": tmp_path / "archive"}
+        relay.publish([TOPIC], 4)
+        ingest(spark, **options, derived=False)
+
+        relay.server.report_readiness(lambda: False)
+        report = completeness.audit(spark, **options)
+        assert (report.complete, report.unready) == (False, (relay.address,))
+        with pytest.raises(ArchiveArgumentError, match="once they are ready"):
+            completeness.audit(spark, **options, accept_loss=True)
+
+        relay.server.report_readiness(lambda: True)
+        assert completeness.audit(spark, **options).complete

@@ -249,6 +249,8 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
         yield f"Topic {clean(topic, _LABEL_CHARS)}", f"denied at {relay}", _verdict(good=False)
     for relay in audit.unreachable:
         yield f"Relay {relay}", "unreachable", _verdict(good=False)
+    for relay in audit.unready:
+        yield f"Relay {relay}", "not ready; see its /healthz", _verdict(good=False)
 
 
 def _code_name(code: int) -> str:

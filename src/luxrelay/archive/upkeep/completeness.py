@@ -30,6 +30,7 @@ from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source._checkpoint.position import Position, Restart
+from luxrelay.archive.source._relays.asking import ask_each
 from luxrelay.archive.source._relays.contests import Contests
 from luxrelay.archive.source._relays.restarts import as_planned, current
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
@@ -67,6 +68,7 @@ from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_t
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.rpc._readiness import is_unready
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -173,6 +175,8 @@ class AuditReport:
     denied: tuple[tuple[str, str], ...] = ()
     """Topics that the archive has read and that a token no longer allows, each as its name and the
     relay that denies it."""
+    unready: tuple[str, ...] = ()
+    """Relays that fail their health check, as during a refill, so their heads may lack messages."""
 
     @property
     def rows(self) -> int:
@@ -207,7 +211,9 @@ class AuditReport:
     @property
     def complete(self) -> bool:
         """True when nothing is missing, doubled or still to be read, apart from accepted losses."""
-        unknown = self.cut or self.unreachable or self.missed or _reported_losses(self)
+        unknown = (
+            self.cut or self.unreachable or self.unready or self.missed or _reported_losses(self)
+        )
         return not (self.gaps or self.behind or self.duplicates or self.denied or unknown)
 
 
@@ -236,7 +242,7 @@ def audit(
         tls: As in `ingest`.
         rules: As in `ingest`; namespaces of the class Ephemeral are not waited for.
         accept_loss: Record as accepted the missed times, the losses of closed days, the denied
-            topics, and the gaps of which no relay has anything. All ``relays`` must answer.
+            topics, and the gaps of which no relay has anything. All ``relays`` must be ready.
 
     Raises:
         ArchiveArgumentError: ``accept_loss`` is given, and not every relay could be asked.
@@ -249,11 +255,17 @@ def audit(
     position = Position()
     with suppress(ArchiveError):  # the next ingest repairs it
         position, _ = _committed_position(folder.checkpoint)
+    unready = _unready(options) if options else ()  # first: a refill may end after the survey
     survey = _surveyed(position, options) if options else Survey({}, (), {}, {})
     heads, unreachable = survey.heads, survey.down
-    if accept_loss and (unreachable or not relays):
-        what = "a loss can be accepted only when every relay has said that it lacks the messages"
-        raise ArchiveArgumentError(what, where=", ".join(unreachable), hint="name the live relays")
+    # A gap is lost for certain only if every relay has been asked, or the operator has accepted it.
+    unsure = not relays or bool(unreachable or unready)
+    if accept_loss and unsure:
+        raise ArchiveArgumentError(
+            "a loss can be accepted only when every relay has said that it lacks the messages",
+            where=", ".join((*unreachable, *unready)),
+            hint="name the live relays, once they are ready",
+        )
     saved = saved_days(folder)
     _drain_if_staged(session, folder)
     with spark_errors("audit"), own_session(session.spark) as spark, bounded(spark):
@@ -309,9 +321,8 @@ def audit(
         unnamed=survey.unnamed if options and position.patterns else None,
         missed=_missed(folder, position),
         denied=tuple(denied_topics(folder, options, survey).items()),
+        unready=unready,
     )
-    # A gap is lost for certain only if every relay has been asked, or the operator has accepted it.
-    unsure = not relays or bool(unreachable)
     may_come = dict.fromkeys(missing, True)
     may_come |= {_span(gap): bool(gap.held_by) or unsure for gap in gaps}
     may_come |= {_span(gap): False for gap in _apart_from(Accepted(folder), report).accepted_gaps}
@@ -355,6 +366,11 @@ def _apart_from(accepted: Accepted, report: AuditReport) -> AuditReport:
 
 def _span(gap: ArchiveGap) -> Span:
     return Span(gap.namespace, gap.first, gap.last)
+
+
+def _unready(options: SourceOptions) -> tuple[str, ...]:
+    answers, _ = ask_each(options, options.relays, lambda _, client: is_unready(client))
+    return tuple(relay for relay, fails in answers.items() if fails)
 
 
 def _surveyed(position: Position, options: SourceOptions) -> Survey:

@@ -50,6 +50,11 @@ def is_peer(client: RelaySyncClient, peer_id: bytes) -> bool:
     return bool(_serves(client, PEER + peer_id.hex(), _IDENTITY_S))
 
 
+def is_unready(client: RelaySyncClient) -> bool:
+    """Return whether a relay says that it fails its health check; raises as `is_peer`."""
+    return _serves(client, READY, client.config.call_s) is False
+
+
 def _serves(client: RelaySyncClient, service: str, timeout_s: float) -> bool | None:
     """Return whether a service is serving; None if the relay does not know it."""
     status = client._unary(partial(_check, service, timeout_s)).status  # noqa: SLF001
