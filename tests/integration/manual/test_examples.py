@@ -42,7 +42,8 @@ def test_catch_a_liar():
     (shown,) = re.findall(
         r"```text\n(.*?)```", (EXAMPLES.parent / "README.md").read_text(), re.DOTALL
     )
-    assert numbered_ports(said) == numbered_ports(shown)
+    assert numbered_ports("".join(said.splitlines(keepends=True)[-3:])) == numbered_ports(shown)
+    assert said.count("  caught: ") == said.count("2 'pay 20', 3 'pay 30'") == 3
 
 
 def numbered_ports(text):
