@@ -354,6 +354,19 @@ def test_a_peer_signs_for_a_payload_that_it_must_fetch_only_once_it_has_it(
         assert [each.payload for each in client.history(ROOM)] == [payload]
 
 
+def test_a_peer_that_keeps_no_large_payloads_is_sent_none(cluster, monkeypatch, eventually):
+    cluster.init(2)
+    cluster.edit(2, r"\[store\]", "[store]\nblob_bytes_max = 65536")
+    first, second = relays = [cluster.start(number) for number in (1, 2)]
+    eventually(lambda: all(each.is_level(1) for each in relays), WAIT_S)
+    came = []
+    monkeypatch.setattr(pieces.PieceReceiver, "add", came.append)
+    with cluster.client(first) as client:
+        client.publish(ROOM, bytes(wire.INLINE_BYTES_MAX + 1))
+    eventually(lambda: second.holds == 1, WAIT_S)
+    assert not came
+
+
 def _init_with_outsider(cluster):
     """The third relay is not of the cluster, and knows only the second."""
     cluster.init(3)

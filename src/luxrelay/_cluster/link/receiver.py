@@ -118,7 +118,9 @@ class Receiver:
                 self._parts.take_losses(list(map(wire.loss_of, fields)))
             case Kind.CURSOR, [_] if self._linked:
                 routes = [Kind.ROUTES] * self._parts.membership.closed
-                pieces = [] if self._peer.member else [Kind.PIECE, Kind.PIECED_COMMIT]
+                # A relay that may not keep a large payload decides itself whether to fetch it.
+                keeps = not (self._peer.member or self._parts.store.config.bounds_blobs())
+                pieces = [Kind.PIECE, Kind.PIECED_COMMIT] * keeps
                 return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK, *pieces])
             case Kind.ROUTES, _ if self._parts.membership.closed:
                 self._routes.take(fields)
