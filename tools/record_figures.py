@@ -11,7 +11,8 @@ pages are then written from that file, at these marks:
     <!-- ratio: PART/ROW --> … <!-- /ratio -->       its ratio alone
     <!-- row: PART/ROW --> …                         its cells, to the end of the line
     <!-- plan --> … <!-- /plan -->                   the machines for a fleet of devices
-    <!-- source --> … <!-- /source -->               where the figures of its section were measured
+    <!-- source --> … <!-- /source -->               where the page's figures were measured
+    <!-- parts --> … <!-- /parts -->                 the parts of its section, and which are older
 
 The pages have two significant digits, since the machine's speed varies by more than that.
 """
@@ -39,6 +40,7 @@ VALUE: Final = re.compile(r"<!-- (figure|ratio): ([\w-]+)/(.+?) -->.*?<!-- /\1 -
 ROW: Final = re.compile(r"<!-- row: ([\w-]+)/(.+?) -->.*")
 PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
+PARTS: Final = re.compile(r"<!-- parts -->.*?<!-- /parts -->")
 SECTION: Final = re.compile(r"^(?=## )", re.MULTILINE)
 UNRECORDED: Final = {"defaults/read", "defaults/replicated", "shapes/publish-replicated"}
 """Rows whose measure the part `packs` has too."""
@@ -89,15 +91,29 @@ def plan(runs: Runs) -> str:
     return f"A cluster is given {rate:,.0f} messages a second, {basis}.\n\n{_markdown(heads, rows)}"
 
 
-def source(section: str, runs: Runs) -> str:
-    """Return the parts, commits and machines of the figures in a section of a page."""
-    shown = ROW.findall(section) + [each[1:] for each in VALUE.findall(section)]
-    places: dict[str, list[str]] = {}
-    for part in dict.fromkeys(part for part, name in shown if _find(runs, part, name)):
-        place = f"at {runs[part]['commit']} on {runs[part]['machine']}"
-        places.setdefault(place, []).append(f"`{part}`")
-    said = "; ".join(f"{', '.join(names)} {place}" for place, names in places.items())
-    return said or "none yet"
+def source(page: str, runs: Runs) -> str:
+    """Return a sentence on the machines and commits of a page's figures."""
+    recorded = [runs[part] for part in _parts(page, runs)]
+    machines = " and ".join(sorted({run["machine"] for run in recorded}))
+    commits = len({run["commit"] for run in recorded})
+    return f"Measured on {machines}, at {'one commit' if commits == 1 else f'{commits} commits'}."
+
+
+def parts_shown(section: str, page: str, runs: Runs) -> str:
+    """Return the parts of a section, and mark those that are older than the page's last run."""
+    commits = [runs[part]["commit"] for part in _parts(page, runs)]
+    names = [
+        f"`{part}`" + ("" if runs[part]["commit"] == commits[-1] else " (at an earlier commit)")
+        for part in _parts(section, runs)
+    ]
+    return ", ".join(names) or "no run yet"
+
+
+def _parts(text: str, runs: Runs) -> list[str]:
+    """Return the parts that have a figure in a text, in the order in which they were recorded."""
+    shown = ROW.findall(text) + [each[1:] for each in VALUE.findall(text)]
+    parts = {part for part, name in shown if _find(runs, part, name)}
+    return [part for part in runs if part in parts]
 
 
 def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
@@ -166,11 +182,13 @@ def filled(page: str, runs: Runs) -> str:
         text = " | ".join(_rounded_cells(row) if row else ["not recorded", "", ""])
         return f"<!-- row: {found[1]}/{found[2]} -->{text} |"
 
-    def with_source(section: str) -> str:
-        return SOURCE.sub(f"<!-- source -->{source(section, runs)}<!-- /source -->", section)
+    def with_parts(section: str) -> str:
+        names = parts_shown(section, page, runs)
+        return PARTS.sub(f"<!-- parts -->{names}<!-- /parts -->", section)
 
     page = PLAN.sub(lambda _: f"<!-- plan -->\n\n{plan(runs)}\n\n<!-- /plan -->", page)
-    page = "".join(map(with_source, SECTION.split(page)))
+    page = SOURCE.sub(lambda _: f"<!-- source -->{source(page, runs)}<!-- /source -->", page)
+    page = "".join(map(with_parts, SECTION.split(page)))
     return ROW.sub(cells, VALUE.sub(value, BLOCK.sub(block, page)))
 
 
@@ -187,6 +205,7 @@ def main() -> None:
             for row in run["results"]
             if row["part"] == part and f"{part}/{row['name']}" not in UNRECORDED
         ]:
+            runs.pop(part, None)  # the file keeps the order of the recordings
             runs[part] = run | {"results": rows}
             print(f"recorded {part}")
     pages = {path: filled(text, runs) for path, text in pages.items()}

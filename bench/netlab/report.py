@@ -123,7 +123,7 @@ def to_markdown(report: Mapping[str, Any]) -> str:
         )
         load += f", after {', '.join(alone)} had run alone" if alone else ""
     lines = [
-        f"Measured at {report['commit']} on {report['machine']}{load}.",
+        f"{report['machine']}{load}.",
         "",
         f"| {' | '.join(COLUMNS)} |",
         f"|{'---|' * len(COLUMNS)}",

@@ -139,13 +139,15 @@ def test_the_plan_and_the_chosen_rows_follow_the_figures(capacity, machines) -> 
     }
     page = "<!-- row: shapes/most-replicated -->\n<!-- row: group/x -->\n"
     page += "<!-- figure: mesh/most-replicated --><!-- /figure -->\n"
-    source = "<!-- source --><!-- /source -->\n"
+    parts = "<!-- parts --><!-- /parts -->\n"
+    page += f"<!-- source --><!-- /source -->{parts}## Next\n{parts}"
 
-    text = tool.filled(f"{page}{source}## Next\n{source}<!-- plan --><!-- /plan -->", runs)
+    text = tool.filled(f"{page}<!-- plan --><!-- /plan -->", runs)
 
     assert f"-->{capacity:,} /s |  |  |\n<!-- row: group/x -->not recorded |" in text
-    assert "-->`shapes` at one on m; `mesh` at three on m<!-- /source -->\n## Next" in text
-    assert "## Next\n<!-- source -->none yet<" in text
+    assert "Measured on m, at 2 commits." in text
+    assert "-->`shapes` (at an earlier commit), `mesh`<!-- /parts -->\n## Next" in text
+    assert "## Next\n<!-- parts -->no run yet<" in text
     assert f"| 5 | {machines} |" in text
 
 
