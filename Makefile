@@ -51,6 +51,7 @@ MODEL_TEST := tests/model/test_model.py::test_subscribers_hear_of_displaced_mess
 SERVER_TESTS := tests/integration/client/test_web_servers.py
 VERSION_TESTS := tests/integration/archive/test_spark_versions.py
 INPUT_TESTS := tests/integration/archive/test_source_real_input.py
+SEAL_INPUT_TESTS := tests/integration/archive/test_seals_real_input.py
 ARCHIVE_VERSION_TESTS := tests/integration/archive/test_archive_versions.py
 CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/manual/test_docs_commands.py
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
@@ -264,7 +265,7 @@ archive-guides: setup s3  ## the Spark tutorial and guides, the demonstration, a
 
 .PHONY: archive-whole
 archive-whole: setup s3  ## 20,000 messages against an independent check, and every other long test with Spark
-	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(RELEASE_TESTS) $(GUIDE_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS) $(INPUT_TESTS))
+	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(RELEASE_TESTS) $(GUIDE_TESTS) $(VERSION_TESTS) $(ARCHIVE_VERSION_TESTS) $(INPUT_TESTS) $(SEAL_INPUT_TESTS))
 
 .PHONY: spark-versions
 spark-versions: $(STAMPS)/packages $(addprefix $(STAMPS)/pyspark-,4.0 4.1 4.2 4.3)  ## source and sink in a plain session of PySpark 4.0 to 4.3, with kills and restarts
@@ -287,8 +288,12 @@ model-source: $(STAMPS)/packages  ## 1,000 histories of the Spark source in virt
 source-input: setup  ## the chat in LUXRELAY_CHAT_FILE and packed logs into Delta, through a kill, a narrowed token and a long stop
 	$(LONG) -rPs $(INPUT_TESTS)
 
+.PHONY: seals-input
+seals-input: setup  ## the chat in LUXRELAY_CHAT_FILE between two firms, exported from one archive and verified against both
+	$(LONG) -rPs $(SEAL_INPUT_TESTS)
+
 .PHONY: archive long
-archive: archive-whole archive-releases archive-guides archive-upkeep archive-faults cluster spark-versions archive-versions source-input  ## all the long tests with Spark
+archive: archive-whole archive-releases archive-guides archive-upkeep archive-faults cluster spark-versions archive-versions source-input seals-input  ## all the long tests with Spark
 long: archive integration-long
 
 .PHONY: operations

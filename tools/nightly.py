@@ -346,6 +346,11 @@ PARTS: dict[str, Part] = {
         "source-input",
         "LUXRELAY_CHAT_LINES=20000",
     ),
+    "seals-input": Part(
+        "an export of real chat verifies against two firms, and not without its last message",
+        "seals-input",
+        "LUXRELAY_CHAT_LINES=20000",
+    ),
     "spark-versions": Part(
         "the Spark source and sink work on PySpark 4.0 to 4.3, also when killed; fetches them",
         "spark-versions",

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import threading
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from typing import ClassVar, Final
 
 from luxrelay.archive._handoff import HandoffReport, announce, hand_off
 from luxrelay.archive._resume import resume
+from luxrelay.archive._seals.collector import SealCollector
 from luxrelay.archive.query.names import note_topics
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import PASSED
@@ -78,6 +80,7 @@ class RelayInput:
     members: Sequence[str] | None = None
     _surveyor: Surveyor = field(init=False)
     _closer: DayCloser = field(init=False)
+    _seals: SealCollector = field(init=False)
     _tokens: TokenCheck = field(init=False)
     _checked: SourceOptions = field(init=False)
     _recorded: tuple[Position, int] = field(init=False, default=(Position(), 0))
@@ -89,6 +92,7 @@ class RelayInput:
         self._checked = SourceOptions.parse(self._options())
         self._surveyor = Surveyor(self._checked)
         self._closer = DayCloser(self._surveyor, self.members)
+        self._seals = SealCollector(self._surveyor)
         self._tokens = TokenCheck(self._surveyor)
 
     def _options(self) -> dict[str, str]:
@@ -139,6 +143,8 @@ class RelayInput:
         self._recorded = position if planned_ms else Position.parse(start or {}), planned_ms
         self._tokens.check(run)  # also before the batches, since the run may be killed
         self._closer.begin(run, is_first=folder.marker.checkpoints == 1 and not planned_ms)
+        if self._closer.is_timed:
+            self._seals.begin(run, time.time_ns() // 1_000_000)
         # An erased range stops no run of an archive with orders; it is a gap unless one covers it.
         options = self._options() | {"passErasures": str(bool(erasure_orders(folder))).lower()}
         return options | ({} if start is None else {"startingOffsets": json.dumps(start)})
@@ -175,7 +181,9 @@ class RelayInput:
         """Read what the relays have by now of the archive's gaps."""
         return retry(run, self._surveyor, rules, stop)
 
-    def record(self, run: Run, retried: Retried) -> HandoffReport | None:
+    def record(
+        self, run: Run, retried: Retried, *, is_stopping: bool = False
+    ) -> HandoffReport | None:
         """Note the committed offsets in the receipt, and hand them off if that is wanted."""
         folder, told = run.folder, None
         position, planned_ms = _committed_position(folder.checkpoint)
@@ -193,6 +201,8 @@ class RelayInput:
             self._closer.ask(run)  # for the next run of a standing query
         if self._checked.patterns:
             self._note_names(folder, offsets)
+        if self._closer.is_timed:
+            self._seals.save(run, time.time_ns() // 1_000_000, is_last=is_stopping)
         gone = {name.hex() for name in erased(folder)}  # a receipt keeps no timeline of these
         moved = {
             name: [before.lasts.get(name, 0), seq]
@@ -302,9 +312,9 @@ class SegmentInput:
         del run, rules, stop
         return Retried()
 
-    def record(self, run: Run, retried: Retried) -> None:
+    def record(self, run: Run, retried: Retried, *, is_stopping: bool = False) -> None:
         """Note the folder in the receipt."""
-        del retried
+        del retried, is_stopping
         run.details["segments"] = str(self.path.resolve())
 
     def standings(self) -> dict[str, RelayStanding]:

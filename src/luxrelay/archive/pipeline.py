@@ -304,7 +304,7 @@ def _finish(
     retried = source.retry(run, writer.rules, writer.stop)
     # Only tasks count a relay, and a run has none if all that is new is at that relay.
     unread = dict(sorted((dict.fromkeys(source.unread(), 1) | writer.unread).items()))
-    told = source.record(run, retried)
+    told = source.record(run, retried, is_stopping=bool(writer.stop and writer.stop.is_set()))
     run.details |= {
         "batches": [batch.batch for batch in writer.batches],
         "messages": sum(batch.messages for batch in writer.batches),

@@ -44,7 +44,8 @@ def register_audit(actions: SubParsers) -> None:
     audit.add_argument(
         "--accept-loss",
         action="store_true",
-        help="accept what no relay has any more, so that later audits fail only for new losses",
+        help="accept what no relay has any more, and differences from seals, so that later "
+        "audits fail only for new ones",
     )
     audit.add_argument(
         "--verify",
@@ -215,6 +216,22 @@ def _day_json(day: DayAudit) -> dict[str, Any]:
         ],
         "accepted": day.accepted,
         "late": day.late,
+        "seals": {
+            "state": day.seals.state,
+            "reason": day.seals.reason,
+            "differences": [
+                {
+                    "kind": each.kind,
+                    "topicId": "0x" + each.topic.hex(),
+                    "signer": each.signer or None,
+                    "senderAddress": "0x" + each.sender.hex() if each.sender else None,
+                    "sequences": each.sequences,
+                    "cause": each.cause,
+                    "accepted": each.accepted,
+                }
+                for each in day.seals.differences
+            ],
+        },
     }
 
 

@@ -12,9 +12,12 @@ from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
-from luxrelay.bus import MsgHeader
-from luxrelay.cli._dates import moment_ms
+from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus._seals.verifier import PeriodQuestion
+from luxrelay.cli._dates import add_period, moment_ms
 from luxrelay.cli._envelope import envelope_json, labelled
+from luxrelay.cli._export import add_export_options, write_export
+from luxrelay.cli._verify_period import period_of
 from luxrelay.cli.archive_common import add_out
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -125,20 +128,25 @@ def _register_prove(actions: SubParsers) -> None:
     prove = add_command(
         actions,
         "prove",
-        "write the proof of one message, for `luxrelay verify`; needs no Java",
-        "luxrelay archive prove --out archive HEX > proof.json",
+        "export a sealed period, or prove one message, for `luxrelay verify`; needs no Java",
+        "luxrelay archive prove --out archive --topic /freight/1/charges --since 2027-03-01 "
+        "--until 2027-04-01 > march.proof",
         _prove,
     )
     prove.add_argument(
         "content_id",
+        nargs="?",
         metavar="CONTENT_ID",
-        help="the message's contentId, from `archive query --json`",
+        help="in place of a period: one message's contentId, from `archive query --json`",
     )
     add_out(prove)
+    prove.add_argument("--topic", metavar="TEXT", help="the content topic of the period")
+    add_period(prove, required=False)
+    add_export_options(prove)
     prove.add_argument(
         "--without-payload",
         action="store_true",
-        help="omit the payload and show only its commitment",
+        help="omit payloads and show only their commitments",
     )
     prove.add_argument("--network", metavar="NAME", help="the network's name, for --bound")
     prove.add_argument("--bound", action="store_true", help="the network uses bound signatures")
@@ -147,6 +155,11 @@ def _register_prove(actions: SubParsers) -> None:
 def _prove(arguments: argparse.Namespace) -> int:
     from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
 
+    if arguments.content_id is None:
+        return _prove_period(arguments)
+    period = arguments.topic, arguments.since, arguments.until, arguments.seals_only or None
+    if any(each is not None for each in period):
+        raise UsageError("give a content id or a topic with a period, not both", where="CONTENT_ID")
     content_id = hex_bytes(arguments.content_id, 32, "CONTENT_ID")
     if arguments.bound and not arguments.network:
         raise UsageError("bound signatures need the network's name", where="--network")
@@ -158,6 +171,25 @@ def _prove(arguments: argparse.Namespace) -> int:
         print("luxrelay: no relay served the payload; its commitment is shown", file=sys.stderr)
     sys.stdout.buffer.write(proof.encode())
     return 0
+
+
+def _prove_period(arguments: argparse.Namespace) -> int:
+    from luxrelay.archive._seals.records import ArchivedTopic  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.tables.folder import open_folder  # noqa: PLC0415  as above
+
+    if None in (arguments.topic, arguments.since, arguments.until):
+        what = "give --topic, --since and --until, or the content id of one message"
+        raise UsageError(what, where="archive prove")
+    if arguments.network or arguments.bound:
+        what = "--network and --bound are for one message; seals name their network"
+        raise UsageError(what, where="--network")
+    period = period_of(arguments.since, arguments.until)
+    records = ArchivedTopic(open_folder(arguments.out), topic_namespace(arguments.topic), period)
+    for reason in records.absences():
+        print(f"luxrelay: {printable(reason)}", file=sys.stderr)
+    return write_export(
+        arguments, PeriodQuestion(arguments.topic, period, records.signers), records
+    )
 
 
 def run_query(arguments: argparse.Namespace) -> int:

@@ -22,6 +22,7 @@ from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
 from luxrelay.bus import Code
 
 if TYPE_CHECKING:
+    from luxrelay.archive.upkeep._day_audit import DayAudit
     from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport
 
 ROWS_SHOWN: Final = 50
@@ -196,10 +197,9 @@ def _day_tables(audit: AuditReport) -> Iterable[ReportTable]:
     rows = []
     for (state, reason), group in groupby(reversed(audit.days), lambda x: (x.state, x.reason)):
         days = [*group]
-        name = f"{days[-1].day} to {days[0].day}" if days[1:] else str(days[0].day)
         verdict = "closed with losses" if state == "lost" else state
         late = _count(sum(each.late for each in days))
-        rows.append((name, verdict, late, clean(reason, _REASON_CHARS)))
+        rows.append((_days_text(days), verdict, late, clean(reason, _REASON_CHARS)))
     if rows:
         head = "Day (UTC)", "State", "Late messages", "Reason"
         yield ReportTable(title="Days", head=head, rows=tuple(rows))
@@ -215,6 +215,39 @@ def _day_tables(audit: AuditReport) -> Iterable[ReportTable]:
     if losses:
         columns = "Period", "Source", "Topic", "Cause", "Verdict"
         yield ReportTable(title="Possible losses that relays report", head=columns, rows=losses)
+    yield from _seal_tables(audit)
+
+
+def _seal_tables(audit: AuditReport) -> Iterable[ReportTable]:
+    """Yield how the days compare with their seals, in the same order, and the differences."""
+    rows = []
+    newest_first = [*reversed(audit.days)]
+    for (state, reason), group in groupby(newest_first, lambda x: (x.seals.state, x.seals.reason)):
+        verdict = "no seal" if state == "none" else state
+        rows.append((_days_text([*group]), verdict, clean(reason, _REASON_CHARS)))
+    if rows:
+        yield ReportTable(title="Seals", head=("Day (UTC)", "State", "Reason"), rows=tuple(rows))
+    differences = [
+        (
+            str(day.day),
+            each.topic.hex(),
+            clean(each.signer, _LABEL_CHARS),
+            each.sender.hex(),
+            ", ".join(f"{a}" if a == b else f"{a} to {b}" for a, b in each.sequences),
+            clean(each.cause or each.kind, _REASON_CHARS),
+            "accepted" if each.accepted else _verdict(good=False),
+        )
+        for day in newest_first
+        for each in day.seals.differences
+    ]
+    if differences:
+        differences.sort(key=lambda row: row[-1] == "accepted")
+        head = "Day (UTC)", "Topic", "Signer", "Sender", "Sequences", "Difference", "Verdict"
+        yield ReportTable(title="Differences from seals", head=head, rows=tuple(differences))
+
+
+def _days_text(days: Sequence[DayAudit]) -> str:
+    return f"{days[-1].day} to {days[0].day}" if days[1:] else str(days[0].day)
 
 
 def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
@@ -234,6 +267,8 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     yield from ((away, period_text(*each), "accepted") for each in audit.accepted_missed)
     if lost := sum(gap.last - gap.first + 1 for gap in audit.accepted_gaps):
         yield "Lost sequences", _count(lost), "accepted"
+    if differing := sum(bool(day.seals.unaccepted) for day in audit.days):
+        yield "Days that differ from a seal", _count(differing), _verdict(good=False)
     if audit.unnamed is not None:
         yield "Topics without a name, which no pattern matches", _count(audit.unnamed), ""
     behind = "Namespaces behind the relays"

@@ -399,6 +399,30 @@ DAYS: Final = Table(
     bounds=("date",),
 )
 
+SEALS: Final = Table(
+    "seals",
+    "One part of a seal that a relay has signed for a topic and day, or why a seal is absent.",
+    (
+        Column("date", ColumnKind.DATE, "UTC day of the header timestamps", required=True),
+        Column("topic", ColumnKind.BINARY, "id of the topic, 20 bytes", required=True),
+        Column(
+            "signer", ColumnKind.STRING, "peer id; empty until the relays answer", required=True
+        ),
+        Column("asked_at", ColumnKind.LONG, "when it was asked for, ms", required=True),
+        Column("part", ColumnKind.INT, "number of the part, from 0", required=True),
+        Column("member", ColumnKind.STRING, "firm of the signer by the asked relay, or null"),
+        Column("relay", ColumnKind.STRING, "address of the relay that was asked, host:port"),
+        Column("note", ColumnKind.STRING, "the signed note; null when the seal is absent"),
+        Column("messages", ColumnKind.LONG, "messages that the whole seal lists"),
+        Column("closed_ms", ColumnKind.LONG, "where its open time begins, or the day ends, ms"),
+        Column("pending", ColumnKind.FLAG, "true until a later seal is useless", required=True),
+        Column("reason", ColumnKind.STRING, "why it is absent; null until it was asked for"),
+    ),
+    partition_by=("date",),
+    key=("date", "topic", "signer", "asked_at", "part"),
+    bounds=("asked_at",),
+)
+
 NAMESPACES: Final = Table(
     "namespaces",
     "One namespace on one day.",
@@ -596,5 +620,6 @@ TABLES: Final = (
     PEOPLE,
     ACCOUNT,
     DAYS,
+    SEALS,
 )
 """The Delta tables of an archive folder."""

@@ -11,6 +11,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from copy import copy
+from datetime import date
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -68,12 +70,28 @@ class TableScan:
         """Its columns."""
         self._dataset: ds.FileSystemDataset | None = None
         self._native = False
+        self._day: date | None = None
+        self._files: dict[date, list[ds.Fragment]] = {}
         if table.protocol().min_reader_version == 1 and _has_plain_paths(table):
             local = None
             if isinstance(place, Path):
                 local = fs.SubTreeFileSystem(str(place.resolve()), fs.LocalFileSystem())
             self._dataset = table.to_pyarrow_dataset(filesystem=local)
             self._native = local is not None
+
+    def on_day(self, day: date) -> TableScan:
+        """Return one partition, at a cost that does not grow with the others after the first."""
+        part, whole = copy(self), self._dataset
+        part._day = day  # noqa: SLF001
+        if whole is not None:
+            for file in () if self._files else whole.get_fragments():
+                key = ds.get_partition_keys(file.partition_expression)["date"]
+                self._files.setdefault(key, []).append(file)
+            files = self._files.get(day, [])
+            part._dataset = ds.FileSystemDataset(  # noqa: SLF001
+                files, whole.schema, whole.format, whole.filesystem
+            )
+        return part
 
     def rows(self, columns: Sequence[str], condition: pc.Expression | None) -> pa.Table:
         """Return some columns of the rows that fit."""
@@ -124,11 +142,12 @@ class TableScan:
     def _by_engine(self, names: list[str]) -> Iterable[object]:
         from deltalake import QueryBuilder  # noqa: PLC0415  # with the extra only
 
-        if "blob" not in names:
+        if "blob" not in names and self._day is None:
             return self._table.scan(names)
         few = {"datafusion.execution.batch_size": str(ENGINE_ROWS)}
         listed = ", ".join('"{}"'.format(name.replace('"', '""')) for name in names)
-        return QueryBuilder(few).register("t", self._table).execute(f"SELECT {listed} FROM t")  # noqa: S608
+        query = f"SELECT {listed} FROM t" + f" WHERE date = '{self._day}'" * bool(self._day)  # noqa: S608
+        return QueryBuilder(few).register("t", self._table).execute(query)
 
     def _of_file(
         self, columns: Sequence[str], condition: pc.Expression | None, file: ds.ParquetFileFragment

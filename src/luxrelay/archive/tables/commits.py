@@ -1,9 +1,9 @@
 """Commits to the tables, and the receipt of the run that makes them.
 
 Because Spark's Delta writes, what a team sets on a table holds: constraints, ``appendOnly``,
-deletion vectors, the change feed. The exceptions are ``runs``, ``account``, ``days`` and the
-derived tables while nothing is set on them (`change_rows`, ADR 0010). delta-rs also reads, creates
-the empty tables and writes names, so that these need no Java.
+deletion vectors, the change feed. The exceptions are ``runs``, ``account``, ``days``, ``seals``
+and the derived tables while nothing is set on them (`change_rows`, ADR 0010). delta-rs also reads,
+creates the empty tables and writes names, so that these need no Java.
 
 Each commit first asks whether the lease is still ours, and carries the id of its run, which has a
 row in ``runs``.
@@ -34,7 +34,7 @@ from luxrelay.archive._own_session import own_session
 from luxrelay.archive._settings import FEW_ROWS, TXN, bounded, configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.rows.schema import ACCOUNT, DAYS, DERIVED, RUNS, TABLES, Row, Table
+from luxrelay.archive.rows.schema import ACCOUNT, DAYS, DERIVED, RUNS, SEALS, TABLES, Row, Table
 from luxrelay.archive.tables.delta import (
     _append_rows,
     changing,
@@ -315,7 +315,7 @@ def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[R
     needed = {(key(row) in old, row["gone"]) for row in changes}
     only_new = needed == {(False, False)}
     # Spark plans a merge for seconds, however few its rows, and a run has up to six (ADR 10).
-    is_small = table in (*DERIVED, ACCOUNT, DAYS)
+    is_small = table in (*DERIVED, ACCOUNT, DAYS, SEALS)
     if is_small and is_as_made(there := open_table(run.folder, table), table):
         run.folder.require_lease()
         with changing(run.folder, table) as committer:

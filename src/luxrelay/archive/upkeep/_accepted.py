@@ -1,7 +1,8 @@
 """Losses that the operator has accepted: the audit still lists them, but does not fail for them.
 
 An acceptance is a receipt in the table ``runs``. It names ranges of sequences, the end of the time
-that was missed, and the periods that relays have reported, so it covers no later loss.
+that was missed, the periods that relays have reported, and digests of the differences from seals.
+So it covers no later loss.
 """
 
 from __future__ import annotations
@@ -24,11 +25,16 @@ KIND: Final = "accept-loss"
 
 
 def record(
-    run: Run, gaps: Iterable[Span], missed_until_ms: int, losses: Iterable[PossibleLoss] = ()
+    run: Run,
+    gaps: Iterable[Span],
+    missed_until_ms: int,
+    losses: Iterable[PossibleLoss] = (),
+    differences: Iterable[str] = (),
 ) -> None:
     """Write the receipt of an acceptance."""
     ranges = [(name.hex(), first, last) for name, first, last in gaps]
     run.details |= {"gaps": ranges, "until_ms": missed_until_ms, "losses": [*map(_key, losses)]}
+    run.details["differences"] = sorted(differences)
     run.end(0)
 
 
@@ -45,10 +51,13 @@ class Accepted:
         """What was missed up to this time is accepted."""
         self._spans: defaultdict[bytes, list[Span]] = defaultdict(list)
         self._losses: set[tuple[object, ...]] = set()
+        self.differences: set[str] = set()
+        """From seals, as `SealAudit.unaccepted` names them."""
         for row in all_rows(folder, RUNS, pc.field("kind") == KIND):
             details = json.loads(row["details"])
             self.until_ms = max(self.until_ms, details["until_ms"])
             self._losses.update(map(tuple, details.get("losses", ())))
+            self.differences.update(details.get("differences", ()))
             for name, first, last in details["gaps"]:
                 self._spans[lane := bytes.fromhex(name)].append(Span(lane, first, last))
 

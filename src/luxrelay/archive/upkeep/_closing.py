@@ -61,6 +61,8 @@ class DayCloser:
         self._questions = ResolvedQuestions(asked, for_archive=True)
         self._statement: _Statement | None = None
         self._reads_all, self._warned = False, ""
+        self.is_timed = False
+        """Relays have stated a resolved time, now or earlier; a seal needs one."""
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self._surveyor, self._members)
@@ -83,13 +85,14 @@ class DayCloser:
         if self._statement and run.now_ms - self._statement.at_ms < _PATIENCE_MS:
             return
         self._statement, rows, today = None, saved_days(run.folder), day_of(run.now_ms)
-        oldest = today - timedelta(RECORDED_DAYS)
+        oldest, self.is_timed = today - timedelta(RECORDED_DAYS), self.is_timed or bool(rows)
         pending = (day for day, row in rows.items() if day >= oldest and may_change(row))
         first = min(today, max(rows) + timedelta(1), *pending) if rows else oldest
         with suppress(SyncUnreachableError):  # the days stay open until all relays answer
             verdicts = self._verdicts(first, today)
             # An archive of an open network gets no rows; one with a misspelt member has the reason.
             is_timed = any(each.resolved_ms is not None for each in verdicts.values())
+            self.is_timed |= is_timed
             self._warn_of_members(verdicts[today].untimed)
             is_wanted = rows or is_timed or self._members is not None
             if is_wanted and not (survey := self._surveyor.survey()).down:

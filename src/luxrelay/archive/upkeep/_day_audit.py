@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import date
 from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
 from luxrelay._model.resolution import PeriodState, PossibleLoss
+from luxrelay.archive._seals.audit import SealAudit
 from luxrelay.archive.rows._days import day_of, days_between
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, Row
@@ -44,6 +45,15 @@ class DayAudit:
     """The operator has accepted all of `losses`."""
     late: int = 0
     """Messages that reached the relays after the day was closed. They are archived."""
+    seals: SealAudit = field(default_factory=SealAudit)
+    """How its messages compare with its seals."""
+
+
+def with_seals(days: Iterable[DayAudit], seals: Mapping[date, SealAudit]) -> tuple[DayAudit, ...]:
+    """Return the days with the results for their seals, and the days that have only seals."""
+    found = {x: DayAudit(day=x, state="unknown", reason=_UNRECORDED) for x in seals}
+    found |= {each.day: each for each in days}
+    return tuple(replace(found[x], seals=seals.get(x, SealAudit())) for x in sorted(found))
 
 
 def late_counts(

@@ -16,6 +16,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import date
+from functools import partial
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Final
 
@@ -24,10 +26,11 @@ import pyarrow.compute as pc
 from luxrelay._model.resolution import PossibleLoss
 from luxrelay.archive._own_session import own_session
 from luxrelay.archive._policies import current_rules
+from luxrelay.archive._seals.audit import KnownLosses, audit_seals
 from luxrelay.archive._settings import bounded
 from luxrelay.archive.rows.gaps import GapRow, above
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS
+from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS, Row
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source._checkpoint.position import Position, Restart
 from luxrelay.archive.source._relays.asking import ask_each
@@ -63,9 +66,10 @@ from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
 from luxrelay.archive.upkeep._closing import saved_days
 from luxrelay.archive.upkeep._contested import unarchived
-from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts
+from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts, with_seals
 from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_topics
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus._seals.seal import Period
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._readiness import is_unready
@@ -171,7 +175,7 @@ class AuditReport:
     accepted_missed: tuple[tuple[int, int], ...] = ()
     """The same for `missed`."""
     days: tuple[DayAudit, ...] = ()
-    """The state of each day, in order. Only its losses affect `complete`."""
+    """The state of each day, in order. Losses and differences from seals affect `complete`."""
     denied: tuple[tuple[str, str], ...] = ()
     """Topics that the archive has read and that a token no longer allows, each as its name and the
     relay that denies it."""
@@ -214,7 +218,14 @@ class AuditReport:
         unknown = (
             self.cut or self.unreachable or self.unready or self.missed or _reported_losses(self)
         )
+        if _differences(self):
+            return False
         return not (self.gaps or self.behind or self.duplicates or self.denied or unknown)
+
+
+def _differences(report: AuditReport) -> set[str]:
+    """Return the differences from seals that the operator has not accepted."""
+    return {each for day in report.days for each in day.seals.unaccepted}
 
 
 def _reported_losses(report: AuditReport) -> list[PossibleLoss]:
@@ -242,7 +253,8 @@ def audit(
         tls: As in `ingest`.
         rules: As in `ingest`; namespaces of the class Ephemeral are not waited for.
         accept_loss: Record as accepted the missed times, the losses of closed days, the denied
-            topics, and the gaps of which no relay has anything. All ``relays`` must be ready.
+            topics, the differences from seals, and the gaps of which no relay has anything. All
+            ``relays`` must be ready.
 
     Raises:
         ArchiveArgumentError: ``accept_loss`` is given, and not every relay could be asked.
@@ -270,7 +282,7 @@ def audit(
     _drain_if_staged(session, folder)
     with spark_errors("audit"), own_session(session.spark) as spark, bounded(spark):
         found = counted(spark, folder)
-        by_relays = _by_relays(spark, folder)
+        by_copies, by_relay = _copies(spark, folder)
         rejected = _rejected(spark, folder)
         late_messages = late_counts(spark, folder, saved)
     namespaces = [NamespaceAudit(**row) for row in found.namespaces]
@@ -288,7 +300,7 @@ def audit(
     ]
     floors = {x: seq for x, seq in retired(folder).items() if x not in renewed or seq == MAX_I64}
     read |= dict.fromkeys(renewed, 0)
-    behind = _behind(plain, survey.heads, floors, current_rules(rules, folder), read)
+    behind = _behind(plain, survey.heads, floors, rules := current_rules(rules, folder), read)
     unseen = beside(late_starts(folder), found.extents.values())
     late = lost_spans(unseen, survey.reach)
     missing = joined([*found.missing, *beside(unseen, late), *_contested(folder, options, heads)])
@@ -302,10 +314,6 @@ def audit(
         for x in recorded
         if x.superseded
     ]
-    by_copies, by_relay = Counter[int](), Counter[str]()
-    for names, count in by_relays:
-        by_copies[len(names)] += count
-        by_relay.update(dict.fromkeys(names, count))
     report = AuditReport(
         namespaces=tuple(namespaces[:NAMESPACES_MAX]),
         gaps=tuple(gaps),
@@ -332,13 +340,36 @@ def audit(
     )
     report = replace(report, days=days)
     if accept_loss:
-        _accept(session, folder, report)
-        report = replace(report, denied=())
-    return _apart_from(Accepted(folder), report)
+        report = _accept(session, folder, report)
+    # After the losses, which explain differences that then need no acceptance of their own.
+    compared = partial(_with_seals, folder, _apart_from(Accepted(folder), report), saved, rules)
+    if (differences := _differences(report := compared(now_ms))) and accept_loss:
+        with running(session.spark, folder.path, KIND) as run:
+            record(run, (), 0, differences=differences)
+        return compared(now_ms)
+    return report
 
 
-def _accept(session: ArchiveSession, folder: ArchiveFolder, report: AuditReport) -> None:
-    """Record the losses of a report that are not accepted yet."""
+def _with_seals(
+    folder: ArchiveFolder,
+    report: AuditReport,
+    saved: Mapping[date, Row],
+    rules: ArchiveRules,
+    now_ms: int,
+) -> AuditReport:
+    losses = (loss for day in report.days if day.accepted for loss in day.losses)
+    periods = [*report.accepted_missed, *((x.since_ms, x.until_ms) for x in losses)]
+    known = KnownLosses(
+        gaps=[*map(_span, report.accepted_gaps)],
+        periods=[Period(*each) for each in periods],
+        differences=Accepted(folder).differences,
+    )
+    seals = audit_seals(folder, saved, known, rules, now_ms)
+    return replace(report, days=with_seals(report.days, seals))
+
+
+def _accept(session: ArchiveSession, folder: ArchiveFolder, report: AuditReport) -> AuditReport:
+    """Record the losses that are not accepted yet; return the report without denied topics."""
     open_losses = _apart_from(Accepted(folder), report)
     lost = [_span(gap) for gap in open_losses.gaps if not gap.held_by]
     if (reported := _reported_losses(open_losses)) or lost or open_losses.missed or report.denied:
@@ -346,6 +377,7 @@ def _accept(session: ArchiveSession, folder: ArchiveFolder, report: AuditReport)
             if report.denied:
                 accept_denied(run, dict(report.denied))
             record(run, lost, max((until for _, until in report.missed), default=0), reported)
+    return replace(report, denied=())
 
 
 def _apart_from(accepted: Accepted, report: AuditReport) -> AuditReport:
@@ -393,8 +425,8 @@ def _since_restarts(
     names = set(map(bytes.fromhex, survey.reach))
     # The account also knows the lanes that the offsets have dropped.
     dates = {name.hex(): date for name, date in dates_of(folder, names).items()}
-    for name, date in position.dates.items():
-        dates[name] = max(date, dates.get(name, 0))
+    for name, at_ms in position.dates.items():
+        dates[name] = max(at_ms, dates.get(name, 0))
     lasts = {x.hex(): span.last for x, span in extents_of(folder, names).items()}
     restarts = {x.hex(): Restart(0, MAX_I64, y[-1]) for x, y in restarts_of(folder, names).items()}
     known = Position({**position.lasts, **lasts}, dates=dates, restarts=restarts)
@@ -457,11 +489,14 @@ def _listed(folder: ArchiveFolder, missing: Sequence[Span]) -> list[ArchiveGap]:
     return [ArchiveGap(**span._asdict(), rejected=codes.get(span, ())) for span in listed]
 
 
-def _by_relays(spark: SparkSession, folder: ArchiveFolder) -> list[tuple[tuple[str, ...], int]]:
-    if not folder.has_table(MESSAGES):
-        return []
-    counted = read_table(spark, folder, MESSAGES).groupBy("relays").count().collect()
-    return [(tuple(names), count) for names, count in counted]
+def _copies(spark: SparkSession, folder: ArchiveFolder) -> tuple[Counter[int], Counter[str]]:
+    """Return how many messages have each number of copies, and how many each relay served."""
+    by_copies, by_relay = Counter[int](), Counter[str]()
+    if folder.has_table(MESSAGES):
+        for names, count in read_table(spark, folder, MESSAGES).groupBy("relays").count().collect():
+            by_copies[len(names)] += count
+            by_relay.update(dict.fromkeys(names, count))
+    return by_copies, by_relay
 
 
 def _rejected(spark: SparkSession, folder: ArchiveFolder) -> dict[int, int]:

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow.compute as pc
 
+from luxrelay.archive._seals.pruning import erase_seals, retain_seals
 from luxrelay.archive._settings import configured
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
@@ -51,6 +52,7 @@ from luxrelay.archive.rows.schema import (
     REJECTS,
     RETIRED,
     RUNS,
+    SEALS,
     SERVED,
     TABLES,
     TOPICS,
@@ -263,6 +265,7 @@ def _retain(run: Run, given: RetentionConfig, vacuum_hours: int | None = None) -
     if messages:
         _require_deletable(run)
         _retire(run, past)
+    retain_seals(run, past, given.keep_days, given.unknown)
     _delete_messages(run, past if messages else None)
     edge = run.now_ms - given.served_days * MS_PER_DAY
     others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
@@ -271,7 +274,7 @@ def _retain(run: Run, given: RetentionConfig, vacuum_hours: int | None = None) -
     settle_account(run)
     refresh(run)
     run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
-    for table in (*WRITTEN, FINALITY, CONTENTION):
+    for table in (*WRITTEN, FINALITY, CONTENTION, SEALS):
         drop_marked(run, table)
         vacuum(run, table, vacuum_hours)
     return RetainReport(
@@ -346,7 +349,7 @@ def erase(
             run.announce()  # first: after a crash the rows are not to be counted
             erasure.bar()
             erasure.delete()
-            if on_disk or unfinished:
+            if erase_seals(run) or on_disk or unfinished:
                 erasure.remove_files(only_writer=only_writer)
     run_id = "" if dry_run else run.folder.run_id
     return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)

@@ -1,0 +1,134 @@
+"""`ArchivedTopic`: the seals and messages of one topic, for an export. Needs no Java."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import pyarrow.compute as pc
+
+from luxrelay.archive._seals.deleted import Deletions
+from luxrelay.archive._seals.kept import exported
+from luxrelay.archive._seals.schedule import TopicDay
+from luxrelay.archive._seals.stream import ORDER, in_order, rows_of_day
+from luxrelay.archive._seals.table import SealTable, date_of, seals_of, summaries
+from luxrelay.archive.rows.rules import lane_of
+from luxrelay.archive.rows.schema import MESSAGES, SEALS, Row
+from luxrelay.archive.tables.delta import is_in, reading, scan_of
+from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.bus import MsgHeader, seq_ranges
+from luxrelay.bus._seals.seal import Period
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.errors import ArchiveError
+
+_NEVER: Final = (
+    "no ingest has collected any. That takes relays of release 0.7.0 or later that state a resolved"
+    " time, which those of the open network do not, and an ingest of whole topics from relays"
+)
+_REASONS_MAX: Final = 10
+
+
+class ArchivedTopic:
+    """The `TopicRecords` of an archive; for each day, `seals` comes first.
+
+    Raises:
+        ArchiveError: it has no seal of the topic in the period.
+
+    """
+
+    def __init__(self, folder: ArchiveFolder, topic: bytes, period: Period) -> None:
+        self._folder, self._topic = folder, topic
+        # In this order: a seal is kept after its messages, and an erasure is recorded first.
+        self._seals = SealTable(folder)
+        with reading(folder, MESSAGES):
+            self._messages = scan_of(folder, MESSAGES)
+        self._deletions = Deletions(folder)
+        self._lanes: set[bytes] = set()
+        self._deleted: dict[bytes, list[tuple[int, int]]] = {}
+        self._days = range(period.day, Period(period.until_ms - 1, 0).day + 1)
+        rows = summaries(folder, is_in(SEALS, "topic", [topic])).sort_by("asked_at").to_pylist()
+        self._first_day = min((row["day"] for row in rows), default=None)
+        self._rows = [row for row in rows if row["day"] in self._days]
+        # By the latest name, since a firm may have joined its consortium within the period.
+        members = {x["signer"]: x["member"] for x in self._rows if x["messages"] is not None}
+        groups = defaultdict[str, list[str]](list)
+        for signer, member in sorted(members.items()):
+            groups[member or ""].append(signer)
+        self.signers = [groups[member] for member in sorted(groups)]
+        """The relays of each member that has a seal in the period."""
+        if not self.signers:
+            raise ArchiveError(
+                f"the archive has no seals for this period: {'; '.join(self.absences())}",
+                where=str(folder.path),
+                hint="`archive ingest` collects seals, for 30 days after a day has ended",
+                code="archive.failed",
+            )
+
+    def absences(self) -> list[str]:
+        """Return why the archive has no seal of some day or some member, each reason once."""
+        by_day = defaultdict[int, list[Row]](list)
+        for row in self._rows:
+            by_day[row["day"]].append(row)
+        reasons: dict[str, None] = {}
+        last_day = max(by_day, default=self._days[0])
+        for day in self._days[: last_day - self._days[0] + 2]:
+            sealed = {x["member"] for x in by_day[day] if x["messages"] is not None}
+            for row in by_day[day]:
+                if row["member"] not in sealed if row["signer"] else not sealed:
+                    who = row["member"] or row["signer"] or "the relays"
+                    why = row["reason"] or "no ingest has had the time to ask yet"
+                    reasons[f"no seal of {who} for {date_of(day)}: {why}"] = None
+            if not by_day[day]:
+                reasons[self._why_no_row(day)] = None
+        return [*reasons][:_REASONS_MAX]
+
+    def _why_no_row(self, day: int) -> str:
+        if self._deletions.covers(TopicDay(day, self._topic)):
+            return "the topic was erased, and its seals with it"
+        if self._first_day is None:
+            has_any = summaries(self._folder, pc.scalar(True)).num_rows
+            return "it has none of this topic; check its name" if has_any else _NEVER
+        if day < self._first_day:
+            return (
+                f"its seals of the topic begin on {date_of(self._first_day)}; it did not collect"
+                " earlier ones, or `retain` has deleted them"
+            )
+        return (
+            "no ingest has read the topic in the 30 days after the day, or `retain` has deleted it."
+            " A day that has not ended is sealed only for a topic that is named or has new messages"
+        )
+
+    def seals(self, period: Period) -> Iterator[str]:
+        """Yield each signer's latest seal of the day, and the earlier ones that add to it."""
+        subject = TopicDay(period.day, self._topic)
+        self._lanes, self._deleted = {self._topic}, defaultdict(list)
+        kept = seals_of(subject, self._seals.of([subject])[subject])
+        if damaged := next((x for x in kept if x.notes and not x.content), None):
+            where = str(self._folder.table(SEALS))
+            what = f"a seal of {damaged.signer} for {date_of(period.day)}: {damaged.reason}"
+            raise ArchiveError(what, where=where, hint="restore the table", code="archive.failed")
+        for seal in exported(kept):
+            for run in seal.runs():
+                self._lanes.add(run.lane)
+                if deleted := self._deletions.of(self._topic, run):
+                    self._deleted[run.lane] += deleted
+            yield from seal.notes
+
+    def messages(self, period: Period) -> Iterator[tuple[MsgHeader, bytes | None]]:
+        """Yield the messages of a period within the day."""
+        topic, timestamp = self._topic, pc.field("timestamp")
+        # A row lacks its topic if a relay has named a wrong one, or none.
+        condition = is_in(MESSAGES, "parent_id", [topic]) | is_in(MESSAGES, ORDER[1], self._lanes)
+        condition &= (timestamp >= period.since_ms) & (timestamp < period.until_ms)
+        day, columns = self._messages.on_day(date_of(period.day)), (*ORDER, "header", "blob")
+        rows = rows_of_day(self._folder, day, columns, condition)
+        for _, (data, blob) in in_order((row[:4], row[4:]) for row in rows):
+            header = MsgHeader.decode(data)
+            # A signer that lists a lane of another topic must not get that into the export.
+            if header.namespace_id in {topic, lane_of(topic, header.sender_pub_key)}:
+                yield header, blob
+
+    def erased(self, missing: Mapping[bytes, SeqRanges]) -> dict[bytes, SeqRanges]:
+        """Return which of the day's sealed sequences the archive has deleted on purpose."""
+        return {x: seq_ranges.union(self._deleted[x]) for x in missing if x in self._deleted}
