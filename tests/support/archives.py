@@ -43,6 +43,7 @@ def archive_of(
     roots: bool = True,
     parents: Mapping[bytes, bytes] | None = None,
     rules: ArchiveRules | None = None,
+    ingested_at: int = T0,
 ) -> Path:
     """Write an archive of these messages without Spark: each as one relay served it."""
     folder = ArchiveFolder(path, Marker(checkpoint="made", checkpoints=1))
@@ -66,7 +67,7 @@ def archive_of(
     batch = pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())
     checked = check_batch(batch, rules).to_pylist()
     assert {row["code"] for row in checked} == {0}
-    own = {"copies": 1, "relays": ["a:1"], "ingested_at": T0}
+    own = {"copies": 1, "relays": ["a:1"], "ingested_at": ingested_at}
     kept = [
         {name: row.get(name) for name in MESSAGES.names}
         | own

@@ -37,6 +37,7 @@ class TwoFirms:
                 assert not main(["consortium", "add", firm, cluster.moved(address)])
                 config = tomlkit.parse((path := folder / firm / "relay-1/relay.toml").read_text())
                 config["gateway"]["grpc_listen"] = "127.0.0.1:0"
+                config["store"]["expire_interval_ms"] = 1_000
                 path.write_text(tomlkit.dumps(config))
 
     def start(self, variables=None):

@@ -151,6 +151,11 @@ def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
     threading.Thread(target=stop_when_closed, daemon=True).start()
     archive("ingest", "--every=1", "--derive-every=5")
     assert audited() == (3, ["unknown", "complete", "open"]), saved_days(open_folder(out))
+    period = f"--topic={TOPIC}", "--since=yesterday", "--until=today"
+    assert main(["archive", "prove", f"--out={out}", *period]) == 0
+    export, said = capsys.readouterr()
+    assert (export.count('"header"'), said.count("--stored-by")) == (1, 1)
+    assert all(at(number).peer_id in said for number in (1, 2))
 
 
 def test_ingest_fails_after_its_work_while_the_only_relay_of_a_topic_is_away(

@@ -87,7 +87,8 @@ class SealCollector:
             answers[subject] = [*answers.get(subject, ()), *asked.pop(subject, ())]
         before = SealTable(run.folder).of(view.wanted(answers)) if answers else {}
         after = {
-            x: _updated(x, y, answers[x], now_ms if x in late else 0) for x, y in before.items()
+            x: _updated(x, rows, answers[x], now_ms if x in late else 0) or [view.unasked(x)]
+            for x, rows in before.items()
         }
         table.save(run, before, after)
         # The others have their rows now, and those of late messages are found late again.
@@ -195,8 +196,6 @@ def _updated(
 ) -> list[KeptSeal]:
     """Return a subject's seals after some answers; ``late_ms`` if it was asked for new messages."""
     kept = table.seals_of(subject, rows)
-    if not (kept or answers):
-        return [KeptSeal(signer="", asked_ms=subject.period.since_ms)]
     if answers and all(each.signer for each in answers):
         kept = [each for each in kept if each.signer]
     kept = with_answers(kept, answers)
@@ -224,10 +223,12 @@ class _View:
                 if head.newest_ms >= max((self.today - 1) * MS_PER_DAY, self.newest.get(topic, 0)):
                     self.newest[topic] = min(head.newest_ms, now_ms)
         self.topics = {*self._options.parents, *self._relays, *self._still_read()}
-        asked = self.rows.filter(pc.field("messages").is_valid()).group_by(["topic", "relay"])
-        for row in asked.aggregate([]).to_pylist():
-            if row["relay"] in self._options.relays:
-                self._relays[row["topic"]].add(row["relay"])
+        asked = self.rows.group_by(["topic", "relay"]).aggregate([("messages", "count")])
+        for row in asked.sort_by([("messages_count", "descending")]).to_pylist():
+            relays = self._relays[row["topic"]]
+            # A relay that has never given a seal counts only if no other is known.
+            if row["relay"] in self._options.relays and (row["messages_count"] or not relays):
+                relays.add(row["relay"])
 
     def _still_read(self) -> Iterable[bytes]:
         """Return the topics with rows that the options select; relays forget idle ones."""
@@ -246,6 +247,11 @@ class _View:
         if relays := self._relays.get(topic):
             return sorted(relays)
         return self._options.relays if topic in self._options.parents else ()
+
+    def unasked(self, subject: TopicDay) -> KeptSeal:
+        """Return the record that keeps a subject pending, even if relays forget its topic."""
+        relay = min(self._relays.get(subject.topic, ()), default="")
+        return KeptSeal(signer="", relay=relay, asked_ms=self.now_ms)
 
     def outdated(self, *, is_eager: bool) -> Iterable[bytes]:
         """Yield the topics whose running day is to be sealed: recent ones, and new ones once."""

@@ -122,8 +122,8 @@ class ArchivedTopic:
         condition = is_in(MESSAGES, "parent_id", [topic]) | is_in(MESSAGES, ORDER[1], self._lanes)
         condition &= (timestamp >= period.since_ms) & (timestamp < period.until_ms)
         day, columns = self._messages.on_day(date_of(period.day)), (*ORDER, "header", "blob")
-        rows = rows_of_day(self._folder, day, columns, condition)
-        for _, (data, blob) in in_order((row[:4], row[4:]) for row in rows):
+        rows = rows_of_day(self._folder, day, (*columns, "parent_id"), condition)
+        for _, (data, blob) in in_order((row[:4], row[4:6]) for row in rows):
             header = MsgHeader.decode(data)
             # A signer that lists a lane of another topic must not get that into the export.
             if header.namespace_id in {topic, lane_of(topic, header.sender_pub_key)}:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import IO, Any, Final
 
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.archive.rows.schema import MESSAGES
@@ -36,8 +37,10 @@ def rows_of_day(
 ) -> Iterator[_Row]:
     """Yield some columns of the messages that fit, in any order."""
     with reading(folder, MESSAGES):
-        for batch in day.batches(columns, condition):
-            yield from zip(*(each.to_pylist() for each in batch.columns), strict=True)
+        # Filtered afterwards: PyArrow fails on the bounds of bytes in files that delta-rs updated.
+        for batch in day.batches(columns, None):
+            rows = batch if condition is None else pa.table(batch).filter(condition)
+            yield from zip(*(each.to_pylist() for each in rows.columns), strict=True)
 
 
 def in_order(rows: Iterable[tuple[_Row, _Row]]) -> Iterator[tuple[_Row, _Row]]:
