@@ -10,7 +10,7 @@ import html
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -267,8 +267,10 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     yield from ((away, period_text(*each), "accepted") for each in audit.accepted_missed)
     if lost := sum(gap.last - gap.first + 1 for gap in audit.accepted_gaps):
         yield "Lost sequences", _count(lost), "accepted"
-    if differing := sum(bool(day.seals.unaccepted) for day in audit.days):
-        yield "Days that differ from a seal", _count(differing), _verdict(good=False)
+    differing = (str(each.day) for each in audit.days if each.seals.unaccepted)
+    yield from (
+        ("Day that differs from a seal", x, _verdict(good=False)) for x in islice(differing, 3)
+    )
     if audit.unnamed is not None:
         yield "Topics without a name, which no pattern matches", _count(audit.unnamed), ""
     behind = "Namespaces behind the relays"
