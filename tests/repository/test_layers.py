@@ -47,7 +47,9 @@ def test_every_module_of_a_mixed_room_is_in_one_list() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     cores = next(c for c in settings["contracts"] if c["name"] == "Cores do no I/O")
     pure, impure = set(cores["source_modules"]), set(cores["forbidden_modules"])
-    groups = [f"archive.{name}" for name in ("source", "rows", "tables", "query", "upkeep")]
+    groups = [
+        f"archive.{name}" for name in ("source", "rows", "tables", "query", "upkeep", "_seals")
+    ]
     for room in ("_limits", "store", "sync", "archive", "channel", *groups):
         folder = ROOT.joinpath("src", "luxrelay", *room.split("."))
         modules = {f"luxrelay.{room}.{p.stem}" for p in folder.glob("*.py") if p.stem != "__init__"}

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from luxrelay._parsing.text import clean
-from luxrelay.archive._seals.kept import Content, KeptSeal
+from luxrelay.archive._seals.kept import KeptSeal, SealContent
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
@@ -40,7 +40,7 @@ _BYTES_PER_MESSAGE: Final = 400
 _REASON_CHARS: Final = 200
 
 
-class Question(NamedTuple):
+class SealQuestion(NamedTuple):
     """One seal to ask for."""
 
     subject: TopicDay
@@ -51,7 +51,7 @@ class Question(NamedTuple):
     bytes_max: int = _SEAL_BYTES_MAX
 
 
-class Round(NamedTuple):
+class SealRound(NamedTuple):
     """What the signers have said."""
 
     answers: dict[TopicDay, list[KeptSeal]]
@@ -65,14 +65,14 @@ def ask_round(
     relays: Mapping[TopicDay, Collection[str]],
     settled: Mapping[TopicDay, Collection[str]],
     now_ms: int,
-) -> Round:
+) -> SealRound:
     """Ask some relays about each subject, in order, and then the further signers that they name.
 
     ``settled`` has the signers that need not be asked. Whatever a relay does, this raises nothing.
     """
-    found, named = Round(defaultdict(list), set()), defaultdict[str, set[str]](set)
-    first = (Question(subject, relay) for subject, some in relays.items() for relay in some)
-    further: dict[tuple[TopicDay, str], Question] = {}
+    found, named = SealRound(defaultdict(list), set()), defaultdict[str, set[str]](set)
+    first = (SealQuestion(subject, relay) for subject, some in relays.items() for relay in some)
+    further: dict[tuple[TopicDay, str], SealQuestion] = {}
     for (subject, relay, *_), _, signers in _carriers(_ask(options, first, now_ms, found), found):
         own = found.answers[subject]
         done = {each.signer for each in own}.union(settled.get(subject, ()))
@@ -83,17 +83,17 @@ def ask_round(
             if len(named[relay]) < SIGNERS_MAX:
                 named[relay].add(signer)
             if signer in named[relay] and signer not in done:
-                question = Question(subject, relay, signer, member, bytes_max)
+                question = SealQuestion(subject, relay, signer, member, bytes_max)
                 further.setdefault((subject, signer), question)
     order = {subject: place for place, subject in enumerate(relays)}
     _ask(options, sorted(further.values(), key=lambda x: order[x.subject]), now_ms, found)
     return found
 
 
-_Answered = tuple[Question, KeptSeal, Mapping[str, str]]
+_Answered = tuple[SealQuestion, KeptSeal, Mapping[str, str]]
 
 
-def _carriers(direct: list[_Answered], found: Round) -> Iterator[_Answered]:
+def _carriers(direct: list[_Answered], found: SealRound) -> Iterator[_Answered]:
     """Drop the seal of a relay that lacks the topic, or an export would require its firm."""
 
     def knows(seal: KeptSeal) -> bool:
@@ -110,7 +110,7 @@ def _carriers(direct: list[_Answered], found: Round) -> Iterator[_Answered]:
 
 
 def _ask(
-    options: SourceOptions, questions: Iterable[Question], now_ms: int, found: Round
+    options: SourceOptions, questions: Iterable[SealQuestion], now_ms: int, found: SealRound
 ) -> list[_Answered]:
     """Add the answers to ``found``, and return the seals among them with their relays' signers."""
     queues: dict[tuple[str, str], _Queue] = defaultdict(partial(_Queue, now_ms))
@@ -138,7 +138,7 @@ class _Queue:
     """The questions for one signer."""
 
     def __init__(self, now_ms: int) -> None:
-        self.questions: list[Question] = []
+        self.questions: list[SealQuestion] = []
         self.answers: list[_Answered] = []
         self.fault = ""
         """Why the remaining questions were not put; empty if time or room ran out."""
@@ -172,12 +172,12 @@ class _Queue:
         if self.left_s <= 0 and self._seals < _FAILURES_MAX:
             self.fault = "it answers too slowly"
 
-    def absent(self, question: Question, reason: str) -> _Answered:
+    def absent(self, question: SealQuestion, reason: str) -> _Answered:
         _, relay, signer, member, _ = question
         blank = KeptSeal(signer=signer, member=member, relay=relay, asked_ms=self._now_ms)
         return question, replace(blank, reason=clean(reason, _REASON_CHARS)), {}
 
-    def _seal(self, client: RelaySyncClient, question: Question) -> _Answered:
+    def _seal(self, client: RelaySyncClient, question: SealQuestion) -> _Answered:
         subject, notes, signers, signer = question.subject, list[str](), dict[str, str](), ""
 
         def parts() -> Iterator[Seal]:
@@ -193,7 +193,7 @@ class _Queue:
                 signers = {clean(peer, 64): clean(member, 64) for peer, member in listed}
                 yield part
 
-        content = Content.of(parts())
+        content = SealContent.of(parts())
         member = question.member or signers.get(signer, "")
         seal = replace(self.absent(question, "")[1], signer=signer, member=member)
         return question, replace(seal, notes=tuple(notes), content=content), signers

@@ -14,8 +14,8 @@ from hashlib import sha3_256
 from itertools import groupby
 from typing import Any, Final
 
-from luxrelay.archive._seals.comparison import Entry, Findings, SealState, compare
-from luxrelay.archive._seals.deleted import Deletions
+from luxrelay.archive._seals.comparison import AuditedMessage, SealFindings, SealState, compare
+from luxrelay.archive._seals.deleted import DeletedSequences
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive._seals.stream import ORDER, in_order, rows_of_day
 from luxrelay.archive._seals.table import SealTable, number_of, seals_of
@@ -112,7 +112,7 @@ class _Auditor:
         self._planned = {row["namespace_id"]: row for row in all_rows(folder, ACCOUNT)}
         with reading(folder, MESSAGES):
             self._messages = scan_of(folder, MESSAGES)
-        self._deletions = Deletions(folder)
+        self._deletions = DeletedSequences(folder)
         self._names = {row["namespace_id"]: row["topic"] for row in all_rows(folder, TOPICS)}
         self._lost = defaultdict[bytes, list[tuple[int, int]]](list)
         for lane, first, last in sorted(known.gaps):
@@ -123,7 +123,7 @@ class _Auditor:
         if not any(x["note"] for each in rows.values() for x in each):
             reasons = (x["reason"] for each in rows.values() for x in each)
             return SealAudit(reason=next(filter(None, reasons), ""))
-        found, unseen, unsealed = list[Findings](), set(rows), False
+        found, unseen, unsealed = list[SealFindings](), set(rows), False
         for topic, own in groupby(in_order(self._entries(day, rows, number)), lambda x: x[0][0]):
             if topic in rows:
                 unseen.remove(topic)
@@ -167,8 +167,8 @@ class _Auditor:
                 yield (b"",), ()
 
     def _compare(
-        self, day: date, topic: bytes, rows: list[Row], entries: Iterable[Entry]
-    ) -> Findings:
+        self, day: date, topic: bytes, rows: list[Row], entries: Iterable[AuditedMessage]
+    ) -> SealFindings:
         kept = seals_of(subject := TopicDay(number_of(day), topic), rows)
         is_open = any(each.is_pending for each in kept)
         excuses = partial(self._excuses, topic, self._is_read(day, topic, is_open=is_open))
@@ -208,7 +208,9 @@ class _Auditor:
         after_ms, until_ms = max(row["restarts"] or [-1]), row["last_at"] or run.oldest_ms
         return [(row["first"], row["last"])] if after_ms < run.oldest_ms <= until_ms else []
 
-    def _result(self, found: Sequence[Findings], remarks: set[tuple[SealState, str]]) -> SealAudit:
+    def _result(
+        self, found: Sequence[SealFindings], remarks: set[tuple[SealState, str]]
+    ) -> SealAudit:
         digests = {digest.hex() for each in found for digest in each.digests.values()}
         unaccepted = frozenset(digests.difference(self._known.differences))
         differences = [
@@ -241,7 +243,7 @@ def _scope(topics: str) -> tuple[frozenset[str], list[TopicPattern]]:
     return ids, [*map(TopicPattern.parse, texts - ids)]
 
 
-def _decoded(rows: Iterable[tuple[Any, ...]]) -> Iterator[Entry]:
+def _decoded(rows: Iterable[tuple[Any, ...]]) -> Iterator[AuditedMessage]:
     for header, *others in rows:
         with suppress(HeaderError):  # the seals then show the message as missing
-            yield Entry(MsgHeader.decode(header), *others)
+            yield AuditedMessage(MsgHeader.decode(header), *others)

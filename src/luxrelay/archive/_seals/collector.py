@@ -25,7 +25,7 @@ import pyarrow.compute as pc
 
 from luxrelay.archive._seals import table
 from luxrelay.archive._seals.asking import ask_round
-from luxrelay.archive._seals.deleted import Deletions, ErasedTopics
+from luxrelay.archive._seals.deleted import DeletedSequences, ErasedTopics
 from luxrelay.archive._seals.kept import KeptSeal, after_late_messages, with_answers
 from luxrelay.archive._seals.schedule import Backoff, TopicDay, is_outdated, unrecorded
 from luxrelay.archive._seals.table import SealTable, date_of, subjects_of, summaries
@@ -148,7 +148,7 @@ class SealCollector:
             if seal.content
         }
         planned = extents_of(folder, {x.lane for each in runs.values() for x in each})
-        deletions = Deletions(folder)
+        deletions = DeletedSequences(folder)
 
         def is_read(subject: TopicDay, seal: KeptSeal) -> bool:
             return all(

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from hashlib import sha3_256
 from typing import Final, Literal, NamedTuple
 
-from luxrelay.archive._seals.kept import Content, KeptSeal, exported
+from luxrelay.archive._seals.kept import KeptSeal, SealContent, exported
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.bus import MsgHeader, seq_ranges
 from luxrelay.bus import constants as c
@@ -30,7 +30,7 @@ _DOUBTS: Final[dict[str, tuple[SealState, str]]] = {
 }
 
 
-class Entry(NamedTuple):
+class AuditedMessage(NamedTuple):
     """An archived message."""
 
     header: MsgHeader
@@ -42,7 +42,7 @@ class Entry(NamedTuple):
 
 
 @dataclass(slots=True)
-class Findings:
+class SealFindings:
     """The result for one topic and day."""
 
     subject: TopicDay
@@ -63,7 +63,7 @@ class Findings:
 
 class _Witness(NamedTuple):
     seal: KeptSeal
-    content: Content
+    content: SealContent
     tally: RunTally
     certain: SeqRanges
 
@@ -71,16 +71,16 @@ class _Witness(NamedTuple):
 def compare(
     subject: TopicDay,
     kept: Sequence[KeptSeal],
-    entries: Iterable[Entry],
+    entries: Iterable[AuditedMessage],
     excuses: Excuses,
     *,
     may_ask: bool,
-) -> Findings:
+) -> SealFindings:
     """Return how some messages, in the order of an export, differ from the seals.
 
     ``may_ask`` says that relays still sign for the day, so a late message can still get a seal.
     """
-    found, members = Findings(subject), defaultdict[str, list[_Witness]](list)
+    found, members = SealFindings(subject), defaultdict[str, list[_Witness]](list)
     for seal in exported(kept):
         if content := seal.content:
             (tally := RunTally(subject.period)).add(seal.runs())
@@ -102,7 +102,7 @@ def compare(
     return found
 
 
-def _doubts(subject: TopicDay, seals: list[Content]) -> Iterator[tuple[SealState, str]]:
+def _doubts(subject: TopicDay, seals: list[SealContent]) -> Iterator[tuple[SealState, str]]:
     """Yield the doubts of one member: any of its relays can clear a time, but not a loss."""
     day = [(subject.period.since_ms, subject.period.until_ms - 1)]
     uncovered = seq_ranges.minus(
@@ -113,7 +113,9 @@ def _doubts(subject: TopicDay, seals: list[Content]) -> Iterator[tuple[SealState
             yield _DOUBTS[kind]
 
 
-def _check(found: Findings, members: list[list[_Witness]], entry: Entry, *, may_ask: bool) -> None:
+def _check(
+    found: SealFindings, members: list[list[_Witness]], entry: AuditedMessage, *, may_ask: bool
+) -> None:
     header, seq = entry.header, entry.header.seq
     is_hashed = header.blob_len and not header.flags & c.FLAG_KZG_COMMITMENT
     listed = [any([x.tally.take(header) for x in each]) for each in members]  # noqa: C419  all see it
@@ -138,7 +140,9 @@ def _check(found: Findings, members: list[list[_Witness]], entry: Entry, *, may_
             found.add(fault, seq, seq)
 
 
-def _explain(found: Findings, signer: str, run: Run, missing: SeqRanges, excuses: Excuses) -> None:
+def _explain(
+    found: SealFindings, signer: str, run: Run, missing: SeqRanges, excuses: Excuses
+) -> None:
     if not missing:
         found.add(Fault("different", signer, run.sender, run.lane), run.first, run.last)
         return

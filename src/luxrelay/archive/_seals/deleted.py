@@ -33,7 +33,7 @@ class ErasedTopics:
         return self.until_ms.get(subject.topic, -1) >= subject.period.until_ms - 1
 
 
-class Deletions(ErasedTopics):
+class DeletedSequences(ErasedTopics):
     """The sequences that were erased, were deleted by `retain`, or are Ephemeral."""
 
     def __init__(self, folder: ArchiveFolder) -> None:

@@ -19,7 +19,7 @@ _SILENT: Final = "(silent)"
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class SealContent:
     """What the parts of a seal say together, without its runs."""
 
     period: Period
@@ -66,12 +66,12 @@ class Content:
             for x in self.doubts
         )
 
-    def repeats(self, earlier: Content) -> bool:
+    def repeats(self, earlier: SealContent) -> bool:
         """Return whether it differs from another only in its time and in the words of causes."""
         doubts, before = ({x[:3] for x in each.doubts} for each in (self, earlier))
         return (self.runs_digest, doubts) == (earlier.runs_digest, before)
 
-    def adds_to(self, later: Collection[Content]) -> bool:
+    def adds_to(self, later: Collection[SealContent]) -> bool:
         """Return whether it has a time, a loss or messages that its signer's later seals lack."""
         known = seq_ranges.union(*(x.times(without={"open", "unknown"}) for x in later))
         lost = _times(x for each in later for x in each.doubts if x.kind == "lost")
@@ -98,7 +98,7 @@ class KeptSeal:
     """The address that was asked."""
     asked_ms: int
     notes: tuple[str, ...] = ()
-    content: Content | None = None
+    content: SealContent | None = None
     reason: str = ""
     """Why it is absent."""
     is_pending: bool = True
@@ -154,7 +154,7 @@ def exported(kept: Iterable[KeptSeal]) -> list[KeptSeal]:
     """Return each signer's latest seal, and the earlier ones that add to it."""
     found: list[KeptSeal] = []
     for own in _by_signer(kept):
-        later: list[Content] = []
+        later: list[SealContent] = []
         for each in reversed(own):
             if each.content and (not later or each.content.adds_to(later)):
                 found.append(each)

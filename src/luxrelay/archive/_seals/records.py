@@ -8,7 +8,7 @@ from typing import Final
 
 import pyarrow.compute as pc
 
-from luxrelay.archive._seals.deleted import Deletions
+from luxrelay.archive._seals.deleted import DeletedSequences
 from luxrelay.archive._seals.kept import exported
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive._seals.stream import ORDER, in_order, rows_of_day
@@ -43,7 +43,7 @@ class ArchivedTopic:
         self._seals = SealTable(folder)
         with reading(folder, MESSAGES):
             self._messages = scan_of(folder, MESSAGES)
-        self._deletions = Deletions(folder)
+        self._deletions = DeletedSequences(folder)
         self._lanes: set[bytes] = set()
         self._deleted: dict[bytes, list[tuple[int, int]]] = {}
         self._days = range(period.day, Period(period.until_ms - 1, 0).day + 1)

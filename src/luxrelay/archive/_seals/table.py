@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive._seals.kept import Content, KeptSeal
+from luxrelay.archive._seals.kept import KeptSeal, SealContent
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive.rows._days import day_of, period_of
 from luxrelay.archive.rows.schema import MS_PER_DAY, SEALS, Row
@@ -88,7 +88,7 @@ def _seal(subject: TopicDay, rows: list[Row]) -> KeptSeal:
     notes, row = tuple(x["note"] for x in rows if x["note"] is not None), rows[0]
     content, reason = None, row["reason"] or ""
     try:
-        content = Content.of(_parts(subject, row["signer"], notes)) if notes else None
+        content = SealContent.of(_parts(subject, row["signer"], notes)) if notes else None
     except ProofError as error:
         reason = f"the archive's copy is damaged: {error.what}"
     return KeptSeal(

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from luxrelay.archive._seals import stream
-from luxrelay.archive._seals.kept import KEPT_MAX, Content, KeptSeal, exported, with_answers
+from luxrelay.archive._seals.kept import KEPT_MAX, KeptSeal, SealContent, exported, with_answers
 from luxrelay.archive._seals.schedule import (
     PAUSE_MAX_MS,
     Backoff,
@@ -21,7 +21,7 @@ SILENT, DELETED = "possible loss (silent) from b", "possible loss (deleted) from
 
 def seal(messages, *doubts):
     found = frozenset(Doubt(*(*each, "why")[:4]) for each in doubts)
-    content = Content(Period(0, 100), found, messages, bytes([messages]), has_retries=True)
+    content = SealContent(Period(0, 100), found, messages, bytes([messages]), has_retries=True)
     return KeptSeal(signer="a", asked_ms=0, notes=("note",), content=content)
 
 
