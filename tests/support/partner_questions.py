@@ -62,9 +62,10 @@ def _storage_question(parent: bytes, header: MsgHeader) -> tuple[str, list[bytes
     return STORAGE, [Ask(1, bytes(NONCE_BYTES), [parent], [header.content_id]).encode()]
 
 
-def _seal_question(parent: bytes, header: MsgHeader) -> tuple[str, list[bytes]]:
-    since_ms = header.timestamp // DAY_MS * DAY_MS
-    return SEALS, [parent + since_ms.to_bytes(8) + (since_ms + DAY_MS).to_bytes(8)]
+def _seal_question(target: Target, name: str) -> tuple[str, list[bytes]]:
+    since_ms = target.header.timestamp // DAY_MS * DAY_MS
+    period = since_ms.to_bytes(8) + (since_ms + DAY_MS).to_bytes(8)
+    return SEALS, [target.entry.parent + period + b"\0" + name.encode()]
 
 
 def _sync_questions(targets: Sequence[Target]) -> Iterator[bytes]:
@@ -106,7 +107,7 @@ def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[s
         yield protocol, list(_gossip_questions(mock, targets))
     for each in targets:
         yield _storage_question(each.entry.parent, each.header)
-        yield _seal_question(each.entry.parent, each.header)
+        yield _seal_question(each, each.topic)
         yield from _blob_questions(each.header) if each.header.blob_len else ()
 
 
@@ -141,7 +142,8 @@ def answers_about(mock: MockPartner, relay: str, target: Target, shared: str) ->
         offer = wire.encode(Kind.OFFER, [entry._replace(parent=parent).encode()])
         answers[f"an offer in {name}"] = mock.call(relay, offer)
         answers[f"a receipt in {name}"] = mock.ask(relay, *_storage_question(parent, header))
-    answers["a seal"] = mock.ask(relay, *_seal_question(entry.parent, header))
+    for name in target.topic, shared:
+        answers[f"a seal, named {name == shared}"] = mock.ask(relay, *_seal_question(target, name))
     key = entry.encode()[len(entry.parent) :]
     before = (int.from_bytes(key) - 1).to_bytes(len(key))
     comparison = wire.encode(Kind.COMPARE, [before, key, wire.digest([key])])

@@ -213,7 +213,8 @@ def _retries() -> Iterator[Case]:
         "no seal that counts lists a retry", 1, day([listed, THEIRS], every), signers=BOTH[1:]
     )
     whole = seal(CARRIER, *RUNS)
-    yield case("a seal with retries lacks one", 1, day([listed, whole], every), signers=BOTH)
+    yield case("a retry of the other firm", 0, day([listed, whole], every), signers=BOTH)
+    yield case("a retry was added since", 1, day([listed], every), kept=[export(day([OURS]))])
     yield case("a retry's header", 6, day([listed, THEIRS], [*ALL, retry.bare]), signers=BOTH)
 
 

@@ -22,6 +22,7 @@ from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.seals.service import no_seal
 from luxrelay._relay.seals.signer import SealSigner
+from luxrelay.bus._patterns import NAME_BYTES_MAX
 from luxrelay.bus._seals.collect import FETCH_S, SealRequest
 from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, NOTE_BYTES_MAX, Period
 from luxrelay.bus._storage_receipt import peer_key
@@ -36,8 +37,9 @@ SEALS: Final = "/lux/relay/seals/1.0.0"
 _IDLE_S: Final = 60.0
 _WAITING_MAX: Final = 8
 """Requests for one peer. Each of the sync port takes a thread, which a silent peer would keep."""
-_REQUEST: Final = Struct(">20sQQ")
-"""Topic and period; the start of the part follows."""
+_REQUEST: Final = Struct(">20sQQB")
+"""Topic, period, and the length of the part's start. That follows, and then the topic's name."""
+_REQUEST_BYTES_MAX: Final = _REQUEST.size + CURSOR_BYTES_MAX + NAME_BYTES_MAX
 _REFUSED: Final = b"refused"
 """The same for a private topic and an unknown one, so that a partner cannot probe for names."""
 
@@ -70,7 +72,8 @@ class SealStreams:
         outbound = self._outbound.setdefault(peer, _Outbound())
         if outbound.turn.statistics().tasks_waiting >= _WAITING_MAX:
             raise no_seal(request, "too many requests are waiting for it")
-        frame = encode_frame(_REQUEST.pack(request.topic, *request.period) + request.start)
+        head = _REQUEST.pack(request.topic, *request.period, len(request.start))
+        frame = encode_frame(head + request.start + request.name.encode())
         try:
             with trio.fail_after(FETCH_S):
                 async with outbound.turn:
@@ -108,7 +111,7 @@ class SealStreams:
         with self._inbound.serving(stream):
             while True:
                 with trio.fail_after(_IDLE_S):
-                    frame = await read_frame(stream, _REQUEST.size + CURSOR_BYTES_MAX)
+                    frame = await read_frame(stream, _REQUEST_BYTES_MAX)
                     await stream.send_all(encode_frame(await self._answer(peer, _request(frame))))
 
     async def _answer(self, peer: PeerId, request: SealRequest) -> bytes:
@@ -116,7 +119,7 @@ class SealStreams:
         payer = peer_payer(peer, self._host.remote_host(peer))
         while wait_s := self._meter.take(payer, Price.CALL):  # noqa: ASYNC110  time refills it
             await trio.sleep(wait_s)
-        if not self._signer.may_have(peer, request.topic):
+        if not self._signer.may_have(peer, request):
             return _REFUSED
         member = self._membership.firm_of(peer)
         PAYER.set(payer if member else None)
@@ -127,7 +130,9 @@ class SealStreams:
 
 def _request(frame: bytes) -> SealRequest:
     if len(frame) >= _REQUEST.size:
-        topic, since_ms, until_ms = _REQUEST.unpack_from(frame)
-        if (period := Period(since_ms, until_ms)).is_within_a_day:
-            return SealRequest(topic, period, start=frame[_REQUEST.size :])
+        topic, since_ms, until_ms, length = _REQUEST.unpack_from(frame)
+        period, rest = Period(since_ms, until_ms), frame[_REQUEST.size :]
+        if period.is_within_a_day and length <= CURSOR_BYTES_MAX:
+            name = rest[length:].decode(errors="replace")
+            return SealRequest(topic, period, start=rest[:length], name=name)
     raise FrameError("the frame is malformed", where="a request for a seal")

@@ -1687,6 +1687,7 @@ class SealRequest(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     SIGNER_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
     parent_id: _builtins.bytes
     """the topic"""
     since_ms: _builtins.int
@@ -1697,6 +1698,8 @@ class SealRequest(_message.Message):
     """one of SealPart.signers; empty = the relay that is asked"""
     start: _builtins.bytes
     """where the part before has stopped; empty = the first part"""
+    topic: _builtins.str
+    """its name; a relay that lacks it cannot tell who shares the topic"""
     def __init__(
         self,
         *,
@@ -1705,10 +1708,11 @@ class SealRequest(_message.Message):
         until_ms: _builtins.int = ...,
         signer: _builtins.str = ...,
         start: _builtins.bytes = ...,
+        topic: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["parent_id", b"parent_id", "signer", b"signer", "since_ms", b"since_ms", "start", b"start", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["parent_id", b"parent_id", "signer", b"signer", "since_ms", b"since_ms", "start", b"start", "topic", b"topic", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,8 +72,10 @@ def _required(records: RelayRecords, period: Period) -> list[list[str]]:
     own, firms = records.survey(period), dict[str, list[str]]()
     for signer, firm in records.signers.items():
         firms.setdefault(firm, []).append(signer)
-    required = [firms.pop(records.signers[own])]
-    is_known = bool(firms) and records.resolved(period).state != "unknown"
+    required, whole = [firms.pop(records.signers[own])], records.resolved(period)
+    is_known = whole.state != "unknown"
+    for each in (x for x in whole.members if x.name not in firms):
+        _warn(f"{each.name} no longer shares the topic, so the export has no seal of that member")
     for firm, signers in sorted(firms.items()):
         if is_known and (found := records.resolved(period, [firm])).state == "unknown":
             _warn(f"the seals of {firm} do not count, because {found.reason}")

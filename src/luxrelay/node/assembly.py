@@ -77,6 +77,7 @@ from luxrelay.node._health.network import NetworkHealth
 from luxrelay.node._health.problems import Health
 from luxrelay.node._health.provider import provider_problems
 from luxrelay.node._health.roles import MissingPayloads, dialling_problems
+from luxrelay.node._health.seals import seal_problems
 from luxrelay.node._health.throttling import Throttling
 from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp, startup_barrier_of
 from luxrelay.node._parts.blobs import BlobSide, blob_side_of
@@ -383,6 +384,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         parts.displacements.problems,
         Evictions(parts.store, parts.hosted).problems,
         partial(lane_problems, parts.store),
+        partial(seal_problems, parts.store, parts.names, parts.clock_ms),
         partial(parts.links.problems, parts.load.is_high),
         partial(pattern_problems, base),
         parts.certificates.problems,

@@ -4,6 +4,7 @@ import json
 import shlex
 import signal
 from contextlib import closing
+from functools import partial
 from random import Random
 
 import pytest
@@ -31,6 +32,7 @@ class Scene:
         self.firms, self.folder = firms, firms.folder
         self.first, self.second = firms.found("shipper", 2)
         (self.north,) = firms.found("north")
+        self.second.set("gossip", carry="open")
         self.first.set("gateway", grpc_listen="127.0.0.1:0")
         firms.start(*firms.relays)
         self.token = firms.folder / "shipper" / "app.token"
@@ -86,6 +88,7 @@ def test_two_firms_prove_a_period_and_neither_can_change_it(scene):
         the_export_verifies_against_both_firms,
         a_dropped_message_is_named,
         a_private_topic_has_only_its_firms_seals,
+        an_unused_topic_is_proven_empty_by_both,
         a_token_needs_the_topic,
         the_sync_port_passes_on_a_partners_seal,
         an_erased_message_has_its_own_exit_code,
@@ -124,6 +127,12 @@ def a_private_topic_has_only_its_firms_seals(scene):
     assert scene.north.peer_id not in done.stdout + done.stderr
 
 
+def an_unused_topic_is_proven_empty_by_both(scene):
+    done = scene.prove(topic="/freight/1/unused")
+    assert done.returncode == 0, done.stderr
+    assert all(each.peer_id in done.stdout for each in scene.firms.relays)
+
+
 def a_token_needs_the_topic(scene):
     token, config = scene.folder / "auditor.token", f"--config={scene.first.config}"
     words = "--scope=read", "--read-topic-prefix=/freight/", config, f"--out={token}"
@@ -146,8 +155,12 @@ def request_of(scene, topic=ORDERS, signer=""):
 def the_sync_port_passes_on_a_partners_seal(scene):
     with RelaySyncClient(scene.second.sync) as client:
         request = request_of(scene, signer=scene.north.peer_id)
-        ((answer, _, seal),) = seal_parts(lambda each: ask_seal(client, each), request)
+        ((answer, _, seal),) = seal_parts(partial(ask_seal, client), request)
         assert (answer.signers[scene.north.peer_id], seal.has_retries) == ("north", False)
+        ((_, _, nameless),) = seal_parts(
+            partial(ask_seal, client), request_of(scene, "/freight/new")
+        )
+        assert [each.kind for each in nameless.doubts] == ["unknown"]
         with pytest.raises(SyncRemoteError, match="no seal of"):
             ask_seal(client, request_of(scene, PRIVATE, scene.north.peer_id))
 

@@ -28,6 +28,7 @@ NOT_IN_THE_EXAMPLE = {
     "a secp256k1 sender",
     "a bound signature",
     "a retry",
+    "a retry of the other firm",
     "nothing that is erased is missing",
     "kept seals cover the period",
     "blank lines, spaces, UTF-8 and hex without 0x",

@@ -280,6 +280,10 @@ class ResolvedTime:
         bare = map(self.topic, self.headers_only)
         if any(each.overlaps(topics) for each in bare for topics in question.ttls_ms):
             return "this relay keeps only the topic's headers", 0
+        # Carrying every topic includes those of the partners, which only their names show.
+        nameless = (x for x in question.ttls_ms if x.id and not x.name and x not in table.carried)
+        if table.shared and any(nameless):
+            return "this relay does not know the topic's name, and so who shares it", 0
         # An unlisted peer reopens no period that could have closed before it connected.
         closed_ms = self._unlisted_since_ms - LIVE_TOLERANCE_MS
         if self.has_unlisted_peers and question.until_ms > closed_ms:

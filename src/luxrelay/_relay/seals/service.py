@@ -35,7 +35,7 @@ class SealService:
             raise no_seal(
                 request, "it is not of this cluster, or of a member that shares the topic"
             )
-        return await self._fetch(request)
+        return await self._fetch(request._replace(name=self._signer.topic(request).name))
 
     def answer(self, request: SealRequest, fetched: str | None) -> SealAnswer:
         """Return the answer with the result of `fetched`; blocks."""

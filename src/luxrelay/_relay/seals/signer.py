@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from luxrelay._relay.membership import PeerMembership
 from luxrelay._relay.resolved.service import ResolvedTime
 from luxrelay._relay.resolved.sharing import crossed
-from luxrelay._relay.resolved.values import MarkSource, TopicCover
+from luxrelay._relay.resolved.values import MarkSource, Sharing, TopicCover
 from luxrelay._relay.seals.doubts import resolved_doubts, unshared_times, within
-from luxrelay.bus import NamespaceId, SigningKey
+from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._seals.collect import SealRequest
 from luxrelay.bus._seals.seal import SOURCES_MAX, Doubt, Period, Run, Seal
 from luxrelay.bus.constants import MAX_U64
@@ -46,25 +47,26 @@ class SealSigner:
         self._seal = partial(Seal, network=network, is_bound=is_bound)
         self.peer_id = resolved.book.table.own.name
 
+    def topic(self, request: SealRequest) -> TopicCover:
+        """Return a request's topic. A relay need not know the name of one that is idle."""
+        if request.name and topic_namespace(request.name) == request.topic:
+            return TopicCover.named(request.name)
+        return self._resolved.topic(NamespaceId(request.topic))
+
     def signers(self, request: SealRequest) -> dict[str, str]:
         """Return `SealAnswer.signers`; reads no disk."""
-        known, topic = self._membership, self._resolved.topic(NamespaceId(request.topic))
-        found = dict.fromkeys(
-            [self.peer_id, *sorted(map(peer_text, known.cluster))], known.own_firm
-        )
+        known, topic = self._membership, self.topic(request)
+        cluster = self.peer_id, *sorted(map(peer_text, known.cluster))
+        found = dict.fromkeys(cluster, known.own_firm)
         for peer, firm in known.partners.items():
-            history = self._resolved.book.table.shared.get(
-                MarkSource(firm.name, is_member=True), ()
-            )
-            if known.shares_with(firm.name, topic.name) and crossed(
-                history, topic, *request.period
-            ):
+            has_crossed = crossed(self._history(firm.name), topic, *request.period)
+            if has_crossed and known.shares_with(firm.name, topic.name):
                 found[peer_text(peer)] = firm.name
         return found
 
-    def may_have(self, peer: bytes, topic: bytes) -> bool:
+    def may_have(self, peer: bytes, request: SealRequest) -> bool:
         """Return whether another relay may have this relay's seals of a topic."""
-        known, name = self._membership, self._resolved.topic(NamespaceId(topic)).name
+        known, name = self._membership, self.topic(request).name
         return peer in known.cluster or (known.is_partner(peer) and known.may_have(peer, name))
 
     def sign(self, request: SealRequest, member: str = "") -> str:
@@ -74,26 +76,20 @@ class SealSigner:
             StoreError: the runs cannot be read.
 
         """
-        topic, period = self._resolved.topic(NamespaceId(request.topic)), request.period
-        issued_ms, shared = self._resolved.clock_ms(), self._resolved.book.table.shared
+        topic, period, issued_ms = self.topic(request), request.period, self._resolved.clock_ms()
+        wanted = TopicPattern.exactly(topic.name) if topic.name else topic.id
         # In this order: all that was stored when the period closed is among the runs afterwards.
-        doubts, sources = resolved_doubts(partial(self._resolved.ask, [topic.id]), period)
-        history = shared.get(MarkSource(member, is_member=True), ())
-        unshared = list(unshared_times(history, topic)) if member else []
+        doubts, sources = resolved_doubts(partial(self._resolved.ask, [wanted]), period)
+        unshared = self._unshared(member, topic) if member else []
 
         def is_shown(run: Run, is_retry: bool) -> bool:
-            if member and is_retry:
-                return False
-            for at, each in enumerate(hidden):
-                if unshared[at].meets(run.oldest_ms, run.newest_ms):
-                    times = min(each.since_ms, run.oldest_ms), max(each.until_ms, run.newest_ms + 1)
-                    hidden[at] = Period(*times)
-                    return False
-            return True
+            is_private = any(x <= run.oldest_ms and run.newest_ms < y for x, y in unshared)
+            return not (is_private or (member and is_retry))
 
-        hidden = [*unshared]  # each widened by the runs that reach into it
         page = self._records.page(topic.id, period, request.start, is_shown)
-        doubts += (Doubt("unknown", *x, f"the topic was not shared with {member}") for x in hidden)
+        doubts += (
+            Doubt("unknown", *x, f"the topic was not shared with {member}") for x in unshared
+        )
         seal = self._seal(
             topic=topic.id,
             period=period,
@@ -107,11 +103,18 @@ class SealSigner:
         )
         return seal.signed(self._identity)
 
+    def _history(self, member: str) -> Sequence[Sharing]:
+        return self._resolved.book.table.shared.get(MarkSource(member, is_member=True), ())
+
+    def _unshared(self, member: str, topic: TopicCover) -> list[Period]:
+        joined_ms = self._resolved.book.table.joined_ms(MarkSource(member, is_member=True))
+        return [Period(0, joined_ms), *unshared_times(self._history(member), topic)]
+
     def _unrecorded(self, topic: TopicCover, page: RunPage) -> Iterator[Doubt]:
-        yield Doubt("unknown", 0, page.floor_ms, "this relay has no records for seals of that time")
         histories = self._resolved.book.table.shared.values()
-        if page.lacks_own or (
-            page.lacks_partners and any(crossed(each, topic, 0, MAX_U64) for each in histories)
-        ):
+        is_shared = any(crossed(each, topic, 0, MAX_U64) for each in histories)
+        floor_ms = max(page.floor_ms, page.partners_floor_ms * is_shared)
+        yield Doubt("unknown", 0, floor_ms, "this relay has no records for seals of that time")
+        if page.is_overflown:
             cause = "the day had too many senders for the records; raise store.max_storage_bytes"
             yield Doubt("unknown", 0, MAX_U64, cause)

@@ -8,9 +8,10 @@ from typing import Final, NamedTuple
 from luxrelay.bus._seals.seal import Period, Seal, read_seal
 from luxrelay.errors import ProofError
 
-PARTS_MAX: Final = 1024
-"""Of one seal, so that a lying relay cannot answer for ever. That is four million runs, and
-100,000 senders that publish in each hour of a day make 2.4 million."""
+PARTS_MAX: Final = 8192
+"""Of one seal, so that a lying relay cannot answer for ever. An honest one lists four million runs
+in these, and 100,000 senders that publish in each hour of a day make 2.4 million."""
+_SEAL_BYTES_MAX: Final = 1024**3
 FETCH_S: Final = 20.0
 """How long a relay waits for a part of another relay's seal."""
 
@@ -26,6 +27,8 @@ class SealRequest(NamedTuple):
     """The peer id of the relay that is to sign; empty for the one that is asked."""
     start: bytes = b""
     """`Seal.stop` of the part before."""
+    name: str = ""
+    """The topic's name, without which a relay that lacks it cannot tell who shares the topic."""
 
 
 class SealAnswer(NamedTuple):
@@ -47,6 +50,7 @@ def seal_parts(
 
     """
     before: Seal | None = None
+    size = 0
     for _ in range(PARTS_MAX):
         signer, part = read_seal((answer := ask(request)).note)
         asked = request.topic, request.period, request.signer or signer, request.start
@@ -56,5 +60,7 @@ def seal_parts(
         yield answer, signer, part
         if not part.stop:
             return
+        if (size := size + len(answer.note)) > _SEAL_BYTES_MAX:
+            break
         before, request = part, request._replace(signer=signer, start=part.stop)
-    raise ProofError(f"the seal has more than {PARTS_MAX:,} parts", where=request.signer)
+    raise ProofError(f"the seal has over {PARTS_MAX:,} parts, or 1 GiB", where=request.signer)

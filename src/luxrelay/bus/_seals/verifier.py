@@ -19,7 +19,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import compress, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -74,6 +74,13 @@ class _Whole:
         return seq_ranges.minus(
             seq_ranges.within([_span(self.summary.period)], *_span(day)), doubted
         )
+
+
+class _Witness(NamedTuple):
+    """The seals of one signer in one file."""
+
+    keys: Collection[str]
+    places: list[int]
 
 
 def _span(times: Period | Doubt) -> tuple[int, int]:
@@ -224,8 +231,7 @@ class _Day:
                     shown = doubt._replace(since_ms=since_ms, until_ms=until_ms)
                     self._verdict.add_doubt(seal.summary.signer, shown)
 
-    def _witnesses(self) -> Iterator[list[int]]:
-        """Yield the places of the seals of each witness."""
+    def _witnesses(self) -> Iterator[_Witness]:
         named = {key for keys in self._signers for key in keys}
         others = ({x} for x in sorted({each.summary.signer for each in self._seals} - named))
         for keys in *self._signers, *others:
@@ -233,7 +239,7 @@ class _Day:
             for at, each in enumerate(self._seals):
                 if each.summary.signer in keys:
                     by_file.setdefault(each.file, []).append(at)
-            yield from by_file.values()
+            yield from (_Witness(keys, each) for each in by_file.values())
 
     def check_messages(self, export: ExportReader) -> None:
         """Rules 3 and 4."""
@@ -245,7 +251,7 @@ class _Day:
             for header in (x for x, is_valid in zip(batch, valid, strict=False) if not is_valid):
                 self._invalid(header, "the sender's signature is invalid")
 
-    def _headers(self, export: ExportReader, witnesses: list[list[int]]) -> Iterator[MsgHeader]:
+    def _headers(self, export: ExportReader, witnesses: list[_Witness]) -> Iterator[MsgHeader]:
         """Check all of each message but its signature, and yield its header."""
         for header, blob in export.messages():
             if header.timestamp // DAY_MS != self._period.day:
@@ -269,21 +275,24 @@ class _Day:
             self._invalid(header, verdict.reason)
 
     def _check_listed(
-        self, header: MsgHeader, blob: bytes | None, listed: list[bool], witnesses: list[list[int]]
+        self, header: MsgHeader, blob: bytes | None, listed: list[bool], witnesses: list[_Witness]
     ) -> None:
         may_be_retry, is_excused = blob is None or blob.startswith(RETRY_MARKS), False
-        for places in witnesses:
+        for keys, places in witnesses:
             seals = (self._seals[at] for at in places)
             certain = [x.summary for x in seals if seq_ranges.inside(x.certain, header.timestamp)]
             if not certain or any(listed[at] for at in places):
                 continue
-            is_retry = may_be_retry and not any(each.has_retries for each in certain)
-            # Anybody can make a payload look like a retry, so some signer must still list it.
-            if is_retry and any(listed):
+            # A relay has only its own firm's retries. But anybody can make a payload look like a
+            # retry, so some seal must list it, and this signer's later one does not speak for it.
+            omits = not any(each.has_retries for each in certain)
+            listing = (x.summary.signer for x in compress(self._seals, listed))
+            if may_be_retry and any(omits or each not in keys for each in listing):
                 is_excused = True
                 continue
             cause = "it is a retry, which only the relays of its own firm seal"
-            cause = cause if is_retry and blob else "in the kept seal" * certain[0].is_kept
+            is_retry = may_be_retry and blob and not any(listed)
+            cause = cause if is_retry else "in the kept seal" * certain[0].is_kept
             fault = Fault(
                 "unlisted", certain[0].signer, _sender(header), header.namespace_id, cause
             )

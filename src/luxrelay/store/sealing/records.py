@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from luxrelay.bus._seals.seal import PART_RUNS_MAX, Period, Run
+from luxrelay.bus._seals.seal import DAY_MS, Period, Run
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store.sealing.table import PARTNERS, RunKind, RunTable
+from luxrelay.store.sealing.table import RunKind, RunTable
 from luxrelay.store.writing.writer import StoreWriter
+
+_PAGE_RUNS: Final = 512
+"""About 100 kB in a seal, which cross a link of 64 kbit/s within `FETCH_S`."""
 
 
 class RunPage(NamedTuple):
@@ -19,22 +22,31 @@ class RunPage(NamedTuple):
     """The position of the next run; empty after the last."""
     floor_ms: int
     """Messages dated before this time may have no run."""
-    lacks_own: bool
+    partners_floor_ms: int
+    """The same for those that partners have brought."""
+    is_overflown: bool
     """Whether the topic has begun more runs on that day than it may."""
-    lacks_partners: bool
-    """The same for partners, in whichever topics."""
+
+
+class RunPressure(NamedTuple):
+    """How near the records are to their limits."""
+
+    days: int | None
+    """The whole days before the present one that they have; None while they have room for more."""
+    overflown: list[bytes]
+    """The topics that have had too many runs today or yesterday."""
 
 
 class SealRecords:
-    """Any thread may call it; every call may raise `StoreError`."""
+    """Any thread may call it; all but `pressure` may raise `StoreError`."""
 
     def __init__(
         self, gate: CallBarrier, parts: Callable[[], tuple[RunTable, StoreWriter]]
     ) -> None:
         self._gate, self._parts = gate, parts
 
-    def record_from(self, floor_ms: int | None, signing: bytes = b"") -> None:
-        """Begin to record runs, unless the store does so already; with None, delete them all.
+    def record_from(self, floor_ms: int, signing: bytes = b"") -> None:
+        """Begin to record runs, unless the store does so already.
 
         Args:
             floor_ms: No message that the store has had so far is dated at or after it.
@@ -44,7 +56,7 @@ class SealRecords:
         with self._gate.passage():
             table, writer = self._parts()
             with writer.lock:
-                table.end() if floor_ms is None else table.begin(floor_ms, signing)
+                table.begin(floor_ms, signing)
 
     def page(
         self, topic: bytes, period: Period, start: bytes, wanted: Callable[[Run, bool], bool]
@@ -59,10 +71,22 @@ class SealRecords:
             for position, kind, run in table.runs(topic, period.day, start):
                 is_due = run.is_rival or period.meets(run.oldest_ms, run.newest_ms)
                 if is_due and wanted(run, RunKind.RETRY in kind):
-                    if len(runs) == PART_RUNS_MAX:
+                    if len(runs) == _PAGE_RUNS:
                         stop = position
                         break
                     runs.append(run)
             with writer.lock:  # a batch is readable a moment before it is published
-                own, partners = ((period.day, x) in table.overflown for x in (topic, PARTNERS))
-                return RunPage(runs, stop, table.floor_ms, own, partners)
+                marks = (((each, period.day), topic) in table.overflown for each in (False, True))
+                return RunPage(runs, stop, table.floors_ms[0], table.floors_ms[1], any(marks))
+
+    def pressure(self, now_ms: int) -> RunPressure:
+        """Return it for the health check; takes no lock, and reads no disk."""
+        table, today, days = self._parts()[0], now_ms // DAY_MS, []
+        rows, overflown = dict(table.rows), [*table.overflown]
+        for is_foreign in False, True:
+            counts = {day: count for (x, day), count in rows.items() if x == is_foreign}
+            # Another day like the fullest would not fit, so the oldest goes.
+            if counts and sum(counts.values()) + max(counts.values()) > table.rows_max[is_foreign]:
+                days.append(max(0, today - min(counts)))
+        topics = {topic for (_, day), topic in overflown if day >= today - 1}
+        return RunPressure(min(days, default=None), sorted(topics))

@@ -1,14 +1,17 @@
 """`RunTable`: the rows of the runs, their limits, and what is known not to be recorded.
 
-====  ==============================================  =============================================
-kind  key                                             value
-====  ==============================================  =============================================
-u     day (4) ‖ topic ‖ lane ‖ `RunKind` ‖ count (4)  sender, first and last sequence, oldest and
-                                                      newest timestamp, digest
-d     day (4)                                         the number of its runs
-d     day (4) ‖ topic, or `PARTNERS`                  empty; some of their messages have no run
-z                                                     `RunTable.floor_ms` (8) ‖ the kind of signing
-====  ==============================================  =============================================
+The runs that a partner's messages make are kept apart from the others, with a limit and a floor of
+their own. So no partner can push out the records of a private topic.
+
+====  ===========================================  ================================================
+kind  key                                          value
+====  ===========================================  ================================================
+u     `RunDay` ‖ topic ‖ lane ‖ `RunKind` ‖ count  sender, first and last sequence, oldest and
+                                                   newest timestamp, digest
+d     `RunDay`                                     the number of its runs
+d     `RunDay` ‖ topic                             empty; some of its messages have no run
+z                                                  both `RunTable.floors_ms`, the kind of signing
+====  ===========================================  ================================================
 
 The rows are in the table `layout.RUNS`. Earlier releases take that for a slice that a crash has
 left, and drop it. So whatever they store after a rollback lies below the floor of the next table.
@@ -31,18 +34,18 @@ from luxrelay.store.slices import NEVER
 
 DAYS_KEPT: Final = 30
 """Beside the present one; as long as the resolved time remembers its losses."""
-PARTNERS: Final = b"partners"
-"""The account of all runs that partners' messages begin. Any other account is a topic."""
-RUNS, DAYS = b"u", b"d"
+_RUNS, _DAYS, _FLOORS = b"u", b"d", b"z"
+_DAY: Final = Struct(">?I")
 _VALUE: Final = Struct(">20sQQQQ32s")
-_FLOOR: Final = b"z"
+_TIMES: Final = Struct(">QQ")
 _ROW_BYTES: Final = 128
 """On the disk, where neighbouring keys share their beginning."""
-_DAY_BYTES: Final = 4
 _COUNT_BYTES: Final = 4
 
-RunSeries = tuple[int, bytes, bytes, int]
-"""Day, topic, lane and `RunKind`; only the latest of their runs can grow."""
+RunDay = tuple[bool, int]
+"""Whether partners have brought the messages, and their UTC day."""
+RunSeries = tuple[RunDay, bytes, bytes, int]
+"""With topic, lane and `RunKind`; only the latest run of a series can grow."""
 Tail = tuple[bytes, bytes, int, int, int, int, bytes]
 """The key of that run, and the fields of its value."""
 
@@ -56,127 +59,148 @@ class RunKind(IntFlag):
 
 
 class RunTable:
-    """Changed under the writer's lock; any thread may read it."""
+    """Changed and read under the writer's lock, except for `runs`.
+
+    Each pair of values has that for the firm's own runs first, and then that for partners'.
+    """
 
     def __init__(self, database: Database, config: RelayStoreConfig) -> None:
-        self.database = database
-        self.rows_max = config.max_storage_bytes // 10 // _ROW_BYTES
-        self.floor_ms = NEVER
-        """Messages dated before this time may have no run. NEVER while none is recorded."""
+        self._database = database
+        own = config.max_storage_bytes // 10 // _ROW_BYTES
+        self.rows_max = own, own // 2
+        self.floors_ms = [NEVER, NEVER]
+        """Messages dated before these times may have no run. NEVER while none is recorded."""
         self._signing = b""
-        self.rows: Counter[int] = Counter()
-        """By day."""
-        self.begun: dict[int, Counter[bytes]] = {}
-        """By day and account, since the store was opened."""
-        self.overflown: set[tuple[int, bytes]] = set()
-        """Days and accounts that have begun too many runs."""
+        self.rows: Counter[RunDay] = Counter()
+        self._counted: dict[tuple[RunDay, bytes], int] = {}
+        """The runs of some topics, on the days that have so many that one could exceed its part."""
+        self.overflown: set[tuple[RunDay, bytes]] = set()
+        """The topics that have begun too many runs on a day."""
         self.tails: dict[RunSeries, Tail] = {}
         """Of the lanes that were written last."""
 
     def load(self) -> None:
         """Read the counts of a store that records runs."""
-        database = self.database
-        if layout.RUNS in database.names and (floor := database.get(layout.RUNS, _FLOOR)):
-            self.floor_ms, self._signing = layout.read_u64(floor), floor[8:]
-            for key, value in database.table(layout.RUNS).scan(b"", b"", DAYS):
-                day, account = int.from_bytes(key[:_DAY_BYTES]), key[_DAY_BYTES:]
-                if account:
-                    self.overflown.add((day, account))
+        database = self._database
+        if layout.RUNS in database.names and (floors := database.get(layout.RUNS, _FLOORS)):
+            self.floors_ms, self._signing = [*_TIMES.unpack_from(floors)], floors[_TIMES.size :]
+            for key, value in database.table(layout.RUNS).scan(b"", b"", _DAYS):
+                if topic := key[_DAY.size :]:
+                    self.overflown.add((_DAY.unpack_from(key), topic))
                 else:
-                    self.rows[day] = layout.read_u64(value)
+                    self.rows[_DAY.unpack(key)] = layout.read_u64(value)
 
     def begin(self, floor_ms: int, signing: bytes) -> None:
         """Record runs from now on, unless the store does so already; not yet durable."""
-        if self.floor_ms == NEVER or signing != self._signing:
+        # Only a clock that was far ahead, or a store without records, has a floor that late.
+        is_ahead = self.floors_ms[0] > floor_ms + 2 * DAY_MS and floor_ms > 0
+        if is_ahead or self.floors_ms[0] == NEVER or signing != self._signing:
+            if layout.RUNS not in self._database.names:
+                self._database.create(layout.RUNS)
             self._signing = signing
-            if layout.RUNS not in self.database.names:
-                self.database.create(layout.RUNS)
-            self._raise_floor(floor_ms)
-
-    def end(self) -> None:
-        """Delete all runs, and record no more."""
-        self.floor_ms = NEVER
-        self._forget(NEVER)
-        if layout.RUNS in self.database.names:
-            self.database.drop(layout.RUNS)
+            self._set_floors([floor_ms, floor_ms])
 
     def trim(self, now_ms: int | None) -> bool:
-        """Delete the days that are too old or exceed the limit; return whether there were any.
+        """Delete the days that are too old or exceed a limit; return whether there were any.
 
         With None, because the clock is suspect, no day is too old.
         """
-        first_day, total = 0 if now_ms is None else now_ms // DAY_MS - DAYS_KEPT, self.rows.total()
-        doomed = []
-        for day in sorted(self.rows):
-            if day < first_day or total > self.rows_max:
-                total -= self.rows[day]
-                doomed.append(day)
-        # Late messages are few, and a counter for each topic of each day would be large.
-        self.begun = dict(sorted(self.begun.items())[-2:])
-        if doomed:
-            self._raise_floor(max(self.floor_ms, (doomed[-1] + 1) * DAY_MS))
-        return bool(doomed)
+        first_day, floors_ms = 0 if now_ms is None else now_ms // DAY_MS - DAYS_KEPT, [0, 0]
+        totals = [0, 0]
+        for (is_foreign, day), rows in sorted(self.rows.items(), reverse=True):
+            totals[is_foreign] += rows
+            if day < first_day or totals[is_foreign] > self.rows_max[is_foreign]:
+                floors_ms[is_foreign] = floors_ms[is_foreign] or (day + 1) * DAY_MS
+        if any(floors_ms):
+            self._set_floors(list(map(max, floors_ms, self.floors_ms)))
+        return any(floors_ms)
 
-    def _raise_floor(self, floor_ms: int) -> None:
-        batch, day = self.database.batch(), floor_ms // DAY_MS
-        batch.put(layout.RUNS, _FLOOR, layout.u64(floor_ms) + self._signing)
-        for kind in (RUNS, DAYS) if self.rows else ():
-            batch.delete_range(layout.RUNS, kind, kind + day_key(day))
-        self.floor_ms = floor_ms  # first, so that a reader which misses the rows knows of it
-        self.database.write(batch)
-        self._forget(day)
+    def _set_floors(self, floors_ms: list[int]) -> None:
+        batch = self._database.batch()
+        batch.put(layout.RUNS, _FLOORS, _TIMES.pack(*floors_ms) + self._signing)
+        for is_foreign in (False, True) if self.rows else ():
+            start, stop = (_DAY.pack(is_foreign, x // DAY_MS) for x in (0, floors_ms[is_foreign]))
+            for kind in _RUNS, _DAYS:
+                batch.delete_range(layout.RUNS, kind + start, kind + stop)
+        self._database.write(batch)
+        self.floors_ms = floors_ms
+        self.rows = Counter(
+            {x: n for x, n in self.rows.items() if x[1] >= floors_ms[x[0]] // DAY_MS}
+        )
+        self.overflown = {each for each in self.overflown if each[0] in self.rows}
+        self.tails, self._counted = {}, {}
 
-    def _forget(self, before_day: int) -> None:
-        self.rows = Counter({day: rows for day, rows in self.rows.items() if day >= before_day})
-        self.overflown = {each for each in self.overflown if each[0] >= before_day}
-        self.tails = {}
+    def is_crowded(self, day: RunDay) -> bool:
+        """Return whether a day has too many runs to end each at the full hour."""
+        return self.rows[day] > self.rows_max[day[0]] // 8
 
-    def room(self, day: int, account: bytes) -> int:
-        """Return how many more runs an account may begin on a day."""
-        return self.rows_max // 2 - (self.begun[day][account] if day in self.begun else 0)
+    def room(self, day: RunDay, topic: bytes) -> int:
+        """Return how many more runs a topic may begin on a day: it must not fill the table."""
+        half = self.rows_max[day[0]] // 2
+        if self.rows[day] < half:
+            return half
+        if (day, topic) not in self._counted:
+            prefix = _DAY.pack(*day) + topic
+            keys = self._database.table(layout.RUNS).keys(prefix, layout.after(prefix), _RUNS)
+            self._counted[day, topic] = sum(1 for _ in keys)
+        return max(0, half - self._counted[day, topic])
+
+    def count(self, day: RunDay, topic: bytes, begun: int) -> None:
+        """Count the runs that a batch has written."""
+        self.rows[day] += begun
+        if (day, topic) in self._counted:
+            self._counted[day, topic] += begun
 
     def tail(self, series: RunSeries) -> Tail | None:
         """Return the latest run of a series."""
         if (found := self.tails.get(series)) is not None:
             return found
-        table, prefix = self.database.table(layout.RUNS), _prefix(series)
-        if (key := table.last_key(prefix, layout.after(prefix), RUNS)) is None:
+        table, prefix = self._database.table(layout.RUNS), _prefix(series)
+        if (key := table.last_key(prefix, layout.after(prefix), _RUNS)) is None:
             return None
-        return RUNS + key, *_fields(table.get(RUNS + key) or b"")
-
-    @staticmethod
-    def next_key(series: RunSeries, tail: Tail | None) -> bytes:
-        """Return the key of the run after the latest."""
-        count = 0 if tail is None else int.from_bytes(tail[0][-_COUNT_BYTES:]) + 1
-        return RUNS + _prefix(series) + count.to_bytes(_COUNT_BYTES)
+        return _RUNS + key, *_fields(table.get(_RUNS + key) or b"")
 
     def runs(self, topic: bytes, day: int, start: bytes) -> Iterator[tuple[bytes, RunKind, Run]]:
         """Yield a topic's runs of a day from a position on, each with its position and kind.
 
-        A run keeps its position while it grows. Read `floor_ms` and `overflown` afterwards.
+        A run keeps its position while it grows. Read `floors_ms` and `overflown` afterwards.
         """
-        if layout.RUNS not in self.database.names:
-            return
-        prefix, table = day_key(day) + topic, self.database.table(layout.RUNS)
-        for key, value in table.scan(prefix + start, layout.after(prefix), RUNS):
-            position = key[len(prefix) :]
-            lane, kind = position[: -1 - _COUNT_BYTES], RunKind(position[-1 - _COUNT_BYTES])
-            yield position, kind, Run(lane, *_fields(value), RunKind.RIVAL in kind)
+        for is_foreign in (False, True) if layout.RUNS in self._database.names else ():
+            first, prefix = bytes([is_foreign]), _DAY.pack(is_foreign, day) + topic
+            if start[:1] > first:
+                continue
+            begin, table = (
+                prefix + start[1:] * (start[:1] == first),
+                self._database.table(layout.RUNS),
+            )
+            for key, value in table.scan(begin, layout.after(prefix), _RUNS):
+                lane, kind = key[len(prefix) : -1 - _COUNT_BYTES], RunKind(key[-1 - _COUNT_BYTES])
+                yield (
+                    first + key[len(prefix) :],
+                    kind,
+                    Run(lane, *_fields(value), RunKind.RIVAL in kind),
+                )
 
 
-def day_key(day: int) -> bytes:
-    """Return the beginning of a day's keys, after their kind."""
-    return day.to_bytes(_DAY_BYTES)
-
-
-def _prefix(series: RunSeries) -> bytes:
-    day, topic, lane, kind = series
-    return day_key(day) + topic + lane + bytes([kind])
+def next_key(series: RunSeries, tail: Tail | None) -> bytes:
+    """Return the key of the run after the latest."""
+    count = 0 if tail is None else int.from_bytes(tail[0][-_COUNT_BYTES:]) + 1
+    return _RUNS + _prefix(series) + count.to_bytes(_COUNT_BYTES)
 
 
 def run_row(tail: Tail) -> tuple[bytes, bytes]:
     """Return the key and the value of a run."""
     return tail[0], _VALUE.pack(*tail[1:])
+
+
+def day_key(day: RunDay, topic: bytes = b"") -> bytes:
+    """Return the key of a day's count, or of the mark that a topic has had too many runs."""
+    return _DAYS + _DAY.pack(*day) + topic
+
+
+def _prefix(series: RunSeries) -> bytes:
+    day, topic, lane, kind = series
+    return _DAY.pack(*day) + topic + lane + bytes([kind])
 
 
 def _fields(value: bytes) -> tuple[bytes, int, int, int, int, bytes]:

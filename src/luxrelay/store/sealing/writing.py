@@ -19,13 +19,13 @@ from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, cha
 from luxrelay.store import layout
 from luxrelay.store.rocks import RowBatch
 from luxrelay.store.sealing.table import (
-    DAYS,
-    PARTNERS,
+    RunDay,
     RunKind,
     RunSeries,
     RunTable,
     Tail,
     day_key,
+    next_key,
     run_row,
 )
 
@@ -51,30 +51,35 @@ class SealedWrite:
         self._tails: dict[RunSeries, Tail] = {}
         self._rows: list[tuple[bytes, bytes]] = []
         """Of the runs that have changed, and are no longer the latest of their lanes."""
-        self._begun: dict[tuple[int, bytes], int] = {}
-        """The new runs by day and account, also those that are not recorded."""
+        self._begun: dict[tuple[RunDay, bytes], tuple[int, int]] = {}
+        """By day and topic: the new runs, also those beyond its room; and that room."""
 
     def add(
         self, header: MsgHeader, topic: bytes, blob: bytes | None, arrived_ms: int, *, rival: bool
     ) -> None:
         """Record a whole message; ``rival`` if its sequence has had another content here."""
         timestamp, seq, lane = header.timestamp, header.seq, header.namespace_id
+        is_foreign = lane in self._foreign
         # Only an import can be dated that far ahead, and its days would push out the present ones.
-        if not self._table.floor_ms <= timestamp <= arrived_ms + DAY_MS:
+        if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
             return
         kind = _RIVAL if rival else 0
         if (
             blob and blob.startswith(RETRY_MARKS) and is_private_retry(blob)
         ):  # mostly saves the call
             kind |= _RETRY
-        series = timestamp // DAY_MS, topic, lane, kind
+        series = (is_foreign, timestamp // DAY_MS), topic, lane, kind
         tail = self._tails.get(series) or self._table.tail(series)
         if tail is not None and not rival:
             key, sender, first, last, oldest_ms, newest_ms, digest = tail
             if (
                 seq == last + 1 < first + RUN_MESSAGES_MAX
                 and newest_ms <= timestamp
-                and (newest_ms // _HOUR_MS == timestamp // _HOUR_MS or self._is_crowded(series[0]))
+                # The export of a local day then needs no messages of the days around it.
+                and (
+                    newest_ms // _HOUR_MS == timestamp // _HOUR_MS
+                    or self._table.is_crowded(series[0])
+                )
                 and (lane != topic or sender == header.sender_address)
             ):
                 digest = chained(digest, header.content_id)
@@ -82,37 +87,28 @@ class SealedWrite:
                 return
         self._begin(header, series, tail)
 
-    def _is_crowded(self, day: int) -> bool:
-        """Return whether a day has too many runs to end each at the full hour.
-
-        Such an end lets the export of a local day do without messages of the days around it.
-        """
-        return self._table.rows[day] > self._table.rows_max // 8
-
     def _begin(self, header: MsgHeader, series: RunSeries, before: Tail | None) -> None:
-        """Begin a run. No topic, and no partner, may fill the table and spoil the others' days."""
-        day, topic, lane, _ = series
-        account = day, PARTNERS if lane in self._foreign else topic
-        self._begun[account] = self._begun.get(account, 0) + 1
-        if self._begun[account] > self._table.room(*account):
+        account = series[:2]
+        begun, room = self._begun.get(account) or (0, self._table.room(*account))
+        self._begun[account] = begun + 1, room
+        if begun >= room:
             return
         if series in self._tails:
             self._rows.append(run_row(self._tails[series]))
-        key, digest = self._table.next_key(series, before), chained(EMPTY_DIGEST, header.content_id)
+        key, digest = next_key(series, before), chained(EMPTY_DIGEST, header.content_id)
         seq, timestamp = header.seq, header.timestamp
         self._tails[series] = key, header.sender_address, seq, seq, timestamp, timestamp, digest
 
     def stage(self, batch: RowBatch) -> None:
         """Put the rows into the batch that has the messages."""
-        table, rows = self._table, self._rows
+        rows = self._rows
         rows += map(run_row, self._tails.values())
         if self._begun:
-            added = Counter[int]()
-            for (day, account), begun in self._begun.items():
-                added[day] += min(begun, room := table.room(day, account))
-                if begun > room:
-                    rows.append((DAYS + day_key(day) + account, b""))
-            rows += [(DAYS + day_key(x), layout.u64(table.rows[x] + added[x])) for x in added]
+            added = Counter[RunDay]()
+            for (day, topic), (begun, room) in self._begun.items():
+                added[day] += min(begun, room)
+                rows += [(day_key(day, topic), b"")] * (begun > room)
+            rows += [(day_key(x), layout.u64(self._table.rows[x] + added[x])) for x in added]
         for key, value in rows:
             batch.put(layout.RUNS, key, value)
 
@@ -122,8 +118,7 @@ class SealedWrite:
         table.tails.update(self._tails)
         if len(table.tails) > _TAILS_MAX:
             table.tails = dict(islice(table.tails.items(), _TAILS_MAX // 2, None))
-        for (day, account), begun in self._begun.items():
-            if begun > (room := table.room(day, account)):
-                table.overflown.add((day, account))
-            table.begun.setdefault(day, Counter())[account] += min(begun, room)
-            table.rows[day] += min(begun, room)
+        for account, (begun, room) in self._begun.items():
+            table.count(*account, min(begun, room))
+            if begun > room:
+                table.overflown.add(account)

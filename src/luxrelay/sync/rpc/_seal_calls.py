@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.bus._patterns import is_name
 from luxrelay.bus._seals.collect import FETCH_S, SealAnswer, SealRequest
 from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, Period
 from luxrelay.bus._storage_receipt import PEER_ID_PATTERN
@@ -25,9 +26,14 @@ def ask_seal(client: RelayConnection, request: SealRequest) -> SealAnswer:
         SyncRemoteError: the signer cannot be reached or refuses; ``unimplemented`` before 0.7.0.
 
     """
-    topic, (since_ms, until_ms), signer, start = request
+    topic, (since_ms, until_ms), signer, start, name = request
     asked = pb.SealRequest(
-        parent_id=topic, since_ms=since_ms, until_ms=until_ms, signer=signer, start=start
+        parent_id=topic,
+        since_ms=since_ms,
+        until_ms=until_ms,
+        signer=signer,
+        start=start,
+        topic=name,
     )
     timeout_s = client.config.call_s + FETCH_S * bool(signer)
     found = client._unary(lambda x: RelaySyncStub(x).GetSeal(asked, timeout=timeout_s))  # noqa: SLF001
@@ -38,8 +44,9 @@ def get_seal(sealer: Sealer, request: pb.SealRequest) -> pb.SealPart:
     """Return the answer to a request whose topic the caller may read."""
     is_signer = not request.signer or re.fullmatch(PEER_ID_PATTERN, request.signer)
     fits = len(request.parent_id) == NAMESPACE_BYTES and len(request.start) <= CURSOR_BYTES_MAX
-    if not (is_signer and fits):
+    if not (is_signer and fits and (is_name(request.topic) or not request.topic)):
         raise SyncArgumentError("the topic, signer or start is malformed", where="SealRequest")
     period = Period(request.since_ms, request.until_ms)
-    found = sealer(SealRequest(request.parent_id, period, request.signer, request.start))
+    asked = SealRequest(request.parent_id, period, request.signer, request.start, request.topic)
+    found = sealer(asked)
     return pb.SealPart(note=found.note, signers=found.signers)

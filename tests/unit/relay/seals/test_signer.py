@@ -21,6 +21,7 @@ from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay._relay.resolved.values import Sharing, SharingTerms
 from luxrelay._relay.seals.doubts import resolved_doubts, within
 from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, Doubt, Period, read_seal
+from luxrelay.node._health.seals import seal_problems
 from luxrelay.store import layout
 from luxrelay.store._routes import Provenance
 from luxrelay.store.rocks import RocksTable
@@ -48,6 +49,11 @@ def scattered(count, at, topic=SHARED, sender=1):
 def state_of(relay, held, period=DAY, topic=SHARED, member=""):
     holdings = Holdings(seals_of(period, (relay, member), topic=topic), held)
     return verdict_of(period, holdings, [[relay]], topic=topic).state
+
+
+def warning_of(relay):
+    names = SimpleNamespace(name_of=world.NAMES.get)
+    return "".join(each.text for each in seal_problems(relay.store, names, relay.clock_ms))
 
 
 def runs_of(relay, period=DAY, member=""):
@@ -80,10 +86,10 @@ def test_a_run_ends_at_the_hour_and_at_4096_messages_and_not_at_a_restart(new_re
 
 def test_a_seal_of_many_runs_has_parts(new_relay, clock):
     relay = new_relay()
-    relay.offer(held := scattered(4097, clock.now_ms))
+    relay.offer(held := scattered(1025, clock.now_ms))
     clock.now_ms += 2 * DAY_MS
 
-    assert len(relay.seal(DAY)) == 2
+    assert len(relay.seal(DAY)) == 3
     assert (state_of(relay, held), state_of(relay, held[:-1])) == ("verified", "failed")
 
 
@@ -104,11 +110,15 @@ def test_an_idle_topic_has_no_row_and_a_valid_seal(new_relay, clock):
 
     assert state_of(relay, []) == "verified"
     assert relay.store._database.sequence() == written
+    assert not warning_of(relay)
 
 
 def test_a_flood_in_one_topic_leaves_the_others_their_day(new_relay, clock):
     relay = new_relay(**ROOM_FOR_1000)
-    relay.offer(flood := scattered(1200, clock.now_ms))
+    flood = [x for sender in range(3) for x in scattered(500, clock.now_ms, sender=sender)]
+    for start in 0, 500, 1000:
+        relay.offer(flood[start : start + 500]), relay.restart()
+    assert SHARED in warning_of(relay)
     relay.offer(wages := scattered(3, clock.now_ms, PRIVATE))
     clock.now_ms += 2 * DAY_MS
     relay.store.expire(clock.now_ms), relay.restart()
@@ -117,19 +127,27 @@ def test_a_flood_in_one_topic_leaves_the_others_their_day(new_relay, clock):
     assert state_of(relay, wages, topic=PRIVATE) == "verified"
 
 
-def test_a_partners_flood_leaves_the_private_topics_their_day(new_relay, clock):
-    relay, flood = new_relay(**ROOM_FOR_1000), scattered(600, clock.now_ms)
-    routes = Provenance({flood[0].header.namespace_id: ("partner",)}, 2)
-    relay.store._put_routed([x.arriving(clock.now_ms) for x in flood], clock.now_ms, routes)
+def test_a_partners_flood_leaves_the_private_topics_their_days(new_relay, clock):
+    relay = new_relay(**ROOM_FOR_1000)
     relay.offer(wages := scattered(3, clock.now_ms, PRIVATE))
-    clock.now_ms += 2 * DAY_MS
+    for day in range(6):
+        flood = scattered(240, clock.now_ms, sender=10 + day)
+        routes = Provenance({flood[0].header.namespace_id: ("partner",)}, 2)
+        relay.store._put_routed([x.arriving(clock.now_ms) for x in flood], clock.now_ms, routes)
+        clock.now_ms += DAY_MS
+        relay.store.expire(clock.now_ms)
+    clock.now_ms += HOUR_MS
 
-    assert state_of(relay, flood) == "unknown"
+    assert state_of(relay, []) == "unknown"
+    assert (
+        state_of(relay, flood, Period(MIDNIGHT_MS + 5 * DAY_MS, MIDNIGHT_MS + 6 * DAY_MS))
+        == "verified"
+    )
     assert state_of(relay, wages, topic=PRIVATE) == "verified"
 
 
 def test_a_full_table_gives_up_its_oldest_day(new_relay, clock):
-    relay, days = new_relay(**ROOM_FOR_1000), {}
+    relay, days = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=DAY_MS), {}
     for day in Period(MIDNIGHT_MS, MIDNIGHT_MS + 3 * DAY_MS).days():
         days[day] = scattered(400, clock.now_ms, sender=day.day)
         relay.offer(days[day])
@@ -139,6 +157,7 @@ def test_a_full_table_gives_up_its_oldest_day(new_relay, clock):
 
     states = [state_of(relay, held, day) for day, held in days.items()]
     assert states == ["unknown", "verified", "verified"]
+    assert "only 2 of 3 days" in warning_of(relay)
 
 
 @pytest.mark.parametrize("cause", ["rollback", "other signatures"])
@@ -171,19 +190,33 @@ def test_messages_that_came_before_their_topic_was_known_are_sealed_with_it(new_
     assert (state_of(relay, held), state_of(relay, held[1:])) == ("verified", "failed")
 
 
-def test_a_partner_gets_no_run_from_before_the_topic_was_shared(new_relay, clock):
+@pytest.mark.parametrize("is_new_member", [False, True])
+def test_a_partner_gets_no_run_from_before_the_topic_was_shared(new_relay, clock, is_new_member):
     relay, shared_ms = new_relay(cold_store_ttl_ms=DAY_MS), MIDNIGHT_MS + HOUR_MS // 2
     ((member, (terms,)),) = relay.book.table.shared.items()
-    relay.book.table.shared[member] = Sharing(SharingTerms(), shared_ms), terms
+    if is_new_member:
+        relay.book.table.joined_ms = lambda _: shared_ms
+    else:
+        relay.book.table.shared[member] = Sharing(SharingTerms(), shared_ms), terms
     clock.now_ms += HOUR_MS
-    secret, straddling = sent(1, 1, MIDNIGHT_MS), [sent(2, 1, shared_ms - 1), sent(2, 2, shared_ms)]
-    relay.offer([secret, *straddling, later := sent(3, 1, shared_ms + 1)])
+    going_on = [sent(2, 1, shared_ms - 1), sent(2, 2, shared_ms)]
+    relay.offer([sent(1, 1, MIDNIGHT_MS), *going_on])
     clock.now_ms += 2 * DAY_MS
 
-    assert [x.lane for x in runs_of(relay, member="partner")] == [later.header.namespace_id]
-    assert state_of(relay, [later], Period(shared_ms, DAY.until_ms), member="partner") == "unknown"
-    rest = Period(shared_ms + 1, DAY.until_ms)
-    assert state_of(relay, [later], rest, member="partner") == "verified"
+    assert [x.lane for x in runs_of(relay, member="partner")] == [going_on[0].header.namespace_id]
+    assert state_of(relay, going_on, member="partner") == "unknown"
+    rest = Period(shared_ms, DAY.until_ms)
+    assert state_of(relay, going_on, rest, member="partner") == "verified"
+
+
+def test_a_floor_from_a_clock_that_was_far_ahead_is_corrected(new_relay, clock):
+    relay = new_relay()
+    relay.store._seals.record_from(clock.now_ms + 400 * DAY_MS, b"bound")
+    relay.store._seals.record_from(clock.now_ms, b"bound")
+    relay.offer(held := [sent(1, 1, clock.now_ms)])
+    clock.now_ms += 2 * DAY_MS
+
+    assert state_of(relay, held) == "verified"
 
 
 def test_only_a_time_that_was_called_closed_is_without_doubt():

@@ -71,7 +71,8 @@ class Relay:
         self.losses: list[PossibleLoss] = []
         self.known_since_ms = 0
         shared = {MarkSource("partner", is_member=True): (Sharing(SharingTerms(("/freight/**",))),)}
-        self.book = SimpleNamespace(table=SimpleNamespace(own=MarkSource(self.id), shared=shared))
+        table = SimpleNamespace(own=MarkSource(self.id), shared=shared, joined_ms=lambda _: 0)
+        self.book = SimpleNamespace(table=table)
         self._open(floor_ms=0)
 
     def _open(self, floor_ms):
@@ -126,7 +127,7 @@ class Relay:
         return TopicCover(topic, NAMES[topic])
 
     def ask(self, wanted, period):
-        (since_ms, until_ms), name = period, NAMES[wanted[0]]
+        (since_ms, until_ms), name = period, wanted[0].text
         pending = (each.header.timestamp for each in self.expected if each.topic == name)
         resolved_ms = min([self.clock_ms() - CLOSING_MS, *pending])
         losses = [x for x in self.losses if x.topic == name and since_ms <= x.since_ms < until_ms]
