@@ -301,7 +301,7 @@ def test_ten_times_the_messages_take_no_more_memory(verify, tmp_path):
 @pytest.mark.slow
 @pytest.mark.long
 def test_a_day_with_as_many_senders_as_a_store_has_lanes(verify):
-    senders = RelayStoreConfig.__dataclass_fields__["lanes_max"].default
+    senders = RelayStoreConfig.__dataclass_fields__["namespaces_max"].default
 
     code, said = verify(_busy_day(senders, 2))
 
