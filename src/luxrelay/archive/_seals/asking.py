@@ -44,6 +44,8 @@ class SealQuestion(NamedTuple):
     """One seal to ask for."""
 
     subject: TopicDay
+    name: str
+    """Of the topic, which a relay may have forgotten; empty if the archive lacks it too."""
     relay: str
     signer: str = ""
     """Empty for the relay itself."""
@@ -64,6 +66,7 @@ def ask_round(
     options: SourceOptions,
     relays: Mapping[TopicDay, Collection[str]],
     settled: Mapping[TopicDay, Collection[str]],
+    names: Mapping[bytes, str],
     now_ms: int,
 ) -> SealRound:
     """Ask some relays about each subject, in order, and then the further signers that they name.
@@ -71,9 +74,15 @@ def ask_round(
     ``settled`` has the signers that need not be asked. Whatever a relay does, this raises nothing.
     """
     found, named = SealRound(defaultdict(list), set()), defaultdict[str, set[str]](set)
-    first = (SealQuestion(subject, relay) for subject, some in relays.items() for relay in some)
+    first = (
+        SealQuestion(subject, names.get(subject.topic, ""), relay)
+        for subject, some in relays.items()
+        for relay in some
+    )
     further: dict[tuple[TopicDay, str], SealQuestion] = {}
-    for (subject, relay, *_), _, signers in _carriers(_ask(options, first, now_ms, found), found):
+    for (subject, name, relay, *_), _, signers in _carriers(
+        _ask(options, first, now_ms, found), found
+    ):
         own = found.answers[subject]
         done = {each.signer for each in own}.union(settled.get(subject, ()))
         most = max(each.content.messages for each in own if each.content)
@@ -83,7 +92,7 @@ def ask_round(
             if len(named[relay]) < SIGNERS_MAX:
                 named[relay].add(signer)
             if signer in named[relay] and signer not in done:
-                question = SealQuestion(subject, relay, signer, member, bytes_max)
+                question = SealQuestion(subject, name, relay, signer, member, bytes_max)
                 further.setdefault((subject, signer), question)
     order = {subject: place for place, subject in enumerate(relays)}
     _ask(options, sorted(further.values(), key=lambda x: order[x.subject]), now_ms, found)
@@ -173,7 +182,7 @@ class _Queue:
             self.fault = "it answers too slowly"
 
     def absent(self, question: SealQuestion, reason: str) -> _Answered:
-        _, relay, signer, member, _ = question
+        *_, relay, signer, member, _ = question
         blank = KeptSeal(signer=signer, member=member, relay=relay, asked_ms=self._now_ms)
         return question, replace(blank, reason=clean(reason, _REASON_CHARS)), {}
 
@@ -182,7 +191,10 @@ class _Queue:
 
         def parts() -> Iterator[Seal]:
             nonlocal signer, signers
-            request, size = SealRequest(subject.topic, subject.period, question.signer), 0
+            request = SealRequest(
+                subject.topic, subject.period, question.signer, name=question.name
+            )
+            size = 0
             for answer, signer, part in seal_parts(partial(ask_seal, client), request):  # noqa: B007
                 notes.append(answer.note)
                 size += len(answer.note)

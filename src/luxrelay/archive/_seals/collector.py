@@ -37,6 +37,7 @@ from luxrelay.archive.tables._account import extents_of
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import is_in, rows_of, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.bus import topic_namespace
 from luxrelay.errors import SyncUnreachableError
 
 SUBJECTS_MAX: Final = 10_000
@@ -126,9 +127,11 @@ class SealCollector:
         due.sort(key=lambda x: (x in tried, x not in urgent))
         relays = {each: view.relays_of(each.topic) for each in due[:SUBJECTS_MAX]}
         with step("asking for seals"):
-            found = ask_round(
-                self._options, relays, view.settled(relays.keys() - late), view.now_ms
+            settled, names = (
+                view.settled(relays.keys() - late),
+                view.names({x.topic for x in relays}),
             )
+            found = ask_round(self._options, relays, settled, names, view.now_ms)
         backoff.asked(relays.keys() - found.postponed, view.now_ms)
         if left := len(found.postponed.union(due[SUBJECTS_MAX:]) - tried):
             what = "seals for %s days of topics are left for the next run"
@@ -231,13 +234,24 @@ class _View:
                 relays.add(row["relay"])
 
     def _still_read(self) -> Iterable[bytes]:
-        """Return the topics with rows that the options select; relays forget idle ones."""
+        """Return the topics with rows that the options select; relays forget idle ones.
+
+        So does the archive after 30 idle days, or a topic for each shipment would add to the work
+        of every later day.
+        """
+        busy = set(self.rows.filter(pc.field("messages") > 0)["topic"].to_pylist())
+        start = self.today - RECORDED_DAYS
+        topics = [x for x, (first, _) in self.recorded.items() if first > start or x in busy]
         if patterns := self._options.patterns:
-            names = rows_of(self.folder, TOPICS, self.recorded.keys())
-            return (
-                x["namespace_id"] for x in names if any(y.matches(x["topic"]) for y in patterns)
-            )
-        return () if self._options.parents else self.recorded
+            names = self.names(topics).items()
+            return (topic for topic, name in names if any(x.matches(name) for x in patterns))
+        return () if self._options.parents else topics
+
+    def names(self, topics: Collection[bytes]) -> dict[bytes, str]:
+        """Return the names of some topics, as far as they are known."""
+        found = {x["namespace_id"]: x["topic"] for x in rows_of(self.folder, TOPICS, topics)}
+        given = ((topic_namespace(name), name) for name in self._options.topics)
+        return found | {topic: name for topic, name in given if topic in topics}
 
     def wanted(self, subjects: Iterable[TopicDay]) -> Iterable[TopicDay]:
         return (x for x in subjects if x.topic in self.topics and not self._erased.covers(x))

@@ -51,13 +51,17 @@ class ArchivedTopic:
         self._first_day = min((row["day"] for row in rows), default=None)
         self._rows = [row for row in rows if row["day"] in self._days]
         # By the latest name, since a firm may have joined its consortium within the period.
-        members = {x["signer"]: x["member"] for x in self._rows if x["messages"] is not None}
-        groups = defaultdict[str, list[str]](list)
-        for signer, member in sorted(members.items()):
-            groups[member or ""].append(signer)
-        self.signers = [groups[member] for member in sorted(groups)]
-        """The relays of each member that has a seal in the period."""
-        if not self.signers:
+        members = {x["signer"]: x["member"] or "" for x in self._rows if x["signer"]}
+        groups, days = defaultdict[str, set[str]](set), defaultdict[str, set[int]](set)
+        for row in (x for x in self._rows if x["signer"]):
+            groups[members[row["signer"]]].add(row["signer"])
+            days[members[row["signer"]]].add(row["day"])
+        every_day = set[int]().union(*days.values())
+        required = [x for x in sorted(groups) if days[x] == every_day] or sorted(groups)
+        self.signers = [sorted(groups[member]) for member in required]
+        """The relays of each member that was asked about all days, whether or not it has signed."""
+        self._unrequired = sorted(groups.keys() - required)
+        if all(row["messages"] is None for row in self._rows):
             raise ArchiveError(
                 f"the archive has no seals for this period: {'; '.join(self.absences())}",
                 where=str(folder.path),
@@ -70,7 +74,8 @@ class ArchivedTopic:
         by_day = defaultdict[int, list[Row]](list)
         for row in self._rows:
             by_day[row["day"]].append(row)
-        reasons: dict[str, None] = {}
+        partly = "the seals of {} do not count, because it has not shared the topic on every day"
+        reasons = dict.fromkeys(map(partly.format, self._unrequired))
         last_day = max(by_day, default=self._days[0])
         for day in self._days[: last_day - self._days[0] + 2]:
             sealed = {x["member"] for x in by_day[day] if x["messages"] is not None}

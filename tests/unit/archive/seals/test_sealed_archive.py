@@ -97,6 +97,7 @@ class World:
         self.run = Run(None, open_folder(path), "ingest", 0)
         self.own, self.partner = Signer("shipper"), Signer("carrier")
         self.seqs, self.unread, self.heads, self.calls = Counter(), [], {}, 0
+        self.names, self.shared_ms = set(), 0
         self.options, self.collector = SourceOptions.parse({"relays": "a:1"}), None
 
     def publish(self, key, day, topic=TOPIC, blob=b"order", only=None):
@@ -121,7 +122,9 @@ class World:
     def ask(self, _client, request):
         self.calls += 1
         signer = self.partner if request.signer == self.partner.peer else self.own
-        shared = (self.own, self.partner) if request.topic == ID else (self.own,)
+        self.names.add(request.name)
+        is_shared = request.topic == ID and request.period.since_ms >= self.shared_ms
+        shared = (self.own, self.partner) if is_shared else (self.own,)
         return SealAnswer(signer.note(request, self.run.now_ms), {x.peer: x.member for x in shared})
 
     @property
@@ -224,7 +227,7 @@ def test_an_absent_partner_is_asked_again_ever_more_rarely_and_causes_no_commit(
     world.publish(ANN, 0.2)
     world.partner.fault = down
     world.ingest(2.1, is_service=True)
-    assert world.prove(0, 1) == 0
+    assert world.prove(0, 1) == 1
     assert "no seal of carrier for 2024-01-01: it is not connected" in world.said
     assert world.audit().state == "open"
 
@@ -255,7 +258,8 @@ def test_a_silent_partner_holds_up_no_other_signer(world, monkeypatch):
     monkeypatch.setattr(asking, "connect", lambda *_: Client())
     world.ingest(0.5)
 
-    assert (world.prove(0, 0.4), "it answers too slowly" in world.said) == (0, True)
+    assert (world.prove(0, 0.4), "it answers too slowly" in world.said) == (1, True)
+    assert world.export.count(world.own.peer) == 1
 
 
 def test_late_messages_get_new_seals_and_no_alarm(world):
@@ -328,7 +332,7 @@ def test_a_seal_that_is_far_too_large_is_not_kept(world, monkeypatch):
     world.partner.invented = [run._replace(first=n, last=n) for n in range(1, 50)]
     world.ingest(1.1)
 
-    assert (world.prove(0, 1), "too large" in world.said) == (0, True)
+    assert (world.prove(0, 1), "too large" in world.said) == (1, True)
 
 
 def test_a_damaged_seal_is_a_difference(world):
@@ -385,3 +389,25 @@ def test_many_idle_topics_are_sealed_over_several_runs_after_the_active_one(worl
         world.ingest(1.5)
     rows = [x for x in all_rows(world.run.folder, SEALS) if x["date"] == day_of(T0)]
     assert (len(rows), any(x["pending"] for x in rows), world.ingest(1.5)) == (52, False, (0, 0))
+
+
+def test_a_member_that_has_joined_within_the_period_is_not_required(world):
+    world.publish(ANN, 0.1, only=world.own)
+    world.publish(ANN, 1.1)
+    world.shared_ms = at(1)
+    world.ingest(2.1)
+
+    assert (world.prove(0, 2), world.said.count("--stored-by")) == (0, 1)
+    assert "the seals of carrier do not count" in world.said
+    assert (world.prove(1, 2), world.said.count("--stored-by")) == (0, 2)
+
+
+def test_an_idle_topic_is_asked_for_by_name_and_after_30_days_only_if_it_is_named(world):
+    world.publish(ANN, 0.1)
+    world.ingest(1.1)
+    world.heads.clear()
+
+    assert [bool(world.ingest(day)[0]) for day in (30.1, 31.1, 33.1)] == [True, False, False]
+    world.options = SourceOptions.parse({"relays": "a:1", "topics": TOPIC})
+    assert world.ingest(34.1)[0]
+    assert TOPIC in world.names
