@@ -65,7 +65,7 @@ class RunTable:
     """
 
     def __init__(self, database: Database, config: RelayStoreConfig) -> None:
-        self._database = database
+        self._database, self.config = database, config
         own = config.max_storage_bytes // 10 // _ROW_BYTES
         self.rows_max = own, own // 2
         self.floors_ms = [NEVER, NEVER]

@@ -12,7 +12,7 @@ from collections.abc import Container
 from itertools import islice
 from typing import Final
 
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._retry import is_private_retry
 from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, chained
@@ -75,17 +75,26 @@ class SealedWrite:
             if (
                 seq == last + 1 < first + RUN_MESSAGES_MAX
                 and newest_ms <= timestamp
-                # The export of a local day then needs no messages of the days around it.
-                and (
-                    newest_ms // _HOUR_MS == timestamp // _HOUR_MS
-                    or self._table.is_crowded(series[0])
-                )
+                and (newest_ms == timestamp or self._may_span(series, newest_ms, timestamp))
                 and (lane != topic or sender == header.sender_address)
             ):
                 digest = chained(digest, header.content_id)
                 self._tails[series] = key, sender, first, seq, oldest_ms, timestamp, digest
                 return
         self._begin(header, series, tail)
+
+    def _may_span(self, series: RunSeries, before_ms: int, timestamp: int) -> bool:
+        """Return whether a run goes on over a pause; on a day with many runs it always does.
+
+        It ends at the full hour, so that the export of a local day needs no other messages. It also
+        ends where its lane may have begun again at 1: a run of the old 1 and 2 and the new 3 would
+        be given an old 3 by the verifier.
+        """
+        day, topic, _, _ = series
+        return self._table.is_crowded(day) or (
+            before_ms // _HOUR_MS == timestamp // _HOUR_MS
+            and timestamp - before_ms <= self._table.config.ttl_ms_of(NamespaceId(topic))
+        )
 
     def _begin(self, header: MsgHeader, series: RunSeries, before: Tail | None) -> None:
         account = series[:2]

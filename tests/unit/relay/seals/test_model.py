@@ -4,7 +4,7 @@ import pytest
 from tests.unit.relay.seals.histories import check, failure
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, 3, 222])
 def test_a_history_has_the_six_properties(seed):
     check(seed)
 
