@@ -28,7 +28,7 @@ from typing import Final
 
 from luxrelay._relay.resolved import pauses
 from luxrelay._relay.resolved.carried import carried_since
-from luxrelay._relay.resolved.sharing import continued, with_unstated
+from luxrelay._relay.resolved.sharing import continued, crossing_at, with_unstated
 from luxrelay._relay.resolved.spans import beyond, ending_after, merged
 from luxrelay._relay.resolved.values import (
     AHEAD_MS,
@@ -89,6 +89,8 @@ class ResolvedBook:
         self._cursors = dict(self.table.cursors)
         self._partial: dict[MarkSource, dict[str, SourceRow]] = {}
         """A member's row for each shared pattern, from the marks that hold only for some."""
+        self._before_joining: dict[MarkSource, Sharing] = {}
+        """A new member's first interval, until `share` gets its terms."""
         self._unheard, self.pauses = self.table.unheard, self.table.pauses
         self._first_marks: dict[tuple[str, MarkSource], int] = {}
         """When a relay with younger records first tried to move a row; see `_must_wait`."""
@@ -131,6 +133,7 @@ class ResolvedBook:
         added = sources - self._rows.keys()
         for new in added:
             self._rows[new] = SourceRow(self._earliest_joining(new, now_ms))
+            self._note_closed_topics(new, now_ms)
             self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
         self.pauses = {k: v for k, v in self.pauses.items() if k not in added}
         self._unheard = (self._unheard | added).intersection(sources)
@@ -139,6 +142,18 @@ class ResolvedBook:
         self._links, self._partial, self._first_marks = links, {}, {}
         for member in self._shared.keys() - self._rows.keys():
             self.share(member, Sharing(SharingTerms()), now_ms)
+
+    def _note_closed_topics(self, new: MarkSource, now_ms: int) -> None:
+        """Keep a new member from reopening the topics that have not waited for any other member.
+
+        Its row begins at the other members' time, but such topics have closed up to the cluster's.
+        """
+        row_ms, cluster_ms = self._rows[new].time_ms, self._earliest_joining(self.table.own, now_ms)
+        until_ms = min(now_ms, cluster_ms + LIVE_TOLERANCE_MS)
+        if row_ms + LIVE_TOLERANCE_MS < until_ms:
+            others = (v for k, v in self._shared.items() if k in self.table.rows)
+            partly = crossing_at(others, row_ms + LIVE_TOLERANCE_MS)
+            self._before_joining[new] = Sharing(SharingTerms(theirs=()), until_ms, until_ms, partly)
 
     def _earliest_joining(self, new: MarkSource, now_ms: int) -> int:
         """Return the time at which a new source's row begins.
@@ -155,7 +170,9 @@ class ResolvedBook:
     def share(self, member: MarkSource, sharing: Sharing, now_ms: int) -> None:
         """Record which topics cross with a member from now on."""
         history = self._shared.get(member, ())
-        if (longer := continued(history, sharing, now_ms)) != history:
+        if (first := self._before_joining.pop(member, None)) and not history:
+            self._shared = {**self._shared, member: (first, sharing)}
+        elif (longer := continued(history, sharing, now_ms)) != history:
             self._shared = {**self._shared, member: longer}
 
     def has_row(self, source: MarkSource) -> bool:
@@ -236,6 +253,12 @@ class ResolvedBook:
         self.hear([sender])
         self._take_pauses(sender, mark, now_ms)
         self.check_own(sender, mark.yours_ms, now_ms)
+        if sender.is_member and relay in self._cursors and sender in mark.losses:
+            began_ms = pauses.records_begin_ms(mark.losses[sender])
+            # The first mark of a new store. That store has never seen the terms that have ended
+            # since its start, so it cannot report what it has not delivered under them.
+            if self._cursors[relay].marked_ms < began_ms:
+                self._doubt(sender, began_ms - LIVE_TOLERANCE_MS, began_ms)
         # Without the time of the last mark, a retired sender's new store notices no reset.
         is_retired = self.is_retired(sender)
         self._cursors[relay] = mark.cursor._replace(marked_ms=0) if is_retired else mark.cursor
@@ -243,9 +266,13 @@ class ResolvedBook:
             old = self._rows[source]
             self._rows[source] = self._moved(source, sender, relay, mark, now_ms)
             if source in unstated and self._rows[source] != old:
-                history = self._shared.get(source, ())
-                if (doubted := with_unstated(history, old.floor_ms)) != history:
-                    self._shared = {**self._shared, source: doubted}
+                self._doubt(source, old.floor_ms, 0)
+
+    def _doubt(self, member: MarkSource, row_ms: int, after_ms: int) -> None:
+        """Apply `with_unstated` to a member's intervals."""
+        history = self._shared.get(member, ())
+        if (doubted := with_unstated(history, row_ms, after_ms)) != history:
+            self._shared = {**self._shared, member: doubted}
 
     def _moved(
         self, source: MarkSource, sender: MarkSource, relay: str, mark: Mark, now_ms: int
@@ -270,7 +297,8 @@ class ResolvedBook:
         """Record the losses beside a mark's row, and return that row as far as it counts."""
         old, losses = self._rows[source], self._as_of_joining(source, spans)
         began_ms = pauses.records_begin_ms(losses)
-        is_explained = began_ms <= self.pauses.get(source, Pause(0)).until_ms
+        pause = self.pauses.get(source, Pause(0))
+        is_explained = began_ms <= max(pause.until_ms, pause.resumed_ms)
         is_young = began_ms > self.table.rows.get(source, old).floor_ms and not is_explained
         if must_wait := is_young and self._must_wait(source, relay, began_ms, new, now_ms):
             new = SourceRow(0, unknown=old.unknown)

@@ -17,6 +17,8 @@ from luxrelay._relay.resolved.values import (
     Mark,
     MarkPosition,
     MarkSource,
+    PartnerProgress,
+    Pause,
     ResolvedTable,
     SharingTerms,
     SourceRow,
@@ -24,6 +26,8 @@ from luxrelay._relay.resolved.values import (
 )
 from luxrelay.net.addresses import peer_text
 
+_RECORDS_WAIT_MS: Final = 2 * AHEAD_MS
+"""A partner that is down delays a retirement for no longer."""
 _peer_text: Final = lru_cache(256)(peer_text)
 """Each mark looks at the relays that only the roster lists, and base58 is slow."""
 
@@ -240,13 +244,27 @@ class MarkExchange:
     def unconfirmed(self) -> list[str] | None:
         """Return the peers that have not saved this relay's last mark; None unless it is retired.
 
-        A relay waits for its cluster. Only a firm's last relay waits for the partners.
+        A relay waits for its cluster. A firm's last relay waits for the partners instead.
         """
         table = self._book.table
         if not table.is_retired(table.own):
             return None
         peers = self.successors() or dict(self._active_partners(table))
-        return sorted(name for peer, name in peers.items() if not self._last_marks.get(peer))
+        waiting = {name for peer, name in peers.items() if not self._last_marks.get(peer)}
+        return sorted(waiting.union(self._needing_records(table)))
+
+    def _needing_records(self, table: ResolvedTable) -> Iterator[str]:
+        """Yield the partners' relays that have yet to pass a time which only this store records.
+
+        That is so for about 35 s after the firm's other listed relays have got new disks.
+        """
+        listed = (x for peer, x in self.successors().items() if self._membership.member_of(peer))
+        pauses = (table.pauses.get(MarkSource(each), Pause(0)) for each in listed)
+        began_ms = min((each.until_ms for each in pauses), default=0)
+        if table.taken_ms < began_ms + _RECORDS_WAIT_MS:
+            for peer, name in self._active_partners(table):
+                if table.deliveries.get(self.links[peer][1], PartnerProgress()).floor_ms < began_ms:
+                    yield name
 
     def _active_partners(self, table: ResolvedTable) -> Iterator[tuple[bytes, str]]:
         """Yield the relays that have sent each member's latest marks; a roster may list others."""

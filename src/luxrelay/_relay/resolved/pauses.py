@@ -39,7 +39,10 @@ def stated_by_sender(
 
 def learned(known: Pause | None, stated: Pause, now_ms: int) -> Pause:
     """Return a pause from a mark, with the time at which this relay first heard of it."""
-    return known if known and known[:2] == stated[:2] else stated._replace(learned_ms=now_ms)
+    if known is None:
+        return stated._replace(learned_ms=now_ms)
+    resumed_ms = max(known.until_ms, known.resumed_ms)
+    return known if known[:2] == stated[:2] else Pause(*stated[:2], now_ms, resumed_ms)
 
 
 def remembered(pauses: Pauses, sources: Iterable[MarkSource]) -> Pauses:

@@ -124,6 +124,14 @@ def crossed(history: Sequence[Sharing], topics: TopicCover, since_ms: int, until
     )
 
 
+def crossing_at(histories: Iterable[Sequence[Sharing]], time_ms: int) -> tuple[str, ...]:
+    """Return the patterns that crossed with any of some members at a time."""
+    found = [x for history in histories for x in during(history, time_ms, time_ms + 1)]
+    parts = {x.text for each in found for x in shared_parts(each.terms, "", ANY.pattern)}
+    parts.update(x for each in found for x in each.partly)
+    return tuple(sorted(parts)) if len(parts) <= _PATTERNS_MAX else (ANY.pattern,)
+
+
 def unstated_losses(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:
     """Yield what a member with a relay of 0.6.0 may have owed when topics stopped crossing."""
     for before, after in pairwise(history):
@@ -135,9 +143,12 @@ def unstated_losses(history: Sequence[Sharing], topics: TopicCover) -> Iterator[
             yield LostSpan(topics, LossReason.REMOVED, before.unstated_ms, before.until_ms)
 
 
-def with_unstated(history: Sequence[Sharing], row_ms: int) -> tuple[Sharing, ...]:
-    """Return the intervals after a mark of 0.6.0 has moved the member's row on from ``row_ms``."""
-    return tuple(x._replace(unstated_ms=min(x.unstated_ms, row_ms)) for x in history)
+def with_unstated(history: Sequence[Sharing], row_ms: int, after_ms: int) -> tuple[Sharing, ...]:
+    """Return the intervals, with a possible loss from ``row_ms`` in those that end after a time."""
+    return tuple(
+        x._replace(unstated_ms=min(x.unstated_ms, row_ms)) if x.until_ms > after_ms else x
+        for x in history
+    )
 
 
 def continued(history: Sequence[Sharing], new: Sharing, now_ms: int) -> tuple[Sharing, ...]:

@@ -216,8 +216,9 @@ class Sharing(NamedTuple):
     until_ms: int = 0
     """0 while the interval lasts."""
     unstated_ms: int = 0
-    """From this time to the interval's end, a relay of 0.6.0 may have kept back messages of the
-    topics that stopped crossing. It equals ``until_ms`` if the member states such losses itself."""
+    """From this time to the interval's end, the member may have kept back messages of the topics
+    that stopped crossing. It equals ``until_ms`` if the member states such losses itself, which a
+    relay of 0.6.0 does not."""
     partly: tuple[str, ...] = ()
     """Further patterns, which crossed only at other relays of the cluster or only at times."""
 
@@ -240,6 +241,8 @@ class Pause(NamedTuple):
     """0 while the source is retired."""
     learned_ms: int = 0
     """By this relay's clock. All earlier messages of the source had arrived here by then."""
+    resumed_ms: int = 0
+    """The end of the pause before this one, which a row may have yet to pass."""
 
 
 class PartnerProgress(NamedTuple):

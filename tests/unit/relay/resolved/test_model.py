@@ -18,6 +18,20 @@ def test_a_few_histories_of_changes_are_safe_and_precise():
     assert not first_failure(ChangeHistory, range(6))
 
 
+@pytest.mark.regression
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1031, id="a topic stops crossing while a new store is cut off"),
+        pytest.param(1090, id="a member joins after a period of an unshared topic has closed"),
+        pytest.param(1170, id="both relays of a firm get new disks in half a minute"),
+        pytest.param(1318, id="a disk is replaced twice in a minute"),
+    ],
+)
+def test_a_history_of_changes_that_once_failed_passes(seed):
+    assert not failure(seed, [ChangeHistory])
+
+
 @pytest.mark.slow
 @pytest.mark.long
 def test_many_histories_have_the_four_properties():
