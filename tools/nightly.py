@@ -28,8 +28,8 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / "build" / "nightly"
 MUTANT_SHARDS, LAB_SHARDS = 4, 3
-RESOLVED_SEEDS = range(0, 10_000, 2_500)
-"""The first seed of each part of the resolved time's model; a seed takes up to a second of CPU."""
+RESOLVED_SEEDS = range(0, 10_000, 5_000)
+"""The first seed of each part of the resolved time's model; a seed takes 0.25 s of CPU."""
 
 
 class Part(NamedTuple):
