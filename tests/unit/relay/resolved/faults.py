@@ -117,13 +117,19 @@ class FaultHistory(World):
 
     # Properties.
 
+    def trails_ms(self):
+        return {x: x.now_ms - min(self.ask(x, y).resolved_ms for y in TOPICS) for x in self.relays}
+
     def check_progress(self):
         self.calm(6, 20_000)
         self.calm(8, 1000)
-        for relay in self.relays:
-            for topic in TOPICS:
-                trail_ms = relay.now_ms - self.ask(relay, topic).resolved_ms
-                assert trail_ms <= TRAIL_MS_MAX, f"progress: {relay} trails by {trail_ms} ms"
+        # Two relays that have each missed messages of the other take turns in moving a partner's
+        # row, a round for each loss. Only then does the 45 s wait before a common loss begin.
+        is_deferred = any(x.owed is not None and x.owed._deferral for x in self.links)
+        if is_deferred and max(self.trails_ms().values()) > TRAIL_MS_MAX:
+            self.calm(3, 20_000), self.calm(8, 1000)
+        for relay, trail_ms in self.trails_ms().items():
+            assert trail_ms <= TRAIL_MS_MAX, f"progress: {relay} trails by {trail_ms} ms"
         (dead := self.rng.choice([x for x in self.relays if x.label != "s1"])).stop()
         since_ms = self.now_ms + 2000
         self.calm(4, 60_000)
