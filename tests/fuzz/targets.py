@@ -15,7 +15,7 @@ from luxrelay.bus._kzg_blob import claimed
 from luxrelay.bus._policy_chain import decode_document
 from luxrelay.bus._seals.lines import ExportReader
 from luxrelay.bus._seals.seal import _key_id
-from luxrelay.bus._seals.verifier import PeriodQuestion, verify_export
+from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.fee import FeeProof
 from luxrelay.bus.kzg import KzgCommitment, polynomial_count
@@ -110,7 +110,7 @@ def export(data: bytes) -> bool:
     """An export with the seals of a liar gets a verdict that can be printed, or the one error."""
     try:
         reader = ExportReader(map(_signed_again, data.split(b"\n")), "the file")
-        question = PeriodQuestion("/freight/1/charges", reader.period, [[LIAR_ID]])
+        question = ExportQuestion("/freight/1/charges", reader.period, [[LIAR_ID]])
         verdict = verify_export(question, reader)
     except ProofError:
         return False

@@ -8,12 +8,12 @@ from seal_vectors import ROOT, RUNS
 from sealed_exports import CARRIER, DAY, SHIPPER, peer, seal
 
 from luxrelay.bus import SigningKey
-from luxrelay.bus._seals.seal import Doubt
+from luxrelay.bus._seals.seal import SealDoubt
 
 PROGRAM = Path(__file__).resolve().parents[2] / ".make" / "interop-note"
 pytestmark = pytest.mark.interop
 NOTE = (ROOT / "vectors/seals/note.txt").read_text(encoding="utf-8")
-DOUBTS = (Doubt("lost", *DAY, "größe\n\n" * 40),) * 512
+DOUBTS = (SealDoubt("lost", *DAY, "größe\n\n" * 40),) * 512
 NOTES = {
     "the vector": NOTE,
     "empty": seal(SHIPPER),

@@ -33,7 +33,7 @@ from sealed_exports import (
 
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus._seals.lines import ErasedRange, erased_line
-from luxrelay.bus._seals.seal import Doubt, Period
+from luxrelay.bus._seals.seal import SealDoubt, SealPeriod
 from luxrelay.bus.namespace import topic_namespace
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -47,8 +47,8 @@ OURS, THEIRS = seal(SHIPPER, *RUNS), seal(CARRIER, *RUNS, has_retries=False)
 LATE = message(ALICE, 4, hour(12))
 WITH_LATE = seal(SHIPPER, run(A1, A2, A3, LATE), run(B1), issued_ms=hour(99))
 BOTH = [[SHIPPER], [CARRIER]]
-MORNING, EVENING = Period(hour(0), hour(10.5)), Period(hour(10.5), hour(24))
-NEXT_DAY, TWO_DAYS = Period(hour(24), hour(48)), Period(hour(0), hour(48))
+MORNING, EVENING = SealPeriod(hour(0), hour(10.5)), SealPeriod(hour(10.5), hour(24))
+NEXT_DAY, TWO_DAYS = SealPeriod(hour(24), hour(48)), SealPeriod(hour(0), hour(48))
 OTHER_TOPIC = topic_namespace("/freight/1/other")
 
 
@@ -57,7 +57,7 @@ def case(
     code: int,
     body: Iterable[bytes] | bytes,
     *,
-    period: Period = DAY,
+    period: SealPeriod = DAY,
     signers: Sequence[Sequence[SigningKey]] = ((SHIPPER,),),
     kept: Iterable[bytes] = (),
 ) -> Case:
@@ -69,7 +69,7 @@ def case(
 
 
 def doubting(relay: SigningKey, *kinds: str, since: int = 20, until: int = 24) -> str:
-    doubts = tuple(Doubt(each, hour(since), hour(until), "a relay is away") for each in kinds)
+    doubts = tuple(SealDoubt(each, hour(since), hour(until), "a relay is away") for each in kinds)
     return seal(relay, *RUNS, doubts=doubts)
 
 
@@ -83,7 +83,7 @@ def _coverage() -> Iterator[Case]:
     yield case("no seal of the second signer", 1, day([OURS], ALL), signers=BOTH)
     early, late = seal(SHIPPER, *RUNS, period=MORNING), seal(SPARE, RUNS[0], period=EVENING)
     yield case("two ids share a day", 0, day([early, late], ALL), signers=[[SHIPPER, SPARE]])
-    short = seal(SHIPPER, *RUNS, period=Period(hour(0), hour(24) - 1))
+    short = seal(SHIPPER, *RUNS, period=SealPeriod(hour(0), hour(24) - 1))
     yield case("no seal of the last millisecond", 1, day([short], ALL))
     for name, code, notes in (
         ("two days", 0, [seal(SHIPPER, period=NEXT_DAY)]),
@@ -172,7 +172,7 @@ def _parts() -> Iterator[Case]:
         (
             "a doubt in the last part",
             3,
-            seal(SHIPPER, start=b"\1", doubts=[Doubt("open", *DAY, "x")]),
+            seal(SHIPPER, start=b"\1", doubts=[SealDoubt("open", *DAY, "x")]),
         ),
     ):
         yield case(name, code, day([first, other], ALL[:3]), signers=[[SHIPPER, SPARE]])
@@ -295,7 +295,7 @@ def files() -> dict[Path, bytes]:
     groups = _coverage, _doubts, _runs, _parts, _messages, _retries, _erasure, _kept, _forms
     cases = "".join(json.dumps(each) + "\n" for group in groups for each in group())
     rival = run(message(ALICE, 2, hour(9.25), b"charge 2, again"), is_rival=True)
-    doubts = (Doubt("open", hour(20), hour(24), "a relay is away"),)
+    doubts = (SealDoubt("open", hour(20), hour(24), "a relay is away"),)
     note = seal(SHIPPER, *RUNS, rival, sources=("carrier",), doubts=doubts)
     sample = seal(SHIPPER, *RUNS, sources=("carrier",))
     partner = seal(CARRIER, *RUNS, sources=("shipper",), has_retries=False)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus._seals import lines
-from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, Period, Run, Seal, chained
+from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, Seal, SealedRun, SealPeriod, chained
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.namespace import lane, topic_namespace
@@ -21,7 +21,7 @@ POLICY_HASH = default_policy(TOPIC_ID).policy_hash
 START_MS = 1_803_859_200_000
 """2027-03-01T00:00Z."""
 HOUR_MS = 3_600_000
-DAY = Period(START_MS, START_MS + DAY_MS)
+DAY = SealPeriod(START_MS, START_MS + DAY_MS)
 
 
 def key(number: int) -> SigningKey:
@@ -72,21 +72,21 @@ def message(
     return Message(signed, blob)
 
 
-def run(*messages: Message, is_rival: bool = False) -> Run:
+def run(*messages: Message, is_rival: bool = False) -> SealedRun:
     digest, first, last = EMPTY_DIGEST, messages[0].header, messages[-1].header
     for each in messages:
         digest = chained(digest, each.header.content_id)
     numbers = first.seq, last.seq, first.timestamp, last.timestamp
-    return Run(first.namespace_id, first.sender_address, *numbers, digest, is_rival)
+    return SealedRun(first.namespace_id, first.sender_address, *numbers, digest, is_rival)
 
 
-def seal(relay: SigningKey, *runs: Run, period: Period = DAY, **fields: Any) -> str:
+def seal(relay: SigningKey, *runs: SealedRun, period: SealPeriod = DAY, **fields: Any) -> str:
     usual = {"network": "freight", "is_bound": False, "topic": TOPIC_ID}
     usual["issued_ms"] = period.until_ms + 60_000
     return Seal(period=period, runs=runs, **usual | fields).signed(relay)
 
 
-def seal_in_parts(relay: SigningKey, runs: list[Run], size: int = 4096) -> list[str]:
+def seal_in_parts(relay: SigningKey, runs: list[SealedRun], size: int = 4096) -> list[str]:
     starts = range(0, len(runs), size)
     cursors = [b"", *(each.to_bytes(4) for each in starts[1:]), b""]
     return [
@@ -103,7 +103,7 @@ def signed_note(relay: SigningKey, text: str) -> str:
 
 
 def day(
-    notes: Iterable[str], messages: Iterable[Message] = (), period: Period = DAY
+    notes: Iterable[str], messages: Iterable[Message] = (), period: SealPeriod = DAY
 ) -> list[bytes]:
     ordered = sorted(messages, key=lambda each: lines.order_of(each.header))
     return [
@@ -113,11 +113,11 @@ def day(
     ]
 
 
-def export(body: Iterable[bytes], period: Period = DAY, topic: str = TOPIC) -> bytes:
+def export(body: Iterable[bytes], period: SealPeriod = DAY, topic: str = TOPIC) -> bytes:
     return b"".join([lines.head_line(topic, period), *body, lines.end_line()])
 
 
-def flags(period: Period = DAY, signers: Iterable[str] = (peer(SHIPPER),)) -> list[str]:
+def flags(period: SealPeriod = DAY, signers: Iterable[str] = (peer(SHIPPER),)) -> list[str]:
     """The question, as arguments of `luxrelay verify`."""
     words = ["--topic", TOPIC, "--since", f"{period.since_ms}", "--until", f"{period.until_ms}"]
     return words + [word for each in signers for word in ("--stored-by", each)]

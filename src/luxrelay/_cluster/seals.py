@@ -24,7 +24,7 @@ from luxrelay._relay.seals.service import no_seal
 from luxrelay._relay.seals.signer import SealSigner
 from luxrelay.bus._patterns import NAME_BYTES_MAX
 from luxrelay.bus._seals.collect import FETCH_S, SealRequest
-from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, NOTE_BYTES_MAX, Period
+from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, NOTE_BYTES_MAX, SealPeriod
 from luxrelay.bus._storage_receipt import peer_key
 from luxrelay.errors import FrameError, NetError
 from luxrelay.gossip import PeerId, peer_id_of
@@ -131,7 +131,7 @@ class SealStreams:
 def _request(frame: bytes) -> SealRequest:
     if len(frame) >= _REQUEST.size:
         topic, since_ms, until_ms, length = _REQUEST.unpack_from(frame)
-        period, rest = Period(since_ms, until_ms), frame[_REQUEST.size :]
+        period, rest = SealPeriod(since_ms, until_ms), frame[_REQUEST.size :]
         if period.is_within_a_day and length <= CURSOR_BYTES_MAX:
             name = rest[length:].decode(errors="replace")
             return SealRequest(topic, period, start=rest[:length], name=name)

@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 
 from luxrelay.bus._seals.export import TopicRecords, export_lines
 from luxrelay.bus._seals.lines import ExportReader
-from luxrelay.bus._seals.seal import Period
-from luxrelay.bus._seals.verifier import PeriodQuestion, verify_export
+from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.cli._verify_period import EXIT_CODES, verdict_lines
 from luxrelay.cli.output import printable
 
@@ -27,7 +27,7 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
 
 def write_export(
     arguments: argparse.Namespace,
-    question: PeriodQuestion,
+    question: ExportQuestion,
     records: TopicRecords,
 ) -> int:
     """Write an export to standard output, and its verdict to standard error; return the exit code.
@@ -57,7 +57,7 @@ def write_export(
 
 
 def _command(
-    topic: str, period: Period, signers: Sequence[Collection[str]], has_messages: bool
+    topic: str, period: SealPeriod, signers: Sequence[Collection[str]], has_messages: bool
 ) -> str:
     words = ["luxrelay", "verify", *(["FILE"] if has_messages else ["EXPORT", "--seals", "FILE"])]
     words += (

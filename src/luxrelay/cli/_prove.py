@@ -8,8 +8,8 @@ import time
 from typing import Final
 
 from luxrelay.bus._patterns import is_name, looks_like_pattern
-from luxrelay.bus._seals.seal import DAY_MS, Period
-from luxrelay.bus._seals.verifier import PeriodQuestion
+from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
+from luxrelay.bus._seals.verifier import ExportQuestion
 from luxrelay.cli._dates import add_period
 from luxrelay.cli._export import add_export_options, write_export
 from luxrelay.cli._relay_records import RelayRecords
@@ -60,14 +60,14 @@ def _run(arguments: argparse.Namespace) -> int:
         raise BusArgumentError(what, hint="export a longer one with `luxrelay archive prove`")
     with chosen_relays(arguments).client() as client:
         records = RelayRecords(client, topic, arguments.wait, _warn)
-        question = PeriodQuestion(topic, period, _required(records, period))
+        question = ExportQuestion(topic, period, _required(records, period))
         code = write_export(arguments, question, records)
         if code == EXIT_CODES["failed"] and records.resolved(period).expired:
             _warn("the relay has deleted messages of that time; export them from an archive")
     return code
 
 
-def _required(records: RelayRecords, period: Period) -> list[list[str]]:
+def _required(records: RelayRecords, period: SealPeriod) -> list[list[str]]:
     """Return the relays of this firm, and those of each member that can vouch for the period."""
     own, firms = records.survey(period), dict[str, list[str]]()
     for signer, firm in records.signers.items():

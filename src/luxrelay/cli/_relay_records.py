@@ -17,7 +17,7 @@ from luxrelay._model.resolution import Resolution
 from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
 from luxrelay.bus._seals.lines import order_of
-from luxrelay.bus._seals.seal import Period
+from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.client import Checks, RelayClient, calls
 from luxrelay.client._core.resolved import POLL_S, resolved_call
@@ -53,7 +53,7 @@ class RelayRecords:
         self._until_ms = 0
         client.name_topic(topic)
 
-    def survey(self, period: Period) -> str:
+    def survey(self, period: SealPeriod) -> str:
         """Learn the `signers` of a period; return the peer id of the relay itself."""
         self._until_ms, own = period.until_ms, ""
         for day in period.days():
@@ -66,11 +66,11 @@ class RelayRecords:
             self.signers |= {own: ""} | dict(answer.signers)
         return own
 
-    def resolved(self, period: Period, members: list[str] | None = None) -> Resolution:
+    def resolved(self, period: SealPeriod, members: list[str] | None = None) -> Resolution:
         """Return what the relay says of a period now."""
         return self._call(resolved_call(self._name, *period, members)[0])
 
-    def seals(self, period: Period) -> Iterator[str]:
+    def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield the seal of each signer that gives one."""
         for signer in [each for each in self.signers if each not in self._failed]:
             try:
@@ -89,7 +89,7 @@ class RelayRecords:
             if not (is_open and self._has_waited(request.period)):
                 return [answer.note, *(each.note for each, _, _ in parts)]
 
-    def _has_waited(self, period: Period) -> bool:
+    def _has_waited(self, period: SealPeriod) -> bool:
         """Wait a moment for a period to close; False if it has not ended, or the time is up."""
         # The sender's clock, which has dated the last message, may be ahead of this one.
         if self._wait_s <= 0 or period.until_ms > 1000 * time.time() + 30_000:
@@ -98,11 +98,11 @@ class RelayRecords:
         self._wait_s -= POLL_S
         return True
 
-    def messages(self, period: Period) -> Iterator[tuple[MsgHeader, bytes | None]]:
+    def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, bytes | None]]:
         """Yield the messages, the oldest first. A relay pages backwards, so a file turns them."""
         if period.until_ms > self._until_ms and len(self.signers) > 1:
             # Another relay's run goes on after the period, and its end may still be under way.
-            rest = Period(self._until_ms, period.until_ms)
+            rest = SealPeriod(self._until_ms, period.until_ms)
             while self.resolved(rest).state == "open" and self._has_waited(rest):
                 pass
         try:
@@ -117,7 +117,7 @@ class RelayRecords:
             what = f"a day's messages do not fit into a temporary file: {error.strerror or error}"
             raise InputError(what, hint="set TMPDIR to a folder with more room") from error
 
-    def _pages(self, period: Period) -> Iterator[list[tuple[MsgHeader, bytes | None]]]:
+    def _pages(self, period: SealPeriod) -> Iterator[list[tuple[MsgHeader, bytes | None]]]:
         before = f"{period.until_ms:016x}".ljust(2 * CURSOR_BYTES, "0")
         checks = Checks(signatures=False)  # the export is verified as a whole
         while int(before[:16], 16) >= period.since_ms:

@@ -16,9 +16,9 @@ from luxrelay._os.system import open_file
 from luxrelay._parsing.textfile import chunks_of, read_lines
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus._seals.lines import LINE_BYTES_MAX, ExportReader
-from luxrelay.bus._seals.seal import TIME_MAX_MS, Period
-from luxrelay.bus._seals.verdict import Fault, PeriodVerdict, SealSummary
-from luxrelay.bus._seals.verifier import PeriodQuestion, verify_export
+from luxrelay.bus._seals.seal import TIME_MAX_MS, SealPeriod
+from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict, SealSummary
+from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_key
 from luxrelay.cli._dates import utc_text
 from luxrelay.cli.output import print_json, printable
@@ -44,11 +44,11 @@ _COMPRESSED: Final = b"PK\3\4", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zX", b"
 """How files of zip, gzip, zstd, xz, bzip2 and 7-Zip begin."""
 
 
-def period_of(since_ms: int, until_ms: int) -> Period:
+def period_of(since_ms: int, until_ms: int) -> SealPeriod:
     """Return the period of --since and --until; raises `BusArgumentError`."""
     if not since_ms < until_ms <= TIME_MAX_MS:
         raise BusArgumentError("the period must end after its start", where="--until")
-    return Period(since_ms, until_ms)
+    return SealPeriod(since_ms, until_ms)
 
 
 def verify_period(arguments: argparse.Namespace) -> int:
@@ -63,7 +63,7 @@ def verify_period(arguments: argparse.Namespace) -> int:
     if arguments.root is not None or arguments.sender is not None:
         raise BusArgumentError("--root and --sender are for the proof of one message")
     period = period_of(arguments.since, arguments.until)
-    question = PeriodQuestion(arguments.topic, period, _signers(arguments.stored_by))
+    question = ExportQuestion(arguments.topic, period, _signers(arguments.stored_by))
     with ExitStack() as files:
         export, *kept = (open_export(x, files) for x in (arguments.file, *arguments.seals))
         verdict = verify_export(question, export, kept)
@@ -113,7 +113,7 @@ def _open_at_once(path: str, flags: int) -> int:
     return handle
 
 
-def verdict_lines(question: PeriodQuestion, verdict: PeriodVerdict) -> Iterator[str]:
+def verdict_lines(question: ExportQuestion, verdict: ExportVerdict) -> Iterator[str]:
     """Yield a verdict for people, with the findings before the evidence."""
     yield f"{verdict.state}: {_SUMMARIES[verdict.state]}"
     network = f" in the network {verdict.network}" * bool(verdict.network)
@@ -129,7 +129,7 @@ def verdict_lines(question: PeriodQuestion, verdict: PeriodVerdict) -> Iterator[
     yield from (f"{name:10} {printable(text)}" for name, text in rows)
 
 
-def _findings(verdict: PeriodVerdict) -> Iterator[tuple[str, str]]:
+def _findings(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
     for signer, period in verdict.unsealed:
         yield "no seal", f"of {signer} for {_times(*period)}"
     for fault, ranges in verdict.faults.items():
@@ -147,7 +147,7 @@ def _findings(verdict: PeriodVerdict) -> Iterator[tuple[str, str]]:
         yield "retries", f"{_messages(verdict.retries)}, which only their own firm's seals list"
 
 
-def _fault_text(fault: Fault, ranges: Sequence[tuple[int, int]]) -> str:
+def _fault_text(fault: ExportFault, ranges: Sequence[tuple[int, int]]) -> str:
     numbers = ", ".join(f"{a}" if a == b else f"{a} to {b}" for a, b in ranges)
     is_one = numbers.isdigit()
     text = _FAULTS[fault.kind].format(
@@ -179,7 +179,7 @@ def _times(since_ms: int, until_ms: int) -> str:
     return f"{utc_text(since_ms)} to {utc_text(until_ms)} UTC"
 
 
-def _json(question: PeriodQuestion, verdict: PeriodVerdict) -> dict[str, Any]:
+def _json(question: ExportQuestion, verdict: ExportVerdict) -> dict[str, Any]:
     def times(since_ms: int, until_ms: int) -> dict[str, int]:
         return {"sinceMs": since_ms, "untilMs": until_ms}
 

@@ -13,7 +13,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from luxrelay.bus import MsgHeader, topic_namespace
-from luxrelay.bus._seals.verifier import PeriodQuestion
+from luxrelay.bus._seals.verifier import ExportQuestion
 from luxrelay.cli._dates import add_period, moment_ms
 from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli._export import add_export_options, write_export
@@ -188,7 +188,7 @@ def _prove_period(arguments: argparse.Namespace) -> int:
     for reason in records.absences():
         print(f"luxrelay: {printable(reason)}", file=sys.stderr)
     return write_export(
-        arguments, PeriodQuestion(arguments.topic, period, records.signers), records
+        arguments, ExportQuestion(arguments.topic, period, records.signers), records
     )
 
 

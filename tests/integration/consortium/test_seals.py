@@ -15,7 +15,7 @@ from tests.history.relays import wait_for
 
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.bus._seals.collect import SealRequest, seal_parts
-from luxrelay.bus._seals.seal import Period
+from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.errors import SyncRemoteError
 from luxrelay.node.folder import read_runtime
 from luxrelay.sync.rpc import RelaySyncClient
@@ -148,7 +148,7 @@ def a_token_needs_the_topic(scene):
 
 
 def request_of(scene, topic=ORDERS, signer=""):
-    period = next(Period(scene.since_ms, scene.until_ms).days())
+    period = next(SealPeriod(scene.since_ms, scene.until_ms).days())
     return SealRequest(topic_namespace(topic), period, signer)
 
 

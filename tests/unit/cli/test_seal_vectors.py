@@ -11,7 +11,7 @@ import pytest
 import seal_vectors
 from sealed_exports import CARRIER, DAY, SHIPPER, flags, peer
 
-from luxrelay.bus._seals.seal import Period, read_seal
+from luxrelay.bus._seals.seal import SealPeriod, read_seal
 from luxrelay.cli.main import main
 
 ROOT = seal_vectors.ROOT
@@ -35,7 +35,7 @@ NOT_IN_THE_EXAMPLE = {
 }
 
 
-def example(file: Path, topic: str, period: Period, signers: list[str]) -> bool:
+def example(file: Path, topic: str, period: SealPeriod, signers: list[str]) -> bool:
     """Whether the example exits with 0. It must never end with a traceback."""
     times = [datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=each) for each in period]
     with pytest.MonkeyPatch.context() as patch:
@@ -66,7 +66,7 @@ def test_the_note_is_read_and_signed_again_unchanged():
 def test_a_vector(case, tmp_path):
     given, code = case["given"], case["expect"]["exitCode"]
     period, signers = (
-        Period(given["sinceMs"], given["untilMs"]),
+        SealPeriod(given["sinceMs"], given["untilMs"]),
         list(map(",".join, given["signers"])),
     )
     file, *kept = paths = [tmp_path / f"{at}.proof" for at in range(1 + len(given["kept"]))]

@@ -37,7 +37,7 @@ from sealed_exports import (
 from luxrelay.bus._seals import tally, verifier
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ErasedRange, erased_line, order_of
-from luxrelay.bus._seals.seal import Doubt, read_seal
+from luxrelay.bus._seals.seal import SealDoubt, read_seal
 from luxrelay.cli.main import main
 from luxrelay.store import RelayStoreConfig
 
@@ -208,7 +208,7 @@ def test_a_pipe_is_read_and_an_endless_one_is_left(verify, filler, code, cause):
     assert (found, cause in said) == (code, True), said
 
 
-DOUBTS = tuple(Doubt("open", hour(at), hour(at + 1), "away") for at in range(3))
+DOUBTS = tuple(SealDoubt("open", hour(at), hour(at + 1), "away") for at in range(3))
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,7 @@ def test_overlapping_runs_of_a_liar_cost_a_bounded_number_of_hashes(verify, monk
 
 
 def test_a_seal_is_well_formed_whatever_its_names_and_causes():
-    doubts = Doubt("open", *DAY, ""), Doubt("lost", *DAY, "größe\nrun" * 50)
+    doubts = SealDoubt("open", *DAY, ""), SealDoubt("lost", *DAY, "größe\nrun" * 50)
 
     _, read = read_seal(seal(SHIPPER, sources=("a b\nretries", "", "x" * 99), doubts=doubts))
 

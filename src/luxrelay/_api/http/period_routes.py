@@ -13,7 +13,7 @@ from luxrelay._relay.relay import Relay
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import NAME_BYTES_MAX, is_name
 from luxrelay.bus._seals.collect import SealRequest
-from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, Period
+from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, SealPeriod
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.errors import GatewayError
 
@@ -90,7 +90,10 @@ async def _seal(relay: Relay, request: HttpRequest) -> Response:
     values = request.values
     if not is_name(values["topic"]):
         raise GatewayError(f"a name has {NAME_BYTES_MAX} bytes at most", where="query topic")
-    topic, period = topic_namespace(values["topic"]), Period(values["since_ms"], values["until_ms"])
+    topic, period = (
+        topic_namespace(values["topic"]),
+        SealPeriod(values["since_ms"], values["until_ms"]),
+    )
     asked = SealRequest(topic, period, values["signer"], values["start"], values["topic"])
     found = await relay.queries(request.caller).seal(asked)
     return Response(body=json.dumps(found._asdict(), separators=(",", ":")).encode() + b"\n")

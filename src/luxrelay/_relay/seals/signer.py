@@ -13,7 +13,7 @@ from luxrelay._relay.seals.doubts import resolved_doubts, unshared_times, within
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._seals.collect import SealRequest
-from luxrelay.bus._seals.seal import SOURCES_MAX, Doubt, Period, Run, Seal
+from luxrelay.bus._seals.seal import SOURCES_MAX, Seal, SealDoubt, SealedRun, SealPeriod
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.net.addresses import peer_text
 from luxrelay.store.sealing.records import RunPage, SealRecords
@@ -82,13 +82,13 @@ class SealSigner:
         doubts, sources = resolved_doubts(partial(self._resolved.ask, [wanted]), period)
         unshared = self._unshared(member, topic) if member else []
 
-        def is_shown(run: Run, is_retry: bool) -> bool:
+        def is_shown(run: SealedRun, is_retry: bool) -> bool:
             is_private = any(x <= run.oldest_ms and run.newest_ms < y for x, y in unshared)
             return not (is_private or (member and is_retry))
 
         page = self._records.page(topic.id, period, request.start, is_shown)
         doubts += (
-            Doubt("unknown", *x, f"the topic was not shared with {member}") for x in unshared
+            SealDoubt("unknown", *x, f"the topic was not shared with {member}") for x in unshared
         )
         seal = self._seal(
             topic=topic.id,
@@ -106,15 +106,15 @@ class SealSigner:
     def _history(self, member: str) -> Sequence[Sharing]:
         return self._resolved.book.table.shared.get(MarkSource(member, is_member=True), ())
 
-    def _unshared(self, member: str, topic: TopicCover) -> list[Period]:
+    def _unshared(self, member: str, topic: TopicCover) -> list[SealPeriod]:
         joined_ms = self._resolved.book.table.joined_ms(MarkSource(member, is_member=True))
-        return [Period(0, joined_ms), *unshared_times(self._history(member), topic)]
+        return [SealPeriod(0, joined_ms), *unshared_times(self._history(member), topic)]
 
-    def _unrecorded(self, topic: TopicCover, page: RunPage) -> Iterator[Doubt]:
+    def _unrecorded(self, topic: TopicCover, page: RunPage) -> Iterator[SealDoubt]:
         histories = self._resolved.book.table.shared.values()
         is_shared = any(crossed(each, topic, 0, MAX_U64) for each in histories)
         floor_ms = max(page.floor_ms, page.partners_floor_ms * is_shared)
-        yield Doubt("unknown", 0, floor_ms, "this relay has no records for seals of that time")
+        yield SealDoubt("unknown", 0, floor_ms, "this relay has no records for seals of that time")
         if page.is_overflown:
             cause = "the day had too many senders for the records; raise store.max_storage_bytes"
-            yield Doubt("unknown", 0, MAX_U64, cause)
+            yield SealDoubt("unknown", 0, MAX_U64, cause)

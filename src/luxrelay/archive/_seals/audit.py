@@ -30,7 +30,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus._seals.seal import Period, Run
+from luxrelay.bus._seals.seal import SealedRun, SealPeriod
 from luxrelay.bus._seals.verdict import SHOWN_MAX
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import HeaderError
@@ -78,7 +78,7 @@ class KnownLosses:
     """What the operator has accepted."""
 
     gaps: Collection[Span] = ()
-    periods: Collection[Period] = ()
+    periods: Collection[SealPeriod] = ()
     differences: Collection[str] = ()
 
 
@@ -186,7 +186,9 @@ class _Auditor:
         is_matched = name is not None and any(each.matches(name) for each in patterns)
         return is_matched or topic.hex() in ids or not (ids or patterns)
 
-    def _excuses(self, topic: bytes, is_read: bool, run: Run) -> Iterator[tuple[str, SeqRanges]]:
+    def _excuses(
+        self, topic: bytes, is_read: bool, run: SealedRun
+    ) -> Iterator[tuple[str, SeqRanges]]:
         whole, deleted = [(run.first, run.last)], "messages were erased, deleted or Ephemeral"
         yield deleted, self._deletions.of(topic, run)
         if self._rules.passed_over(NamespaceId(run.lane), NamespaceId(topic)):
@@ -200,7 +202,7 @@ class _Auditor:
                 seq_ranges.minus(whole, self._plan(run)),
             )
 
-    def _plan(self, run: Run) -> SeqRanges:
+    def _plan(self, run: SealedRun) -> SeqRanges:
         """Return the sequences of a run's lane that the archive has set out to read."""
         if (row := self._planned.get(run.lane)) is None:
             return []

@@ -15,13 +15,13 @@ from luxrelay.archive._seals.kept import KeptSeal, SealContent, exported
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.bus import MsgHeader, seq_ranges
 from luxrelay.bus import constants as c
-from luxrelay.bus._seals.seal import Run
+from luxrelay.bus._seals.seal import SealedRun
 from luxrelay.bus._seals.tally import RunTally
-from luxrelay.bus._seals.verdict import Fault, PeriodVerdict
+from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict
 from luxrelay.bus.seq_ranges import SeqRanges
 
 SealState = Literal["differs", "open", "partial", "matches", "none"]
-Excuses = Callable[[Run], Iterable[tuple[str, SeqRanges]]]
+Excuses = Callable[[SealedRun], Iterable[tuple[str, SeqRanges]]]
 """Yields reasons for which the archive may lack sequences of a run, each with those sequences."""
 _DOUBTS: Final[dict[str, tuple[SealState, str]]] = {
     "open": ("open", "a signer still expected messages"),
@@ -48,12 +48,12 @@ class SealFindings:
     subject: TopicDay
     remarks: set[tuple[SealState, str]] = field(default_factory=set)
     """Why it is no full match, apart from faults."""
-    verdict: PeriodVerdict = field(default_factory=PeriodVerdict)
+    verdict: ExportVerdict = field(default_factory=ExportVerdict)
     """Has the first faults."""
     digests: dict[str, bytes] = field(default_factory=dict)
     """Over all faults that each signer's seals show, for an acceptance that covers no later one."""
 
-    def add(self, fault: Fault, first: int, last: int) -> None:
+    def add(self, fault: ExportFault, first: int, last: int) -> None:
         """Record wrong sequences."""
         self.verdict.add_fault(fault, first, last)
         before = self.digests.get(fault.signer, repr(tuple(self.subject)).encode())
@@ -88,7 +88,7 @@ def compare(
             members[seal.member].append(_Witness(seal, content, tally, certain))
     for seal in (each for each in kept if not each.content):
         if seal.notes:
-            found.add(Fault("invalid", seal.signer, b"", b"", seal.reason), 0, 0)
+            found.add(ExportFault("invalid", seal.signer, b"", b"", seal.reason), 0, 0)
         elif not seal.signer or seal.member not in members:
             who = seal.member or "a relay"
             found.remarks.add(("open" if may_ask else "partial", f"a seal of {who} is absent"))
@@ -125,7 +125,7 @@ def _check(
         found.remarks.add(("partial", "the archive lacks payloads"))
     elif is_hashed and entry.blob_hash != header.blob_commitment:
         cause = "its payload does not match its header"
-        found.add(Fault("invalid", "", entry.sender, header.namespace_id, cause), seq, seq)
+        found.add(ExportFault("invalid", "", entry.sender, header.namespace_id, cause), seq, seq)
     for witnesses in (
         () if all(listed) else (x for x, y in zip(members, listed, strict=True) if not y)
     ):
@@ -136,19 +136,21 @@ def _check(
         if may_ask and entry.ingested_ms > max(each.seal.asked_ms for each in certain):
             found.remarks.add(("open", "late messages are not in every seal yet"))
         else:
-            fault = Fault("unlisted", certain[0].seal.signer, entry.sender, header.namespace_id)
+            fault = ExportFault(
+                "unlisted", certain[0].seal.signer, entry.sender, header.namespace_id
+            )
             found.add(fault, seq, seq)
 
 
 def _explain(
-    found: SealFindings, signer: str, run: Run, missing: SeqRanges, excuses: Excuses
+    found: SealFindings, signer: str, run: SealedRun, missing: SeqRanges, excuses: Excuses
 ) -> None:
     if not missing:
-        found.add(Fault("different", signer, run.sender, run.lane), run.first, run.last)
+        found.add(ExportFault("different", signer, run.sender, run.lane), run.first, run.last)
         return
     for reason, excused in excuses(run):
         if (rest := seq_ranges.minus(missing, excused)) != missing:
             found.remarks.add(("partial", reason))
             missing = rest
     for first, last in missing:
-        found.add(Fault("missing", signer, run.sender, run.lane), first, last)
+        found.add(ExportFault("missing", signer, run.sender, run.lane), first, last)

@@ -12,7 +12,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.missing_reasons import passed_spans
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._erasure import OrderScope
-from luxrelay.bus._seals.seal import Run
+from luxrelay.bus._seals.seal import SealedRun
 from luxrelay.bus.seq_ranges import SeqRanges
 
 
@@ -45,7 +45,7 @@ class DeletedSequences(ErasedTopics):
         for lane, first, last in passed_spans(folder):
             self._passed[lane].append((first, last))
 
-    def of(self, topic: bytes, run: Run) -> SeqRanges:
+    def of(self, topic: bytes, run: SealedRun) -> SeqRanges:
         """Return those of a run. Orders count too, since relays may have erased it unread."""
         targets = {
             OrderScope.TOPIC: topic,

@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Final, Self
 
 from luxrelay.bus import seq_ranges
-from luxrelay.bus._seals.seal import Doubt, Period, Run, Seal, read_seal
+from luxrelay.bus._seals.seal import Seal, SealDoubt, SealedRun, SealPeriod, read_seal
 from luxrelay.bus.seq_ranges import SeqRanges
 
 KEPT_MAX: Final = 8
@@ -22,8 +22,8 @@ _SILENT: Final = "(silent)"
 class SealContent:
     """What the parts of a seal say together, without its runs."""
 
-    period: Period
-    doubts: frozenset[Doubt]
+    period: SealPeriod
+    doubts: frozenset[SealDoubt]
     messages: int
     runs_digest: bytes
     has_retries: bool
@@ -31,7 +31,7 @@ class SealContent:
     @classmethod
     def of(cls, parts: Iterable[Seal]) -> Self:
         """Return that of one part or more."""
-        doubts, messages, digest = set[Doubt](), 0, sha3_256()
+        doubts, messages, digest = set[SealDoubt](), 0, sha3_256()
         for part in parts:
             doubts.update(part.doubts)
             for run in part.runs:
@@ -83,7 +83,7 @@ class SealContent:
         )
 
 
-def _times(doubts: Iterable[Doubt]) -> SeqRanges:
+def _times(doubts: Iterable[SealDoubt]) -> SeqRanges:
     return seq_ranges.union((each.since_ms, each.until_ms - 1) for each in doubts)
 
 
@@ -104,7 +104,7 @@ class KeptSeal:
     is_pending: bool = True
     """The archive will ask again."""
 
-    def runs(self) -> Iterator[Run]:
+    def runs(self) -> Iterator[SealedRun]:
         """Yield the runs of all parts."""
         return (run for note in self.notes for run in read_seal(note)[1].runs)
 

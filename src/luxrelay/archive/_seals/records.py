@@ -18,7 +18,7 @@ from luxrelay.archive.rows.schema import MESSAGES, SEALS, Row
 from luxrelay.archive.tables.delta import is_in, reading, scan_of
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import MsgHeader, seq_ranges
-from luxrelay.bus._seals.seal import Period
+from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import ArchiveError
 
@@ -37,7 +37,7 @@ class ArchivedTopic:
 
     """
 
-    def __init__(self, folder: ArchiveFolder, topic: bytes, period: Period) -> None:
+    def __init__(self, folder: ArchiveFolder, topic: bytes, period: SealPeriod) -> None:
         self._folder, self._topic = folder, topic
         # In this order: a seal is kept after its messages, and an erasure is recorded first.
         self._seals = SealTable(folder)
@@ -46,7 +46,7 @@ class ArchivedTopic:
         self._deletions = DeletedSequences(folder)
         self._lanes: set[bytes] = set()
         self._deleted: dict[bytes, list[tuple[int, int]]] = {}
-        self._days = range(period.day, Period(period.until_ms - 1, 0).day + 1)
+        self._days = range(period.day, SealPeriod(period.until_ms - 1, 0).day + 1)
         rows = summaries(folder, is_in(SEALS, "topic", [topic])).sort_by("asked_at").to_pylist()
         self._first_day = min((row["day"] for row in rows), default=None)
         self._rows = [row for row in rows if row["day"] in self._days]
@@ -104,7 +104,7 @@ class ArchivedTopic:
             " A day that has not ended is sealed only for a topic that is named or has new messages"
         )
 
-    def seals(self, period: Period) -> Iterator[str]:
+    def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield each signer's latest seal of the day, and the earlier ones that add to it."""
         subject = TopicDay(period.day, self._topic)
         self._lanes, self._deleted = {self._topic}, defaultdict(list)
@@ -120,7 +120,7 @@ class ArchivedTopic:
                     self._deleted[run.lane] += deleted
             yield from seal.notes
 
-    def messages(self, period: Period) -> Iterator[tuple[MsgHeader, bytes | None]]:
+    def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, bytes | None]]:
         """Yield the messages of a period within the day."""
         topic, timestamp = self._topic, pc.field("timestamp")
         # A row lacks its topic if a relay has named a wrong one, or none.

@@ -10,7 +10,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows._days import RECORDED_DAYS
-from luxrelay.bus._seals.seal import DAY_MS, Period
+from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 
 PAUSE_MIN_MS: Final = 60_000
 PAUSE_MAX_MS: Final = 3_600_000
@@ -23,9 +23,9 @@ class TopicDay(NamedTuple):
     topic: bytes
 
     @property
-    def period(self) -> Period:
+    def period(self) -> SealPeriod:
         """The whole day."""
-        return Period(self.day * DAY_MS, (self.day + 1) * DAY_MS)
+        return SealPeriod(self.day * DAY_MS, (self.day + 1) * DAY_MS)
 
 
 def unrecorded(

@@ -69,7 +69,7 @@ from luxrelay.archive.upkeep._contested import unarchived
 from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts, with_seals
 from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_topics
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus._seals.seal import Period
+from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._readiness import is_unready
@@ -361,7 +361,7 @@ def _with_seals(
     periods = [*report.accepted_missed, *((x.since_ms, x.until_ms) for x in losses)]
     known = KnownLosses(
         gaps=[*map(_span, report.accepted_gaps)],
-        periods=[Period(*each) for each in periods],
+        periods=[SealPeriod(*each) for each in periods],
         differences=Accepted(folder).differences,
     )
     seals = audit_seals(folder, saved, known, rules, now_ms)

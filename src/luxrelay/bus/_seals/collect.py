@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from luxrelay.bus._seals.seal import Period, Seal, read_seal
+from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 from luxrelay.errors import ProofError
 
 PARTS_MAX: Final = 8192
@@ -21,7 +21,7 @@ class SealRequest(NamedTuple):
 
     topic: bytes
     """Its id."""
-    period: Period
+    period: SealPeriod
     """Within one UTC day."""
     signer: str = ""
     """The peer id of the relay that is to sign; empty for the one that is asked."""

@@ -8,7 +8,7 @@ from typing import Protocol
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals import lines
 from luxrelay.bus._seals.lines import ErasedRange
-from luxrelay.bus._seals.seal import Period, read_seal
+from luxrelay.bus._seals.seal import SealPeriod, read_seal
 from luxrelay.bus._seals.tally import RunTally
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -17,10 +17,10 @@ from luxrelay.bus.seq_ranges import SeqRanges
 class TopicRecords(Protocol):
     """What a relay or an archive has of one topic. Each period lies within one UTC day."""
 
-    def seals(self, period: Period) -> Iterable[str]:
+    def seals(self, period: SealPeriod) -> Iterable[str]:
         """Yield the notes of the seals that reach into a period, the parts of each in order."""
 
-    def messages(self, period: Period) -> Iterable[tuple[MsgHeader, bytes | None]]:
+    def messages(self, period: SealPeriod) -> Iterable[tuple[MsgHeader, bytes | None]]:
         """Yield each message once, the displaced ones too, ascending by `lines.order_of`."""
 
     def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
@@ -29,7 +29,7 @@ class TopicRecords(Protocol):
 
 def export_lines(
     topic: str,
-    period: Period,
+    period: SealPeriod,
     records: TopicRecords,
     *,
     messages: bool = True,
@@ -63,10 +63,10 @@ def export_lines(
 
 
 def _messages(
-    day: Period, records: TopicRecords, tallies: list[RunTally], *, payloads: bool
+    day: SealPeriod, records: TopicRecords, tallies: list[RunTally], *, payloads: bool
 ) -> Iterator[bytes]:
     since, until = zip(day, *(each.reach for each in tallies), strict=True)
-    for header, blob in records.messages(Period(min(since), max(until))):
+    for header, blob in records.messages(SealPeriod(min(since), max(until))):
         is_listed = any([each.take(header) for each in tallies])  # noqa: C419  each must see it
         if not day.meets(header.timestamp, header.timestamp):
             if is_listed:  # it only completes a run, so the auditor needs no payload

@@ -12,7 +12,7 @@ from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import clean, parse_json
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
-from luxrelay.bus._seals.seal import TIME_MAX_MS, Period, Seal, read_seal
+from luxrelay.bus._seals.seal import TIME_MAX_MS, Seal, SealPeriod, read_seal
 from luxrelay.bus.header import MsgHeader
 from luxrelay.errors import HeaderError, ProofError
 
@@ -48,12 +48,12 @@ class ErasedRange(NamedTuple):
     last: int
 
 
-def head_line(topic: str, period: Period) -> bytes:
+def head_line(topic: str, period: SealPeriod) -> bytes:
     """Return the first line."""
     return _line(format=FORMAT, topic=topic, sinceMs=period.since_ms, untilMs=period.until_ms)
 
 
-def day_line(period: Period) -> bytes:
+def day_line(period: SealPeriod) -> bytes:
     """Return the line that begins a day."""
     return _line(day=day_text(period))
 
@@ -79,7 +79,7 @@ def end_line() -> bytes:
     return _line(end=True)
 
 
-def day_text(period: Period) -> str:
+def day_text(period: SealPeriod) -> str:
     """Return the UTC date on which a period begins."""
     return (date(1970, 1, 1) + timedelta(days=period.day)).isoformat()
 
@@ -107,11 +107,11 @@ class ExportReader:
         if self._kind != "format":
             raise self.error(_ONE_MESSAGE)
         self.topic: str = self._members["topic"]
-        self.period = Period(self._members["sinceMs"], self._members["untilMs"])
+        self.period = SealPeriod(self._members["sinceMs"], self._members["untilMs"])
         if not 0 <= self.period.since_ms < self.period.until_ms <= TIME_MAX_MS:
             raise self.error("its period is impossible")
 
-    def days(self) -> Iterator[Period]:
+    def days(self) -> Iterator[SealPeriod]:
         """Yield each day's part of the period; what the caller leaves of a day is skipped."""
         self._advance()
         for each in self.period.days():

@@ -53,16 +53,16 @@ _SIGNATURE: Final = re.compile("\N{EM DASH} (12D3KooW[0-9A-Za-z]{44}) ([0-9A-Za-
 _KEY_ID_BYTES: Final = 4
 
 
-class Period(NamedTuple):
+class SealPeriod(NamedTuple):
     """Signed timestamps from ``since_ms`` to before ``until_ms``, in Unix milliseconds."""
 
     since_ms: int
     until_ms: int
 
-    def days(self) -> Iterator[Period]:
+    def days(self) -> Iterator[SealPeriod]:
         """Yield its part of each UTC day."""
         for start_ms in range(self.since_ms - self.since_ms % DAY_MS, self.until_ms, DAY_MS):
-            yield Period(max(start_ms, self.since_ms), min(start_ms + DAY_MS, self.until_ms))
+            yield SealPeriod(max(start_ms, self.since_ms), min(start_ms + DAY_MS, self.until_ms))
 
     @property
     def day(self) -> int:
@@ -79,7 +79,7 @@ class Period(NamedTuple):
         return oldest_ms < self.until_ms and self.since_ms <= newest_ms
 
 
-class Run(NamedTuple):
+class SealedRun(NamedTuple):
     """Messages of one sender and lane, with consecutive sequences and no step back in time."""
 
     lane: bytes
@@ -98,7 +98,7 @@ class Run(NamedTuple):
     """
 
 
-class Doubt(NamedTuple):
+class SealDoubt(NamedTuple):
     """A time for which the signer does not say that it has every message."""
 
     kind: DoubtKind
@@ -121,7 +121,7 @@ class Seal:
     is_bound: bool
     """Whether senders sign the whole header and the network's name."""
     topic: bytes
-    period: Period
+    period: SealPeriod
     issued_ms: int
     has_retries: bool = True
     """False in a seal for a partner, because the retries of a group stay within their firm."""
@@ -131,8 +131,8 @@ class Seal:
     """Where the next part begins; empty in the last."""
     sources: tuple[str, ...] = ()
     """The relays and members for whose messages the signer has waited."""
-    doubts: tuple[Doubt, ...] = ()
-    runs: tuple[Run, ...] = ()
+    doubts: tuple[SealDoubt, ...] = ()
+    runs: tuple[SealedRun, ...] = ()
 
     def signed(self, identity: SigningKey) -> str:
         """Return the note, signed with a relay's Ed25519 identity."""
@@ -197,14 +197,14 @@ def read_seal(note: str) -> tuple[str, Seal]:
 
 def _parsed(head: re.Match[str], lines: list[str]) -> Seal:
     network, signing, topic, since, until, issued, retries, *part = head.groups()
-    period = Period(int(since), int(until))
+    period = SealPeriod(int(since), int(until))
     _require(period.is_within_a_day, "its period is empty, or is not within one UTC day")
-    sources, doubts, runs = list[str](), list[Doubt](), list[Run]()
+    sources, doubts, runs = list[str](), list[SealDoubt](), list[SealedRun]()
     for line in lines:
         if found := _RUN.fullmatch(line):
             runs.append(_run(found, period))
         elif found := _DOUBT.fullmatch(line):
-            doubt = Doubt(cast("DoubtKind", found[1]), int(found[2]), int(found[3]), found[4])
+            doubt = SealDoubt(cast("DoubtKind", found[1]), int(found[2]), int(found[3]), found[4])
             is_inside = period.since_ms <= doubt.since_ms < doubt.until_ms <= period.until_ms
             _require(is_inside, "a doubt is empty, or is not within its period")
             doubts.append(doubt)
@@ -231,7 +231,7 @@ def _parsed(head: re.Match[str], lines: list[str]) -> Seal:
     )
 
 
-def _run(found: re.Match[str], period: Period) -> Run:
+def _run(found: re.Match[str], period: SealPeriod) -> SealedRun:
     kind, lane, sender, *numbers, digest = found.groups()
     first, last, oldest_ms, newest_ms = map(int, numbers)
     is_rival = kind == "rival"
@@ -243,7 +243,7 @@ def _run(found: re.Match[str], period: Period) -> Run:
         "a run has impossible sequences or times",
     )
     ids = bytes.fromhex(lane), bytes.fromhex(sender)
-    return Run(*ids, first, last, oldest_ms, newest_ms, bytes.fromhex(digest), is_rival)
+    return SealedRun(*ids, first, last, oldest_ms, newest_ms, bytes.fromhex(digest), is_rival)
 
 
 def _key_id(signer: str) -> bytes:

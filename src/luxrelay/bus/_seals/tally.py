@@ -16,7 +16,7 @@ from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
-from luxrelay.bus._seals.seal import EMPTY_DIGEST, Period, Run, chained
+from luxrelay.bus._seals.seal import EMPTY_DIGEST, SealedRun, SealPeriod, chained
 from luxrelay.bus.header import MsgHeader
 
 _OVERLAPS_MAX: Final = 64
@@ -32,14 +32,14 @@ _FIRST: Final = attrgetter("run.first")
 class Mismatch(NamedTuple):
     """A run that the messages do not rebuild."""
 
-    run: Run
+    run: SealedRun
     missing: list[tuple[int, int]]
     """Its sequences that had no message; empty if all had one, and the digest differs."""
 
 
 @dataclass(slots=True)
 class _Progress:
-    run: Run
+    run: SealedRun
     taken: int = 0
     """A bit for each sequence that had a message, so that gaps take no further memory."""
     digest: bytes = EMPTY_DIGEST
@@ -58,13 +58,13 @@ class RunTally:
 
     """
 
-    def __init__(self, period: Period) -> None:
+    def __init__(self, period: SealPeriod) -> None:
         self._period = period
         self._waiting: list[bytes] = []
         self._is_sorted = False
         self._begun: dict[bytes, list[_Progress]] = {}
         """By lane, in the order of their first sequences."""
-        self._rivals: dict[bytes, Run] = {}
+        self._rivals: dict[bytes, SealedRun] = {}
         """Those of the period by digest, until their message has come."""
         self._other_rivals: set[bytes] = set()
         """The digests of those outside the period, whose messages the export need not have."""
@@ -72,7 +72,7 @@ class RunTally:
         self.reach = period
         """The period with the times of those runs, some of which begin or end outside it."""
 
-    def add(self, runs: Iterable[Run]) -> None:
+    def add(self, runs: Iterable[SealedRun]) -> None:
         """Take the runs of one part."""
         since_ms, until_ms = self.reach
         for x in runs:
@@ -86,7 +86,7 @@ class RunTally:
             else:
                 fields = x.oldest_ms, x.lane, x.sender, x.first, x.last, x.newest_ms, x.digest
                 self._waiting.append(_PACKED.pack(*fields))
-        self.reach = Period(since_ms, until_ms)
+        self.reach = SealPeriod(since_ms, until_ms)
 
     def take(self, header: MsgHeader) -> bool:
         """Count the next message; return whether a run has a place for it."""
@@ -140,6 +140,6 @@ class RunTally:
             self._failed.append(progress)
 
 
-def _unpacked(packed: bytes) -> Run:
+def _unpacked(packed: bytes) -> SealedRun:
     oldest_ms, lane, sender, first, last, newest_ms, digest = _PACKED.unpack(packed)
-    return Run(lane, sender, first, last, oldest_ms, newest_ms, digest)
+    return SealedRun(lane, sender, first, last, oldest_ms, newest_ms, digest)

@@ -1,4 +1,4 @@
-"""`PeriodVerdict`: what the verifier has found. Only its list of seals grows with the days."""
+"""`ExportVerdict`: what the verifier has found. Only its list of seals grows with the days."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from luxrelay.bus import seq_ranges
-from luxrelay.bus._seals.seal import Doubt, Period
+from luxrelay.bus._seals.seal import SealDoubt, SealPeriod
 
 FaultKind = Literal["missing", "different", "unlisted", "invalid"]
 VerdictState = Literal["failed", "unknown", "open", "lost", "partial", "verified"]
@@ -15,7 +15,7 @@ SHOWN_MAX: Final = 100
 _RANGES_MAX: Final = 16
 
 
-class Fault(NamedTuple):
+class ExportFault(NamedTuple):
     """One way in which the messages of a sender are wrong."""
 
     kind: FaultKind
@@ -30,7 +30,7 @@ class SealSummary(NamedTuple):
     """A seal that counts."""
 
     signer: str
-    period: Period
+    period: SealPeriod
     issued_ms: int
     sources: tuple[str, ...]
     has_retries: bool
@@ -39,7 +39,7 @@ class SealSummary(NamedTuple):
 
 
 @dataclass(slots=True)
-class PeriodVerdict:
+class ExportVerdict:
     """Filled by `verify_export`."""
 
     network: str = ""
@@ -48,13 +48,13 @@ class PeriodVerdict:
     """Whose seals are in the export, and do not count."""
     messages: int = 0
     """Of the period."""
-    faults: dict[Fault, list[tuple[int, int]]] = field(default_factory=dict)
+    faults: dict[ExportFault, list[tuple[int, int]]] = field(default_factory=dict)
     """Each with its sequences."""
     unshown: int = 0
     """Further ranges of sequences with a fault."""
-    unsealed: list[tuple[str, Period]] = field(default_factory=list)
+    unsealed: list[tuple[str, SealPeriod]] = field(default_factory=list)
     """The required signers, each with a time for which it has no seal."""
-    doubts: list[tuple[str, Doubt]] = field(default_factory=list)
+    doubts: list[tuple[str, SealDoubt]] = field(default_factory=list)
     """Those that count, with their signers."""
     erased: int = 0
     """Messages that a seal lists, and that the export declares as erased."""
@@ -75,7 +75,7 @@ class PeriodVerdict:
                 return kind
         return "partial" if self.erased or self.without_payload else "verified"
 
-    def add_fault(self, fault: Fault, first: int, last: int) -> None:
+    def add_fault(self, fault: ExportFault, first: int, last: int) -> None:
         """Record wrong sequences."""
         joined = seq_ranges.union(self.faults.get(fault, ()), [(first, last)])
         if len(joined) > _RANGES_MAX or (
@@ -85,18 +85,18 @@ class PeriodVerdict:
         else:
             self.faults[fault] = joined
 
-    def add_doubt(self, signer: str, doubt: Doubt) -> None:
+    def add_doubt(self, signer: str, doubt: SealDoubt) -> None:
         """Record a doubt; the first of each kind is always listed."""
         is_new = len(self.doubts) < SHOWN_MAX and (signer, doubt) not in self.doubts
         if is_new or doubt.kind not in self._doubted:
             self.doubts.append((signer, doubt))
         self._doubted.add(doubt.kind)
 
-    def add_unsealed(self, signer: str, period: Period) -> None:
+    def add_unsealed(self, signer: str, period: SealPeriod) -> None:
         """Record a time without a seal, and join it to that of the day before."""
         for at, (other, before) in enumerate(self.unsealed):
             if (other, before.until_ms) == (signer, period.since_ms):
-                self.unsealed[at] = signer, Period(before.since_ms, period.until_ms)
+                self.unsealed[at] = signer, SealPeriod(before.since_ms, period.until_ms)
                 return
         if len(self.unsealed) < SHOWN_MAX:
             self.unsealed.append((signer, period))

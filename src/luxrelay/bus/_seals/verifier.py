@@ -27,9 +27,9 @@ from luxrelay._parsing.text import clean
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._seals.lines import ExportReader
-from luxrelay.bus._seals.seal import DAY_MS, Doubt, Period, Seal
+from luxrelay.bus._seals.seal import DAY_MS, Seal, SealDoubt, SealPeriod
 from luxrelay.bus._seals.tally import RunTally
-from luxrelay.bus._seals.verdict import SHOWN_MAX, Fault, PeriodVerdict, SealSummary
+from luxrelay.bus._seals.verdict import SHOWN_MAX, ExportFault, ExportVerdict, SealSummary
 from luxrelay.bus._signatures import verify_headers
 from luxrelay.bus.header import MsgHeader, NamespaceId, check_blob
 from luxrelay.bus.namespace import lane, topic_namespace
@@ -48,11 +48,11 @@ _BATCH: Final = 256
 """Headers whose signatures are verified together."""
 
 
-class PeriodQuestion(NamedTuple):
+class ExportQuestion(NamedTuple):
     """What the reader wants proven."""
 
     topic: str
-    period: Period
+    period: SealPeriod
     signers: Sequence[Collection[str]]
     """Each entry is required, and any of its peer ids may sign for it."""
 
@@ -64,11 +64,11 @@ class _Whole:
     summary: SealSummary
     tally: RunTally
     file: ExportReader
-    doubts: set[Doubt] = field(default_factory=set)
+    doubts: set[SealDoubt] = field(default_factory=set)
     certain: SeqRanges = ()
     """The times without a doubt."""
 
-    def times(self, day: Period, *, without: Collection[str] = ()) -> SeqRanges:
+    def times(self, day: SealPeriod, *, without: Collection[str] = ()) -> SeqRanges:
         """Return the times that it covers, less those with some kinds of doubt."""
         doubted = seq_ranges.union(_span(x) for x in self.doubts if x.kind in without)
         return seq_ranges.minus(
@@ -83,17 +83,17 @@ class _Witness(NamedTuple):
     places: list[int]
 
 
-def _span(times: Period | Doubt) -> tuple[int, int]:
+def _span(times: SealPeriod | SealDoubt) -> tuple[int, int]:
     return times.since_ms, times.until_ms - 1
 
 
 def verify_export(
-    question: PeriodQuestion,
+    question: ExportQuestion,
     export: ExportReader,
     kept: Sequence[ExportReader] = (),
     *,
     runs: bool = True,
-) -> PeriodVerdict:
+) -> ExportVerdict:
     """Return what an export proves.
 
     Args:
@@ -115,7 +115,7 @@ def verify_export(
     if export.period != question.period:
         since_ms, until_ms = export.period
         raise ProofError(f"it is of another period, {since_ms} to {until_ms}", where=export.name)
-    verdict, earlier = PeriodVerdict(), [_KeptFile(each) for each in kept]
+    verdict, earlier = ExportVerdict(), [_KeptFile(each) for each in kept]
     for period in export.days():
         day = _Day(question, period, verdict)
         for file in earlier:
@@ -138,7 +138,7 @@ class _KeptFile:
         self.reader, self._days, self.seals = reader, reader.days(), 0
         self._present = next(self._days, None)
 
-    def go_to(self, period: Period) -> bool:
+    def go_to(self, period: SealPeriod) -> bool:
         """Skip to the seals of a day; False if the file lacks that day."""
         while self._present is not None and self._present.day < period.day:
             self._present = next(self._days, None)
@@ -155,7 +155,9 @@ class _KeptFile:
 class _Day:
     """The rules on one UTC day."""
 
-    def __init__(self, question: PeriodQuestion, period: Period, verdict: PeriodVerdict) -> None:
+    def __init__(
+        self, question: ExportQuestion, period: SealPeriod, verdict: ExportVerdict
+    ) -> None:
         self._signers, self._period, self._verdict = question.signers, period, verdict
         self._topic: NamespaceId = topic_namespace(question.topic)
         self._seals: list[_Whole] = []
@@ -218,7 +220,7 @@ class _Day:
                 for kinds in ((), {"unknown"}, {"unknown", "open"})
             )
             for first, last in seq_ranges.minus([_span(day)], covered):
-                verdict.add_unsealed(",".join(keys), Period(first, last + 1))
+                verdict.add_unsealed(",".join(keys), SealPeriod(first, last + 1))
             self._report(seals, "unknown", seq_ranges.minus(covered, known))
             self._report(seals, "open", seq_ranges.minus(known, closed))
 
@@ -293,14 +295,14 @@ class _Day:
             cause = "it is a retry, which only the relays of its own firm seal"
             is_retry = may_be_retry and blob and not any(listed)
             cause = cause if is_retry else "in the kept seal" * certain[0].is_kept
-            fault = Fault(
+            fault = ExportFault(
                 "unlisted", certain[0].signer, _sender(header), header.namespace_id, cause
             )
             self._verdict.add_fault(fault, header.seq, header.seq)
         self._verdict.retries += is_excused
 
     def _invalid(self, header: MsgHeader, cause: str) -> None:
-        fault = Fault("invalid", "", _sender(header), header.namespace_id, cause)
+        fault = ExportFault("invalid", "", _sender(header), header.namespace_id, cause)
         self._verdict.add_fault(fault, header.seq, header.seq)
 
     def check_runs(self, export: ExportReader) -> None:
@@ -317,7 +319,7 @@ class _Day:
             cause = "in the kept seal" * seal.summary.is_kept
             for run, missing in seal.tally.mismatches():
                 lacking = _without(missing, declared.get(run.lane, []))
-                fault = Fault(
+                fault = ExportFault(
                     "missing" if missing else "different", signer, run.sender, run.lane, cause
                 )
                 for first, last in lacking if missing else [(run.first, run.last)]:

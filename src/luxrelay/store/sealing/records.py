@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from luxrelay.bus._seals.seal import DAY_MS, Period, Run
+from luxrelay.bus._seals.seal import DAY_MS, SealedRun, SealPeriod
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.sealing.table import RunKind, RunTable
 from luxrelay.store.writing.writer import StoreWriter
@@ -17,7 +17,7 @@ _PAGE_RUNS: Final = 512
 class RunPage(NamedTuple):
     """The runs of one part of a seal, and what they may lack."""
 
-    runs: list[Run]
+    runs: list[SealedRun]
     stop: bytes
     """The position of the next run; empty after the last."""
     floor_ms: int
@@ -59,13 +59,17 @@ class SealRecords:
                 table.begin(floor_ms, signing)
 
     def page(
-        self, topic: bytes, period: Period, start: bytes, wanted: Callable[[Run, bool], bool]
+        self,
+        topic: bytes,
+        period: SealPeriod,
+        start: bytes,
+        wanted: Callable[[SealedRun, bool], bool],
     ) -> RunPage:
         """Return the runs that reach into a period, and the rivals of its day, from a position on.
 
         ``wanted`` gets each of them, and whether it consists of retries.
         """
-        runs, stop = list[Run](), b""
+        runs, stop = list[SealedRun](), b""
         with self._gate.passage():
             table, writer = self._parts()
             for position, kind, run in table.runs(topic, period.day, start):

@@ -25,7 +25,7 @@ from enum import IntFlag
 from struct import Struct
 from typing import Final
 
-from luxrelay.bus._seals.seal import DAY_MS, Run
+from luxrelay.bus._seals.seal import DAY_MS, SealedRun
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
@@ -160,7 +160,9 @@ class RunTable:
             return None
         return _RUNS + key, *_fields(table.get(_RUNS + key) or b"")
 
-    def runs(self, topic: bytes, day: int, start: bytes) -> Iterator[tuple[bytes, RunKind, Run]]:
+    def runs(
+        self, topic: bytes, day: int, start: bytes
+    ) -> Iterator[tuple[bytes, RunKind, SealedRun]]:
         """Yield a topic's runs of a day from a position on, each with its position and kind.
 
         A run keeps its position while it grows. Read `floors_ms` and `overflown` afterwards.
@@ -178,7 +180,7 @@ class RunTable:
                 yield (
                     first + key[len(prefix) :],
                     kind,
-                    Run(lane, *_fields(value), RunKind.RIVAL in kind),
+                    SealedRun(lane, *_fields(value), RunKind.RIVAL in kind),
                 )
 
 

@@ -9,7 +9,7 @@ from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus._patterns import is_name
 from luxrelay.bus._seals.collect import FETCH_S, SealAnswer, SealRequest
-from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, Period
+from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, SealPeriod
 from luxrelay.bus._storage_receipt import PEER_ID_PATTERN
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import SyncArgumentError
@@ -46,7 +46,7 @@ def get_seal(sealer: Sealer, request: pb.SealRequest) -> pb.SealPart:
     fits = len(request.parent_id) == NAMESPACE_BYTES and len(request.start) <= CURSOR_BYTES_MAX
     if not (is_signer and fits and (is_name(request.topic) or not request.topic)):
         raise SyncArgumentError("the topic, signer or start is malformed", where="SealRequest")
-    period = Period(request.since_ms, request.until_ms)
+    period = SealPeriod(request.since_ms, request.until_ms)
     asked = SealRequest(request.parent_id, period, request.signer, request.start, request.topic)
     found = sealer(asked)
     return pb.SealPart(note=found.note, signers=found.signers)

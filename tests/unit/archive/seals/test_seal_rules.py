@@ -14,14 +14,14 @@ from luxrelay.archive._seals.schedule import (
     unneeded,
     unrecorded,
 )
-from luxrelay.bus._seals.seal import Doubt, Period
+from luxrelay.bus._seals.seal import SealDoubt, SealPeriod
 
 SILENT, DELETED = "possible loss (silent) from b", "possible loss (deleted) from b"
 
 
 def seal(messages, *doubts):
-    found = frozenset(Doubt(*(*each, "why")[:4]) for each in doubts)
-    content = SealContent(Period(0, 100), found, messages, bytes([messages]), has_retries=True)
+    found = frozenset(SealDoubt(*(*each, "why")[:4]) for each in doubts)
+    content = SealContent(SealPeriod(0, 100), found, messages, bytes([messages]), has_retries=True)
     return KeptSeal(signer="a", asked_ms=0, notes=("note",), content=content)
 
 

@@ -36,7 +36,7 @@ from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_nam
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._seals import seal as seals
 from luxrelay.bus._seals.collect import SealAnswer
-from luxrelay.bus._seals.seal import EMPTY_DIGEST, Doubt, Seal, chained
+from luxrelay.bus._seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncRemoteError
@@ -72,7 +72,7 @@ class Signer:
                 digest = chained(digest, each.content_id)
             first, last = run[0], run[-1]
             numbers = first.seq, last.seq, first.timestamp, last.timestamp
-            runs.append(seals.Run(first.namespace_id, first.sender_address, *numbers, digest))
+            runs.append(seals.SealedRun(first.namespace_id, first.sender_address, *numbers, digest))
         runs = [x for x in runs if since_ms <= x.oldest_ms < until_ms]
         closed_ms, place = max(since_ms, now_ms - 35_000), int.from_bytes(request.start)
         return Seal(
@@ -82,7 +82,7 @@ class Signer:
             period=request.period,
             issued_ms=now_ms,
             has_retries=self.member == "shipper",
-            doubts=(Doubt("open", closed_ms, until_ms, "waiting"),) * (closed_ms < until_ms),
+            doubts=(SealDoubt("open", closed_ms, until_ms, "waiting"),) * (closed_ms < until_ms),
             start=request.start,
             stop=(place + 1).to_bytes(4) * (place + 1 < len(runs)),
             runs=tuple(runs[place : place + 1]),  # one to a part
@@ -313,7 +313,7 @@ def test_what_expired_before_the_archive_read_a_topic_is_no_difference(world):
 def test_invented_runs_are_named_until_accepted_and_reveal_no_other_topic(world):
     world.publish(ANN, 0.1)
     secret = world.publish(ANN, 0.2, PRIVATE, blob=b"secret")
-    run = seals.Run(secret.namespace_id, b"s" * 20, 1, 1, at(0.2), at(0.2), EMPTY_DIGEST)
+    run = seals.SealedRun(secret.namespace_id, b"s" * 20, 1, 1, at(0.2), at(0.2), EMPTY_DIGEST)
     world.partner.invented = [run]
     world.ingest(1.1)
 
@@ -328,7 +328,7 @@ def test_invented_runs_are_named_until_accepted_and_reveal_no_other_topic(world)
 def test_a_seal_that_is_far_too_large_is_not_kept(world, monkeypatch):
     monkeypatch.setattr(asking, "NOTE_BYTES_MAX", 2_000)
     world.publish(ANN, 0.1)
-    run = seals.Run(b"l" * 20, b"s" * 20, 1, 1, at(0.2), at(0.2), EMPTY_DIGEST)
+    run = seals.SealedRun(b"l" * 20, b"s" * 20, 1, 1, at(0.2), at(0.2), EMPTY_DIGEST)
     world.partner.invented = [run._replace(first=n, last=n) for n in range(1, 50)]
     world.ingest(1.1)
 

@@ -19,7 +19,7 @@ from luxrelay.bus import seq_ranges
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._retry import is_private_retry
-from luxrelay.bus._seals.seal import Period, read_seal
+from luxrelay.bus._seals.seal import SealPeriod, read_seal
 
 from . import world
 from .world import HOUR_MS, MIDNIGHT_MS, PRIVATE, SHARED, Holdings, seals_of, sent, verdict_of
@@ -122,7 +122,7 @@ class SealHistory:
         since_ms, until_ms = sorted(self.rng.sample(times, 2))
         if self.rng.random() < 0.3:
             since_ms, until_ms = since_ms // HOUR_MS * HOUR_MS, until_ms // HOUR_MS * HOUR_MS
-        return Period(since_ms, max(until_ms, since_ms + 1))
+        return SealPeriod(since_ms, max(until_ms, since_ms + 1))
 
     def run(self):
         steps = {self.publish: 10, self.deliver: 8, self.wait: 4, self.repeat: 1, self.restart: 0.3}
@@ -138,7 +138,7 @@ class SealHistory:
             # A wiped relay no longer lists the headers outside the period that its kept runs need.
             if not self.has_doubts or not any(each % HOUR_MS for each in period):
                 self.check_whole(period, kept=notes)
-        for period in Period(self.began_ms - 40_000, self.now_ms - 40_000), self.some_period():
+        for period in SealPeriod(self.began_ms - 40_000, self.now_ms - 40_000), self.some_period():
             notes = seals_of(period, *self.signers)
             self.check_sound(period, notes, {relay: relay.had for relay in self.relays})
             if self.check_whole(period):
@@ -247,7 +247,7 @@ class SealHistory:
         crossed = {(x.header.namespace_id, x.header.seq) for x in self.shared if self.crosses(x)}
         for day in notes:
             for note in self.first.seal(
-                Period(day * world.DAY_MS, (day + 1) * world.DAY_MS), "partner"
+                SealPeriod(day * world.DAY_MS, (day + 1) * world.DAY_MS), "partner"
             ):
                 for run in read_seal(note)[1].runs:
                     assert {(run.lane, x) for x in range(run.first, run.last + 1)} <= crossed

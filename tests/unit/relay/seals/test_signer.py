@@ -20,13 +20,13 @@ from tests.unit.relay.seals.world import (
 from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay._relay.resolved.values import Sharing, SharingTerms
 from luxrelay._relay.seals.doubts import resolved_doubts, within
-from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, Doubt, Period, read_seal
+from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, SealDoubt, SealPeriod, read_seal
 from luxrelay.node._health.seals import seal_problems
 from luxrelay.store import layout
 from luxrelay.store._routes import Provenance
 from luxrelay.store.rocks import RocksTable
 
-DAY = Period(MIDNIGHT_MS, MIDNIGHT_MS + DAY_MS)
+DAY = SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + DAY_MS)
 ROOM_FOR_1000 = {"max_storage_bytes": 1_280_000, "namespace_quota_bytes": 1_280_000}
 
 
@@ -140,7 +140,7 @@ def test_a_partners_flood_leaves_the_private_topics_their_days(new_relay, clock)
 
     assert state_of(relay, []) == "unknown"
     assert (
-        state_of(relay, flood, Period(MIDNIGHT_MS + 5 * DAY_MS, MIDNIGHT_MS + 6 * DAY_MS))
+        state_of(relay, flood, SealPeriod(MIDNIGHT_MS + 5 * DAY_MS, MIDNIGHT_MS + 6 * DAY_MS))
         == "verified"
     )
     assert state_of(relay, wages, topic=PRIVATE) == "verified"
@@ -148,7 +148,7 @@ def test_a_partners_flood_leaves_the_private_topics_their_days(new_relay, clock)
 
 def test_a_full_table_gives_up_its_oldest_day(new_relay, clock):
     relay, days = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=DAY_MS), {}
-    for day in Period(MIDNIGHT_MS, MIDNIGHT_MS + 3 * DAY_MS).days():
+    for day in SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + 3 * DAY_MS).days():
         days[day] = scattered(400, clock.now_ms, sender=day.day)
         relay.offer(days[day])
         clock.now_ms += DAY_MS
@@ -173,7 +173,7 @@ def test_a_time_without_records_is_unknown_and_the_rest_of_its_day_is_proven(
         relay.store._seals.record_from(clock.now_ms, b"bound")
     clock.now_ms += HOUR_MS
     relay.offer(later := [sent(1, 2, clock.now_ms)])
-    rest = Period(clock.now_ms, DAY.until_ms)
+    rest = SealPeriod(clock.now_ms, DAY.until_ms)
     clock.now_ms += DAY_MS
 
     assert state_of(relay, [sent(1, 1, MIDNIGHT_MS), *later]) == "unknown"
@@ -205,7 +205,7 @@ def test_a_partner_gets_no_run_from_before_the_topic_was_shared(new_relay, clock
 
     assert [x.lane for x in runs_of(relay, member="partner")] == [going_on[0].header.namespace_id]
     assert state_of(relay, going_on, member="partner") == "unknown"
-    rest = Period(shared_ms, DAY.until_ms)
+    rest = SealPeriod(shared_ms, DAY.until_ms)
     assert state_of(relay, going_on, rest, member="partner") == "verified"
 
 
@@ -229,7 +229,7 @@ def test_only_a_time_that_was_called_closed_is_without_doubt():
             return Resolution(state="open", holders=(Holder("north", 80),))
         return Resolution(state="lost", losses=(loss,))
 
-    doubts, _ = resolved_doubts(ask, Period(0, 100))
+    doubts, _ = resolved_doubts(ask, SealPeriod(0, 100))
 
     assert [x[:3] for x in doubts] == [("unknown", 0, 10), ("open", 80, 100), ("lost", 40, 50)]
 
@@ -240,12 +240,12 @@ def test_an_answer_that_never_closes_leaves_no_time_without_doubt(state):
         holders = (Holder("north", period.until_ms - 1),)
         return Resolution(state=state, known_since_ms=period.since_ms + 1, holders=holders)
 
-    doubts, _ = resolved_doubts(ask, Period(0, 100))
+    doubts, _ = resolved_doubts(ask, SealPeriod(0, 100))
 
     assert {at for x in doubts for at in range(x.since_ms, x.until_ms)} == set(range(100))
 
 
 def test_too_many_doubts_become_one_that_covers_them():
-    many = [Doubt("lost", 2 * at, 2 * at + 1, "x") for at in range(DOUBTS_MAX + 1)]
+    many = [SealDoubt("lost", 2 * at, 2 * at + 1, "x") for at in range(DOUBTS_MAX + 1)]
 
-    assert within(Period(0, 10_000), many) == (Doubt("lost", 0, 2 * DOUBTS_MAX + 1, "x"),)
+    assert within(SealPeriod(0, 10_000), many) == (SealDoubt("lost", 0, 2 * DOUBTS_MAX + 1, "x"),)

@@ -15,8 +15,8 @@ from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_nam
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ExportReader, order_of
-from luxrelay.bus._seals.seal import DAY_MS, Period
-from luxrelay.bus._seals.verifier import PeriodQuestion, verify_export
+from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
+from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.header import sha3_commitment
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig, layout
@@ -159,7 +159,7 @@ class Holdings:
         return self.declared or {}
 
 
-def seals_of(period: Period, *signers, topic=SHARED):
+def seals_of(period: SealPeriod, *signers, topic=SHARED):
     """Return the notes by day; each signer is a relay with the member for which it signs."""
     return {
         day.day: [note for relay, member in signers for note in relay.seal(day, member, topic)]
@@ -172,7 +172,7 @@ def verdict_of(period, holdings, required, kept=None, topic=SHARED, **options):
         return ExportReader(export_lines(topic, period, records, **how), "export")
 
     earlier = [reader(Holdings(kept, []), messages=False)] if kept else []
-    question = PeriodQuestion(topic, period, [[each.id for each in group] for group in required])
+    question = ExportQuestion(topic, period, [[each.id for each in group] for group in required])
     return verify_export(question, reader(holdings, **options), earlier)
 
 
