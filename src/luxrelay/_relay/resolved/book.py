@@ -315,11 +315,14 @@ class ResolvedBook:
         A firm's new relay cannot vouch for the time before its start, but its older relays can.
         They may be cut off, so the wait ends a minute after the new relay's marks cover any time.
         """
-        others = (self._links.get(each) for each in self._cursors if each != relay)
+        others = [self._links.get(each) for each in self._cursors if each != relay]
+        has_peers = any(x is not None and not x.is_member for x in others)
         if self._links.get(relay) == source:
-            has_others = source in others
+            # A relay that was just listed has had the row only through its cluster.
+            is_one_of_several = [*self._links.values()].count(source) > 1
+            has_others = source in others or (has_peers and is_one_of_several)
         else:  # the row has come through the cluster
-            has_others = any(x is not None and not x.is_member for x in others)
+            has_others = has_peers
         if not has_others:
             return False
         if row.time_ms <= began_ms:

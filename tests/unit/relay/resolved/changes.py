@@ -1,7 +1,8 @@
 """Random histories of three firms that make the changes which the manual describes.
 
 Safety: no period is complete without a message whose topic was shared with the asker when it was
-acknowledged. What a new relay or member acknowledges before the others know it is excepted.
+acknowledged. What a new relay or member acknowledges before the others know it is excepted, and so
+is a retired relay's new store if it is removed while others still take it for retired.
 Precision: after planned work alone every period is complete, and was never anything but complete
 again once it had been. In other histories the work meets outages and skips steps, and only safety
 and progress must hold.
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 from luxrelay._relay.resolved.answer import PeriodQuery, crosses_elsewhere
 from luxrelay._relay.resolved.values import ANY, TopicCover
+from luxrelay.store._routes import AcceptedBy
 
 from .network import ADDED, BY_ID, NARROW, ORDERS, PRIVATE, QUOTES, SCANS, WIDE, Disk
 from .world import TTL_MS, World
@@ -140,6 +142,15 @@ class ChangeHistory(World):
         # The command also waits until the peers have fetched the large payloads.
         lacking = (x for each in self.cluster(relay.firm) for x in each.lacking)
         return relay.exchange.unconfirmed() == [] and all(x.relay != relay.label for x in lacking)
+
+    def drop_relay(self, relay):
+        """Except the messages of a new store that leaves before a peer has heard of it."""
+        began_ms = relay.disk.table.since_ms if relay.disk.table else 0
+        tables = ((x.disk.table, x.source_of(relay)) for x in self.relays if x.disk.table)
+        if any(x.is_retired(y) and x.pauses[y].since_ms < began_ms for x, y in tables):
+            own = (x for x, copy in relay.disk.copies.items() if copy.by is AcceptedBy.SELF)
+            self.acknowledged |= dict.fromkeys(own, ())
+        super().drop_relay(relay)
 
     def without_traffic(self, topic, change, *, is_brief=False):
         """Make a change while nobody publishes to a topic; a brief pause is a roster's drain."""

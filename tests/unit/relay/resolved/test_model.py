@@ -26,6 +26,7 @@ def test_a_few_histories_of_changes_are_safe_and_precise():
         pytest.param(1090, id="a member joins after a period of an unshared topic has closed"),
         pytest.param(1170, id="both relays of a firm get new disks in half a minute"),
         pytest.param(1318, id="a disk is replaced twice in a minute"),
+        pytest.param(4554, id="a relay is listed just after a partner's relay got a new disk"),
     ],
 )
 def test_a_history_of_changes_that_once_failed_passes(seed):
