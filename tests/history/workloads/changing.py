@@ -2,7 +2,7 @@
 
 Its "faults" are the manual's procedures, and it runs the commands that `luxrelay` prints, in their
 order. The steward signs some of its changes only after the next procedure. Each period must be
-complete, and lack no message. It runs alone.
+complete, and lack no message. In the end each firm proves the whole time. It runs alone.
 """
 
 from __future__ import annotations
@@ -78,6 +78,7 @@ class Changing(Workload):
         self._readers = {ORDERS: FIRMS, QUOTES: FIRMS, SCANS: frozenset({"shipper"})}
         self._whole: dict[tuple[str, str], dict[bytes, str]] = {}
         """The word of each lane that was read, by firm and topic."""
+        self._all_since_ms, self._proven = 0, set()
         self._quiet: set[str] = set()
         self._closed_ms: dict[str, int] = {}
         self._holders: dict[str, set[str]] = {}
@@ -101,6 +102,7 @@ class Changing(Workload):
         self.firms.start(south)
         wait_for(lambda: all(south.link_to(x) == "live" for x in self.firms.relays[:-1]), "links")
         self._readers |= dict.fromkeys((ORDERS, QUOTES), FIRMS)
+        self._all_since_ms = now_ms()
         self._begin("south")
 
     # The applications.
@@ -302,7 +304,23 @@ class Changing(Workload):
         self._raise_errors()
         last_ms = max(message.timestamp for message, _ in self.messages)
         behind = {firm: ms for firm, ms in self._closed_ms.items() if ms <= last_ms}
-        return [Finding("each period closes", f"{x} is at {ms}") for x, ms in behind.items()]
+        found = [Finding("each period closes", f"{x} is at {ms}") for x, ms in behind.items()]
+        return found or [
+            x for firm in sorted(FIRMS - self._proven) for x in self._prove(firm, last_ms)
+        ]
+
+    def _prove(self, firm: str, last_ms: int) -> Iterator[Finding]:
+        """The export of all orders since the last firm joined verifies against every firm."""
+        period = "--since", self._all_since_ms, "--until", last_ms + 1, "--wait", 0
+        token = self.firms.folder / "shipper" / "app.token"
+        relay = "--gateway", self.clusters[firm][0].url, "--token-file", token
+        done = run_command("prove", ORDERS, *period, *relay, timeout=2 * PATIENCE_S)
+        orders = (x for x, _ in self.messages if x.topic == ORDERS and x.timestamp >= period[1])
+        is_whole = all(f"{x.word} ".encode().hex() in done.stdout for x in orders)
+        if done.returncode or not is_whole or done.stderr.count("--stored-by") != len(FIRMS):
+            yield Finding("planned work leaves a period provable", f"{firm}: {done.stderr}")
+        else:
+            self._proven.add(firm)
 
     def verdicts(self, _: Sequence[Event]) -> Iterator[Finding]:
         for firm in sorted(FIRMS):
@@ -314,7 +332,8 @@ class Changing(Workload):
     def summary(self) -> str:
         answers = [each.answer for _, each in self.closed if each.topic == ORDERS]
         complete = sum(each.complete for each in answers)
-        return f"{len(self.messages):,} acknowledged, {complete} of {len(answers)} periods complete"
+        closed = f"{complete} of {len(answers)} periods complete"
+        return f"{len(self.messages):,} acknowledged, {closed}, proven at {len(self._proven)} firms"
 
     def close(self) -> None:
         self._stopped.set()
