@@ -6,10 +6,9 @@ import argparse
 import shlex
 import sys
 from collections.abc import Collection, Iterator, Sequence
-from datetime import UTC, datetime, timedelta
 
 from luxrelay.bus._seals.export import TopicRecords, export_lines
-from luxrelay.bus._seals.lines import ExportReader
+from luxrelay.bus._seals.lines import ExportReader, time_text
 from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.cli._verify_period import EXIT_CODES, verdict_lines
@@ -64,16 +63,9 @@ def _command(
         "--topic",
         topic,
         "--since",
-        _exact(period.since_ms),
+        time_text(period.since_ms),
         "--until",
-        _exact(period.until_ms),
+        time_text(period.until_ms),
     )
     words += (word for keys in signers for word in ("--stored-by", ",".join(keys)))
     return "  " + shlex.join(words)
-
-
-def _exact(time_ms: int) -> str:
-    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=time_ms)
-    return (
-        moment.isoformat(timespec="milliseconds").removesuffix("+00:00").removesuffix(".000") + "Z"
-    )

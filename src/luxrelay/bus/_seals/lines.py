@@ -12,7 +12,7 @@ from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import clean, parse_json
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
-from luxrelay.bus._seals.seal import TIME_MAX_MS, Seal, SealPeriod, read_seal
+from luxrelay.bus._seals.seal import DAY_MS, TIME_MAX_MS, Seal, SealPeriod, read_seal
 from luxrelay.bus.header import MsgHeader
 from luxrelay.errors import HeaderError, ProofError
 
@@ -82,6 +82,13 @@ def end_line() -> bytes:
 def day_text(period: SealPeriod) -> str:
     """Return the UTC date on which a period begins."""
     return (date(1970, 1, 1) + timedelta(days=period.day)).isoformat()
+
+
+def time_text(time_ms: int) -> str:
+    """Return a time in ISO 8601, with its milliseconds if it has any."""
+    day, rest_ms = day_text(SealPeriod(min(time_ms, TIME_MAX_MS - 1), 0)), time_ms % DAY_MS
+    clock = f"{rest_ms // 3_600_000:02}:{rest_ms // 60_000 % 60:02}:{rest_ms // 1000 % 60:02}"
+    return f"{day}T{clock}" + f".{rest_ms % 1000:03}" * bool(rest_ms % 1000) + "Z"
 
 
 def _line(**members: object) -> bytes:

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from luxrelay._parsing.text import clean
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._envelope import RETRY_MARKS
-from luxrelay.bus._seals.lines import ExportReader
+from luxrelay.bus._seals.lines import ExportReader, time_text
 from luxrelay.bus._seals.seal import DAY_MS, Seal, SealDoubt, SealPeriod
 from luxrelay.bus._seals.tally import RunTally
 from luxrelay.bus._seals.verdict import SHOWN_MAX, ExportFault, ExportVerdict, SealSummary
@@ -44,6 +44,7 @@ DAY_DOUBTS_MAX: Final = 128 * 1024
 """Likewise; a doubt that several parts of a seal repeat counts once."""
 ERASED_MAX: Final = 1024 * 1024
 """Erased ranges of a day."""
+_OTHER_SUBJECT: Final = "ask for an export of exactly the topic and the period that you check"
 _BATCH: Final = 256
 """Headers whose signatures are verified together."""
 
@@ -111,10 +112,11 @@ def verify_export(
         raise BusArgumentError("at least one signer must be required", where="verify_export")
     for each in export, *kept:
         if each.topic != question.topic:
-            raise ProofError(f"it is of the topic {clean(each.topic, 200)}", where=each.name)
+            what = f"the file is of another topic, {clean(each.topic, 200)}"
+            raise ProofError(what, where=each.name, hint=_OTHER_SUBJECT)
     if export.period != question.period:
-        since_ms, until_ms = export.period
-        raise ProofError(f"it is of another period, {since_ms} to {until_ms}", where=export.name)
+        what = "the file is of another period, {} to {}".format(*map(time_text, export.period))
+        raise ProofError(what, where=export.name, hint=_OTHER_SUBJECT)
     verdict, earlier = ExportVerdict(), [_KeptFile(each) for each in kept]
     for period in export.days():
         day = _Day(question, period, verdict)
