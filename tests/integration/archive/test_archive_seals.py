@@ -1,4 +1,4 @@
-"""The seals of a real relay go through ingest, audit, erasure and retention."""
+"""The seals of real relays go through ingest, audit, erasure and retention."""
 
 import json
 import time
@@ -10,7 +10,7 @@ from clusters import Cluster
 from deltalake import DeltaTable
 from tests.history.shared_clock import Clock
 
-from luxrelay import connect
+from luxrelay import Client, connect
 from luxrelay.archive import erase, ingest, retain
 from luxrelay.archive.rows.schema import MS_PER_DAY
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
@@ -26,10 +26,11 @@ def test_a_sealed_day_is_proven_until_it_is_changed_erased_or_retired(
     spark, tmp_path, monkeypatch, capsys
 ):
     folder, out, clock = tmp_path / "cluster", tmp_path / "archive", Clock(tmp_path / "clock")
-    assert not main(["cluster", "init", "--relays=1", f"--topic={TOPIC}", f"--out={folder}"])
-    config = tomlkit.parse((path := folder / "relay-1/relay.toml").read_text())
-    config["store"]["ttl_ms"] = 7 * MS_PER_DAY
-    path.write_text(tomlkit.dumps(config))
+    assert not main(["cluster", "init", "--relays=2", f"--topic={TOPIC}", f"--out={folder}"])
+    for path in folder.glob("*/relay.toml"):
+        config = tomlkit.parse(path.read_text())
+        config["store"]["ttl_ms"] = 7 * MS_PER_DAY
+        path.write_text(tomlkit.dumps(config))
     monkeypatch.setattr("luxrelay.cli.archive_audit.open_session", lambda _: nullcontext(spark))
     keys, now_ms = [SigningKey.generate() for _ in range(2)], time.time_ns() // 10**6
     since_ms = (now_ms // MS_PER_DAY - 2) * MS_PER_DAY
@@ -45,7 +46,7 @@ def test_a_sealed_day_is_proven_until_it_is_changed_erased_or_retired(
     with closing(Cluster(folder)) as cluster:
         for hour, senders in (-12, []), (12, keys):
             clock.advance(since_ms + hour * 3_600_000 - now_ms - clock.shift_ms)
-            cluster.start(1, variables=clock.variables)
+            cluster.start(1, 2, variables=clock.variables)
             at, token = read_runtime(folder / "relay-1/data"), (folder / "app.token").read_text()
             with connect(at.gateway, token.strip()).client() as client:
                 for key in senders:
@@ -53,10 +54,14 @@ def test_a_sealed_day_is_proven_until_it_is_changed_erased_or_retired(
                     order = signer.sign(b"order", time.time_ns() // 10**6 + clock.shift_ms)
                     assert client.publish([order])[0].stored
             cluster.stop(1)
-        cluster.start(1)
+            cluster.stop(2)
+        cluster.start(1, 2)
         at = read_runtime(folder / "relay-1/data")
+        with Client(connect(at.gateway, token.strip())) as client:
+            assert client.resolved(TOPIC, since_ms, since_ms + MS_PER_DAY, timeout_s=120).complete
         ingest(spark, relays=[at.sync], out=out, derived=False)
-        assert prove()[0] == 0
+        code, _, said = prove()
+        assert code == 0, said
 
         erase(spark, out=out, senders=[erased])
         assert prove()[0] == 6

@@ -64,14 +64,12 @@ class SealCollector:
 
     def begin(self, run: Run, now_ms: int) -> None:
         """Ask about the running day, before batches are read."""
-        with suppress(SyncUnreachableError):  # the query reports it
-            self._surveyor.survey()
-        if view := self._view(run.folder, now_ms):
+        if view := self._view(run.folder, now_ms, survey_first=True):
             self._ask_running(view, is_eager=True)
 
     def save(self, run: Run, now_ms: int, *, is_last: bool) -> None:
         """Ask for what is due, and commit what is new, after batches were read."""
-        if (view := self._view(run.folder, now_ms)) is None:
+        if (view := self._view(run.folder, now_ms, survey_first=is_last)) is None:
             return
         answers = self._take_read(run.folder)
         self._ask_running(view, is_eager=is_last)
@@ -82,7 +80,8 @@ class SealCollector:
         late = view.late(self._archived)
         pending = view.rows.filter(pc.field("pending") & (pc.field("day") < view.today))
         wanted = {*view.wanted(subjects_of(pending)), *new, *late}
-        asked = self._ask(view, self._past, wanted, late, urgent=self._archived)
+        # An ingest that was told to stop leaves the past days, which can wait, to the next one.
+        asked = self._ask(view, self._past, () if is_last else wanted, late, self._archived)
         first = view.wanted(TopicDay(view.today, x) for x in view.topics - view.recorded.keys())
         for subject in (*new, *first, *asked):
             answers[subject] = [*answers.get(subject, ()), *asked.pop(subject, ())]
@@ -95,7 +94,10 @@ class SealCollector:
         # The others have their rows now, and those of late messages are found late again.
         self._archived = {x: y for x, y in self._archived.items() if x in wanted}
 
-    def _view(self, folder: ArchiveFolder, now_ms: int) -> _View | None:
+    def _view(self, folder: ArchiveFolder, now_ms: int, *, survey_first: bool) -> _View | None:
+        if survey_first:
+            with suppress(SyncUnreachableError):  # the query reports it
+                self._surveyor.survey()
         # A namespace that is read without its lanes is not all that a seal lists.
         if (survey := self._surveyor.last) is None or self._options.namespaces:
             return None
