@@ -172,7 +172,10 @@ def _add(arguments: argparse.Namespace) -> int:
     # Last, because a relay takes a listed one for a partner unless gossip.peers has it too.
     last = _for_the_steward(added, f"add MEMBER {added.gossip}", "After those restarts, ask")
     if last and len(others) == 1:
-        first += ["While the roster has limits, the next check cannot succeed: restart without it."]
+        first.append(
+            f"{others[0].name} admits it only after a restart. So under traffic, or if the roster "
+            "has limits, the next check says no: restart anyway, which loses no message."
+        )
     _report(arguments, added, others, [*others, added], (first, last))
     return 0
 

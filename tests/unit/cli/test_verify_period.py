@@ -158,7 +158,10 @@ REFUSED = {
     "a long number": (HEAD + b'{"day":%b}' % (b"9" * 1_000_000), "digits"),
     "a long line": (HEAD + b" " * 6_000_000, "line 2 has more than"),
     "a period beyond the calendar": (HEAD.replace(b"}", b"000}"), "impossible"),
-    "escapes in the topic": (SAMPLE.replace(b"/freight", rb"\u001b[2J\u202e", 1), "of the topic"),
+    "escapes in the topic": (
+        SAMPLE.replace(b"/freight", rb"\u001b[2J\u202e", 1),
+        "of another topic",
+    ),
     "escapes in a member": (HEAD + rb'{"\u001b[2J":1,"\u001b[2J":2}', "twice"),
 }
 
