@@ -139,7 +139,9 @@ def _can_stop(arguments: argparse.Namespace) -> int:
     else:
         lines = [*(f"{each.address} {each.text}" for each in verdict.peers), *verdict.notes]
         answer = [f"no: {each}" for each in verdict.objections]
-        if not answer:
+        if verdict.is_alone:
+            answer = [f"yes: {config.name} can be restarted now, but must keep its store"]
+        elif not answer:
             lines += ["Only if you will remove it or replace its disk, first run:"]
             lines += [f"  luxrelay cluster retire --config {shlex.quote(str(arguments.config))}"]
         print_lines([*lines, *(answer or [f"yes: {config.name} can be stopped now"])])
@@ -172,10 +174,7 @@ def _add(arguments: argparse.Namespace) -> int:
     # Last, because a relay takes a listed one for a partner unless gossip.peers has it too.
     last = _for_the_steward(added, f"add MEMBER {added.gossip}", "After those restarts, ask")
     if last and len(others) == 1:
-        first.append(
-            f"{others[0].name} admits it only after a restart. So under traffic, or if the roster "
-            "has limits, the next check says no: restart anyway, which loses no message."
-        )
+        first += ["While the roster has limits, the next check cannot succeed: restart without it."]
     _report(arguments, added, others, [*others, added], (first, last))
     return 0
 

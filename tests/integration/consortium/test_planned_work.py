@@ -108,15 +108,17 @@ def test_a_limit_on_a_busy_topic_is_a_loss_only_where_messages_may_stay_behind(f
 
 
 @pytest.mark.long
-def test_a_relay_is_added_in_the_printed_order_without_waiting_for_the_steward(firms):
-    shippers, (carrier,) = firms.found("shipper", 2), firms.found("carrier")
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_relay_is_added_in_the_printed_order_without_waiting_for_the_steward(firms, size):
+    shippers, (carrier,) = firms.found("shipper", size), firms.found("carrier")
     firms.start(*shippers, carrier)
     exchange_marks(*shippers, carrier)
     since, ports, home = now_ms(), held_ports(5), firms.folder / "shipper"
+    publish(shippers[0], b"before")
     advice = run_command("cluster", "add", "--dir", home, "--port", ports[3]).stdout
     start, *checks, signing = map(shlex.split, re.findall(r"(?m)^  luxrelay (.*)$", advice))
     assert (start[:2], signing[:2]) == (["node", "run"], ["consortium", "add"])
-    firms.relays.append(new := FirmRelay(home / "relay-3", ports, firms.token))
+    firms.relays.append(new := FirmRelay(home / f"relay-{size + 1}", ports, firms.token))
     new.launch()
     for relay, words in zip(shippers, checks, strict=True):
         done = run_command(*words, "--wait-s", 120, timeout=180)
@@ -127,4 +129,4 @@ def test_a_relay_is_added_in_the_printed_order_without_waiting_for_the_steward(f
     until = now_ms()
     for relay in carrier, shippers[0]:
         found = resolved(relay, since, until)
-        assert (found.state, relay.payloads(ORDERS)) == ("complete", {b"order"}), found
+        assert (found.state, relay.payloads(ORDERS)) == ("complete", {b"before", b"order"}), found

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -84,6 +84,8 @@ class StopVerdict:
     """Empty if the relay can be stopped."""
     peers: Sequence[PeerReadiness]
     notes: Sequence[str]
+    is_alone: bool = False
+    """It runs without peers, and must restart to admit its first one, which lacks its messages."""
 
 
 def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> StopVerdict:
@@ -112,16 +114,26 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
         if len(peers) < replicas:
             text += f"; in a cluster of {len(peers) + 1}, give --replicas {len(peers)}"
         return StopVerdict([text], peers, notes)
-    topics, objections = topic_names(config.data_dir), [*_broken_links(ready, replicas)]
+    is_alone = table and all(each.is_member or each == table.own for each in table.rows)
+    if is_alone and config.consortium.roster is not None and any(each.lacks for each in ready):
+        notes.append("this relay still runs alone; its peer gets the messages after the restart")
+        return StopVerdict([], peers, notes, is_alone=True)
+    objections = [*_broken_links(ready, replicas), *_short_topics(config, held, ready, replicas)]
     if any(_linked(*pair) is None for pair in combinations(ready, 2)):
         notes.append("not all peers can say whether they reach each other; see their /status")
-    for parent in held:
-        if (holders := sum(parent not in each.lacks for each in ready)) < replicas:
-            name = topics.of(parent) or parent.hex()
-            objections.append(f"{replicas} ready peers must hold all of {name}, and {holders} do")
     if (more := len(objections) - _OBJECTIONS_MAX) > 0:
         objections[_OBJECTIONS_MAX:] = [f"the same goes for {more:,} more topics"]
     return StopVerdict(objections, peers, notes)
+
+
+def _short_topics(
+    config: NodeConfig, held: Iterable[NamespaceId], ready: Sequence[PeerReadiness], replicas: int
+) -> Iterator[str]:
+    topics = topic_names(config.data_dir)
+    for parent in held:
+        if (holders := sum(parent not in each.lacks for each in ready)) < replicas:
+            name = topics.of(parent) or parent.hex()
+            yield f"{replicas} ready peers must hold all of {name}, and {holders} do"
 
 
 def _without_newcomers(
