@@ -47,7 +47,7 @@ from luxrelay._relay.resolved.values import (
     TopicCover,
     reset_between,
 )
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 
 KEPT_MS: Final = 30 * 24 * 3_600_000
 RUNS_MAX: Final = 32
@@ -295,7 +295,7 @@ class ResolvedBook:
         self, source: MarkSource, relay: str, spans: Sequence[LostSpan], new: SourceRow, now_ms: int
     ) -> SourceRow:
         """Record the losses beside a mark's row, and return that row as far as it counts."""
-        old, losses = self._rows[source], self._as_of_joining(source, spans)
+        old, losses = self._rows[source], self._as_of_joining(source, spans, new)
         began_ms = pauses.records_begin_ms(losses)
         pause = self.pauses.get(source, Pause(0))
         is_explained = began_ms <= max(pause.until_ms, pause.resumed_ms)
@@ -342,22 +342,35 @@ class ResolvedBook:
         rows |= {x: rows[x].advanced(row) for x in passes & rows.keys()}
         return row.holding(x for y in rows.values() for x in [(ANY, y.time_ms), *y.held.items()])
 
-    def _as_of_joining(self, source: MarkSource, spans: Sequence[LostSpan]) -> Sequence[LostSpan]:
+    def _as_of_joining(
+        self, source: MarkSource, spans: Sequence[LostSpan], new: SourceRow
+    ) -> Sequence[LostSpan]:
         """Return a mark's losses, with `JOINED` for `UNRECORDED` if the source has just started.
 
         A member that is listed on Monday and starts on Wednesday has no records of Tuesday. It has
         acknowledged nothing then either, so Tuesday must not become unknown.
+
+        A source whose row is unknown may be running without records, so its start moves no further.
+        The start that is known still holds: a row is also unknown while a relay is being added.
         """
         row, joined = self._rows[source], LossReason.JOINED
-        if row.unknown:
-            return spans
-        known = (x for x in self._losses.get(source, ()) if x.reason is joined)
+        if row.unknown or new.unknown:  # a peer's own start is none of the source
+            spans = [
+                x._replace(until_ms=min(x.until_ms, new.time_ms)) if x.reason is joined else x
+                for x in spans
+            ]
+        ends = (x.until_ms for x in self._losses.get(source, ()) if x.reason is joined)
+        joined_ms = max(ends, default=0)
         # A relay that has lost its own store cannot tell whether the source ran before.
         founded_ms = 0 if self.table.own in self._losses else self._since_ms
-        if row.time_ms > max([founded_ms, *(each.until_ms for each in known)]):
+        if row.time_ms > max(founded_ms, joined_ms):
             return spans
+        start_ms = joined_ms if row.unknown else MAX_U64
         return [
-            x._replace(reason=joined) if x.reason is LossReason.UNRECORDED else x for x in spans
+            x._replace(reason=joined)
+            if x.reason is LossReason.UNRECORDED and x.until_ms <= start_ms
+            else x
+            for x in spans
         ]
 
     def reset(self, peer: MarkSource, marked_ms: int) -> list[LostSpan] | None:

@@ -56,12 +56,10 @@ class ChangeHistory(World):
         return relay
 
     def run(self):
-        for relay in self.relays:
-            relay.start()
-        self.calm(6, 1000), self.calm(3, 15_000)
+        self.begin()
         self.began_ms = self.now_ms
-        for change in self.rng.choices(CHANGES, k=3):
-            self.story.append((self.now_ms, change, firm := self.rng.choice(self.firms())))
+        for change, firm in self.changes():
+            self.story.append((self.now_ms, change, firm))
             getattr(self, change)(firm)
             self.wait()
             if self.rng.random() < 0.5:  # otherwise the steward acts only after the next change
@@ -72,6 +70,18 @@ class ChangeHistory(World):
         self.calm(5, 1000), self.calm(8, 20_000), self.calm(3, 1000)
         self.check_end(ended_ms)
         self.check_answers()
+
+    def begin(self):
+        for relay in self.relays:
+            relay.start()
+        self.calm(6, 1000), self.calm(3, 15_000)
+
+    def changes(self):
+        for change in self.rng.choices(CHANGES, k=3):
+            yield change, self.rng.choice(self.firms())
+
+    def step_ms(self):
+        return self.rng.choice([1000, 1000, 15_000])
 
     def firms(self):
         return sorted({each.firm for each in self.relays})
@@ -88,7 +98,7 @@ class ChangeHistory(World):
                 fault, relay = self.rng.choice(OUTAGES), self.rng.choice(self.relays)
                 self.story.append((self.now_ms, fault, relay))
                 getattr(self, fault)(relay)
-            self.round(self.rng.choice([1000, 1000, 15_000]), 1 if self.is_planned else 0.7)
+            self.round(self.step_ms(), 1 if self.is_planned else 0.7)
 
     def wait_until(self, condition):
         for _ in range(40 if self.is_planned else 6):
@@ -304,3 +314,16 @@ class ChangeHistory(World):
                     assert has or not is_asked, (
                         f"safety: {relay} lacks {each} of {BY_ID[each.parent].name}"
                     )
+
+
+class EarlyChangeHistory(ChangeHistory):
+    """The changes follow each other closely, and begin before a mark can have moved any row."""
+
+    def begin(self):
+        for relay in self.rng.sample(self.relays, len(self.relays)):
+            relay.start()
+            self.now_ms += self.rng.randrange(1000)
+        self.calm(4, 1000)
+
+    def step_ms(self):
+        return 1000 if self.now_ms < self.began_ms + 40_000 else super().step_ms()

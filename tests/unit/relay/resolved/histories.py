@@ -6,17 +6,17 @@ import argparse
 import gc
 from concurrent.futures import ProcessPoolExecutor
 
-from .changes import ChangeHistory
+from .changes import ChangeHistory, EarlyChangeHistory
 from .faults import FaultHistory
 
 
-def failure(seed, kinds=(FaultHistory, ChangeHistory)):
+def failure(seed, kinds=(FaultHistory, ChangeHistory, EarlyChangeHistory)):
     """Return what is wrong with the histories of one seed; empty for nothing."""
     for history in (kind(seed) for kind in kinds):
         try:
             history.run()
         except AssertionError as error:
-            return f"seed {seed}: {error}\n  after {history.story}"
+            return f"seed {seed} of {type(history).__name__}: {error}\n  after {history.story}"
     return ""
 
 

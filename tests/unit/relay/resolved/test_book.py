@@ -302,6 +302,28 @@ def test_a_member_or_its_relay_that_starts_late_makes_no_period_unknown():
     assert [state(book, x) for x in (NOW + 2 * MINUTE, added_ms - 1000)] == ["complete"] * 2
 
 
+@pytest.mark.parametrize(("minutes", "found"), [(3, "complete"), (4, "unknown")])
+def test_a_member_keeps_the_start_that_was_known_before_its_row_became_unknown(minutes, found):
+    book = started(NORTH)
+    mark(started(at_ms=NOW + 3 * MINUTE), NORTH, book, NOW + 3 * MINUTE)
+    book.unmarked(NORTH)
+    mark(started(at_ms=NOW + minutes * MINUTE), NORTH, book)
+    assert state(book, NOW + 3 * MINUTE - 1000) == found
+
+
+def test_a_peer_that_adds_topics_explains_no_time_in_which_a_member_sent_no_marks():
+    (book := started()).follow([PEER, NORTH], {"peer": PEER}, NOW)
+    carried = LostSpan(ANY, LossReason.JOINED, 0, NOW + 5 * MINUTE)
+    upgraded = LostSpan(ANY, LossReason.UNRECORDED, 0, NOW + 4 * MINUTE)
+    for row, spans in [
+        (SourceRow(NOW, unknown=True), (carried,)),
+        (SourceRow(NOW + 9 * MINUTE), (carried, upgraded)),
+    ]:
+        rows = {PEER: SourceRow(NOW + 9 * MINUTE), NORTH: row}
+        book.take(PEER, "peer", Mark(MarkCursor(1), rows, {NORTH: spans}), NOW + 10 * MINUTE)
+    assert state(book, NOW + MINUTE) == "unknown"
+
+
 @pytest.mark.parametrize("is_stated", [True, False])
 @pytest.mark.parametrize("how", ["share", "limit", "their share"])
 def test_a_period_is_judged_by_what_was_shared_then(how, is_stated):

@@ -1,7 +1,7 @@
 """Samples of the histories; `make model-resolved` runs 10,000 of each kind."""
 
 import pytest
-from tests.unit.relay.resolved.changes import ChangeHistory
+from tests.unit.relay.resolved.changes import ChangeHistory, EarlyChangeHistory
 from tests.unit.relay.resolved.faults import FaultHistory
 from tests.unit.relay.resolved.histories import failure
 
@@ -16,6 +16,15 @@ def test_a_few_histories_have_the_four_properties():
 
 def test_a_few_histories_of_changes_are_safe_and_precise():
     assert not first_failure(ChangeHistory, range(6))
+    assert not first_failure(EarlyChangeHistory, range(4))
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("seed", [0, 12, 14])
+def test_a_relay_that_is_added_and_wiped_as_the_firms_start_leaves_periods_complete(seed):
+    history = EarlyChangeHistory(seed)
+    history.changes = lambda: [(x, "shipper") for x in ("add_relay", "replace_disk", "add_topic")]
+    history.run()
 
 
 @pytest.mark.regression
@@ -44,3 +53,4 @@ def test_many_histories_have_the_four_properties():
 @pytest.mark.long
 def test_many_histories_of_changes_are_safe_and_precise():
     assert not first_failure(ChangeHistory, range(200))
+    assert not first_failure(EarlyChangeHistory, range(100))
