@@ -28,7 +28,7 @@ from typing import Final
 
 from luxrelay._relay.resolved import pauses
 from luxrelay._relay.resolved.carried import carried_since
-from luxrelay._relay.resolved.sharing import continued, crossing_at, with_unstated
+from luxrelay._relay.resolved.sharing import before_joining, continued, with_unstated
 from luxrelay._relay.resolved.spans import beyond, ending_after, merged
 from luxrelay._relay.resolved.values import (
     AHEAD_MS,
@@ -152,8 +152,7 @@ class ResolvedBook:
         until_ms = min(now_ms, cluster_ms + LIVE_TOLERANCE_MS)
         if row_ms + LIVE_TOLERANCE_MS < until_ms:
             others = (v for k, v in self._shared.items() if k in self.table.rows)
-            partly = crossing_at(others, row_ms + LIVE_TOLERANCE_MS)
-            self._before_joining[new] = Sharing(SharingTerms(theirs=()), until_ms, until_ms, partly)
+            self._before_joining[new] = before_joining(others, row_ms + LIVE_TOLERANCE_MS, until_ms)
 
     def _earliest_joining(self, new: MarkSource, now_ms: int) -> int:
         """Return the time at which a new source's row begins.

@@ -118,18 +118,27 @@ def during(history: Sequence[Sharing], since_ms: int, until_ms: int) -> Iterator
 
 def crossed(history: Sequence[Sharing], topics: TopicCover, since_ms: int, until_ms: int) -> bool:
     """Return whether any of some topics may have crossed at some time of a period."""
-    return any(
-        crosses(each.terms, topics) or (each.partly and crosses(SharingTerms(each.partly), topics))
-        for each in during(history, since_ms, until_ms)
+    return any(_may_cross(each, topics) for each in during(history, since_ms, until_ms))
+
+
+def _may_cross(sharing: Sharing, topics: TopicCover) -> bool:
+    terms, partly = sharing.terms, sharing.partly
+    # Only the limits of `before_joining` are sure to have held at all times and at all relays.
+    limits = terms.closed if terms.theirs == () else ()
+    return crosses(terms, topics) or (
+        bool(partly) and crosses(SharingTerms(partly, limits), topics)
     )
 
 
-def crossing_at(histories: Iterable[Sequence[Sharing]], time_ms: int) -> tuple[str, ...]:
-    """Return the patterns that crossed with any of some members at a time."""
+def before_joining(histories: Iterable[Sequence[Sharing]], time_ms: int, until_ms: int) -> Sharing:
+    """Return a new member's first interval, with what crossed with any other member at a time."""
     found = [x for history in histories for x in during(history, time_ms, time_ms + 1)]
     parts = {x.text for each in found for x in shared_parts(each.terms, "", ANY.pattern)}
     parts.update(x for each in found for x in each.partly)
-    return tuple(sorted(parts)) if len(parts) <= _PATTERNS_MAX else (ANY.pattern,)
+    partly = tuple(sorted(parts)) if len(parts) <= _PATTERNS_MAX else (ANY.pattern,)
+    limits = sorted({x for each in found for x in each.terms.closed})
+    closed = (x for x in limits if not any(_may_cross(y, TopicCover(pattern=x)) for y in found))
+    return Sharing(SharingTerms(closed=tuple(closed), theirs=()), until_ms, until_ms, partly)
 
 
 def unstated_losses(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:

@@ -42,6 +42,15 @@ def test_a_history_of_changes_that_once_failed_passes(seed):
     assert not failure(seed, [ChangeHistory])
 
 
+@pytest.mark.regression
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(114, id="a member joins after a period of a limited topic has closed")],
+)
+def test_an_early_history_that_once_failed_passes(seed):
+    assert not failure(seed, [EarlyChangeHistory])
+
+
 @pytest.mark.slow
 @pytest.mark.long
 def test_many_histories_have_the_four_properties():
