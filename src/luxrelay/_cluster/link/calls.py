@@ -24,7 +24,7 @@ from luxrelay._cluster.link.frames import FrameStream
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.pushes import parts_of
 from luxrelay._cluster.link.window import LEAST_BYTES, AnswerWindow
-from luxrelay._cluster.link.wire import Disposition, Entry, Kind
+from luxrelay._cluster.link.wire import MARKS, Disposition, Entry, Kind
 from luxrelay._limits.cost import price_of_bytes
 from luxrelay._mesh.catch_up.linked_peers import LATE_MS
 from luxrelay._relay.log import field_log
@@ -44,7 +44,7 @@ TURN_S: Final = 2.0
 them from no other peer meanwhile, and another may be much faster."""
 _UNDER_WAY_MAX: Final = 2
 """The peer queues one frame behind the one that it handles; a third would block its commits."""
-_MAY_WAIT: Final = frozenset({Kind.OFFER, Kind.PROMPT_OFFER, Kind.MARK})
+_MAY_WAIT: Final = frozenset({Kind.OFFER, Kind.PROMPT_OFFER, *MARKS})
 _Result = TypeVar("_Result")
 
 
@@ -112,6 +112,11 @@ class PeerCalls:
         return Kind.MARK in self._later_kinds
 
     @property
+    def inflates_marks(self) -> bool:
+        """Whether the peer takes them compressed."""
+        return Kind.DEFLATED_MARK in self._later_kinds
+
+    @property
     def takes_pieces(self) -> bool:
         """Whether the peer does, once the link is open; relays up to 0.6.0 and partners do not."""
         return Kind.PIECE in self._later_kinds
@@ -131,8 +136,8 @@ class PeerCalls:
                 await self._under_way[0].wait()
             window_bytes = len(frame) + sum(each.size_bytes for each in self._under_way)
             self._under_way.append(call := _Call(kind, len(frame), window_bytes, entries))
-            self._parts.metrics.frames += kind is not Kind.MARK
-            self._parts.metrics.marks += kind is Kind.MARK
+            self._parts.metrics.frames += kind not in MARKS
+            self._parts.metrics.marks += kind in MARKS
             self._parts.metrics.sent += len(entries)
             await self._stream.send([frame])
         return call

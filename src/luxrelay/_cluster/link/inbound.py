@@ -25,7 +25,7 @@ from luxrelay._cluster.link.pieces import PieceReceiver
 from luxrelay._cluster.link.receiver import Receiver
 from luxrelay._cluster.link.selection import Selection
 from luxrelay._cluster.link.table import LinkTable, State
-from luxrelay._cluster.link.wire import Kind
+from luxrelay._cluster.link.wire import MARKS, Kind
 from luxrelay._mesh.catch_up.linked_peers import LATE_MS
 from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.wakeup import LoopWakeup
@@ -178,9 +178,9 @@ class LinkReader:
         link, last, prompt = self._link, None, False
         marks = MarkReceiver(self._parts, self._peer, lambda: self._reopened)
         async for sent, fields in called:
-            if sent is Kind.MARK and link.linked:
+            if sent in MARKS and link.linked:
                 receiver.has_marks = True
-                await stream.send([wire.encode(Kind.ANSWER, [await marks.answer(fields)])])
+                await stream.send([wire.encode(Kind.ANSWER, [await marks.answer(sent, fields)])])
                 continue
             if sent is not Kind.CURSOR and not receiver.has_marks:
                 self._parts.resolved.unmarked(self._peer.id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -28,7 +29,34 @@ CONFIRM_S: Final = 10.0
 """How long a partner may take to confirm a limit before its time for this firm is unknown."""
 _SPACING_S: Final = 0.2
 """Marks are handled on the loop, so a partner cannot send them faster than this."""
+_WINDOW_BITS: Final = -13
+"""Raw DEFLATE with a window of 8 KiB."""
 _Decoded = TypeVar("_Decoded")
+
+
+class _Deflate:
+    """One end of a link's two DEFLATE streams, of marks and of their answers.
+
+    A mark repeats the one before it but for its times. As plain JSON once a second, those of two
+    peers would take a tenth of a link of 200 kbit/s.
+    """
+
+    def __init__(self) -> None:
+        self._out = zlib.compressobj(wbits=_WINDOW_BITS, memLevel=4)
+        self._in = zlib.decompressobj(_WINDOW_BITS)
+
+    def deflated(self, data: bytes) -> bytes:
+        return self._out.compress(data) + self._out.flush(zlib.Z_SYNC_FLUSH)
+
+    def inflated(self, data: bytes) -> bytes:
+        """Return a byte more than a mark may have, at most; raises `FrameError`."""
+        try:
+            found = self._in.decompress(data, MARK_BYTES_MAX + 1)
+        except zlib.error:
+            raise wire.malformed() from None
+        if self._in.eof:  # zlib would keep all that follows
+            raise wire.malformed()
+        return found
 
 
 class MarkSender:
@@ -41,6 +69,7 @@ class MarkSender:
         self._resolved, self._owed = parts.resolved, backlog.owed
         self._opened_at = trio.current_time()
         self._terms_sent: object = None
+        self._deflate = _Deflate()
 
     async def open(self) -> None:
         """Learn what the peer has of this relay, before any message is sent."""
@@ -56,7 +85,11 @@ class MarkSender:
     async def _exchange(self, fields: Sequence[bytes]) -> None:
         self._backlog.mark_sent_at = time.monotonic()
         try:
-            answer = await self._calls.call(Kind.MARK, fields)
+            if fields and self._calls.inflates_marks:
+                sent = self._calls.call(Kind.DEFLATED_MARK, [self._deflate.deflated(fields[0])])
+                answer = self._deflate.inflated(await sent)
+            else:
+                answer = await self._calls.call(Kind.MARK, fields)
         finally:
             self._backlog.mark_sent_at = math.inf
         position = _decoded(self._peer, codec.decode_position, answer)
@@ -108,17 +141,21 @@ class MarkReceiver:
     def __init__(self, parts: StreamParts, peer: LinkPeer, is_stale: Callable[[], bool]) -> None:
         self._resolved, self._peer, self._is_stale = parts.resolved, peer, is_stale
         self._next_at = -math.inf
+        self._deflate = _Deflate()
 
-    async def answer(self, fields: Sequence[bytes]) -> bytes:
-        """Take a `Kind.MARK`, and return the field of its answer; raises `FrameError`."""
+    async def answer(self, kind: Kind, fields: Sequence[bytes]) -> bytes:
+        """Take a mark, and return the field of its answer; raises `FrameError`."""
         if fields:
             await trio.sleep_until(self._next_at)
             self._next_at = trio.current_time() + _SPACING_S
+        if kind is Kind.DEFLATED_MARK and fields:
+            fields = [self._peer.measured(partial(self._deflate.inflated, fields[0]))]
         mark = _decoded(self._peer, codec.decode_mark, fields[0]) if fields else None
         take = partial(self._resolved.take, self._peer.id, mark)
         if self._is_stale() or (position := self._peer.measured(take)) is None:
             raise trio.ClosedResourceError("the link must begin again")
-        return codec.encode_position(position)
+        answer = codec.encode_position(position)
+        return answer if kind is Kind.MARK else self._deflate.deflated(answer)
 
 
 def _fitted(mark: Mark) -> bytes:

@@ -121,7 +121,7 @@ class Receiver:
                 # A relay that may not keep a large payload decides itself whether to fetch it.
                 keeps = not (self._peer.member or self._parts.store.config.bounds_blobs())
                 pieces = [Kind.PIECE, Kind.PIECED_COMMIT] * keeps
-                return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK, *pieces])
+                return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK, *pieces, Kind.DEFLATED_MARK])
             case Kind.ROUTES, _ if self._parts.membership.closed:
                 self._routes.take(fields)
             case _:

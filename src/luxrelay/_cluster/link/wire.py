@@ -99,6 +99,11 @@ class Kind(IntEnum):
     bytes of that field; without an answer."""
     PIECED_COMMIT = 19
     """A `COMMIT` whose empty payloads are those that have come whole in pieces."""
+    DEFLATED_MARK = 20
+    """A `MARK` with a field, which like its answer continues the link's DEFLATE stream."""
+
+
+MARKS: Final = frozenset({Kind.MARK, Kind.DEFLATED_MARK})
 
 
 class Disposition(IntEnum):
