@@ -173,8 +173,6 @@ def _add(arguments: argparse.Namespace) -> int:
     ]
     # Last, because a relay takes a listed one for a partner unless gossip.peers has it too.
     last = _for_the_steward(added, f"add MEMBER {added.gossip}", "After those restarts, ask")
-    if last and len(others) == 1:
-        first += ["While the roster has limits, the next check cannot succeed: restart without it."]
     _report(arguments, added, others, [*others, added], (first, last))
     return 0
 

@@ -75,7 +75,7 @@ def _required(records: RelayRecords, period: SealPeriod) -> list[list[str]]:
     required, whole = [firms.pop(records.signers[own])], records.resolved(period)
     is_known = whole.state != "unknown"
     for each in (x for x in whole.members if x.name not in firms):
-        _warn(f"{each.name} no longer shares the topic, so the export has no seal of that member")
+        _warn(f"the export has no seal of {each.name}, which does not share the topic now")
     for firm, signers in sorted(firms.items()):
         if is_known and (found := records.resolved(period, [firm])).state == "unknown":
             _warn(f"the seals of {firm} do not count, because {found.reason}")

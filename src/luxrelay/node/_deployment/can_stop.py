@@ -109,15 +109,16 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
     with ThreadPoolExecutor(len(config.sync_peers)) as pool:
         peers = list(pool.map(partial(_ask, config, held, timeout_s), config.sync_peers))
     ready = _without_newcomers([each for each in peers if each.counts], table, replicas)
+    is_alone = table and all(each.is_member or each == table.own for each in table.rows)
+    is_joined = ready and not ready[0].lacks
+    if is_alone and config.consortium.roster and len(peers) == replicas == 1 and not is_joined:
+        notes.append("this relay still runs alone; its peer gets the messages after the restart")
+        return StopVerdict([], peers, notes, is_alone=True)
     if len(ready) < replicas:
         text = f"{replicas} ready peers are needed, and there are {len(ready)}"
         if len(peers) < replicas:
             text += f"; in a cluster of {len(peers) + 1}, give --replicas {len(peers)}"
         return StopVerdict([text], peers, notes)
-    is_alone = table and all(each.is_member or each == table.own for each in table.rows)
-    if is_alone and config.consortium.roster is not None and any(each.lacks for each in ready):
-        notes.append("this relay still runs alone; its peer gets the messages after the restart")
-        return StopVerdict([], peers, notes, is_alone=True)
     objections = [*_broken_links(ready, replicas), *_short_topics(config, held, ready, replicas)]
     if any(_linked(*pair) is None for pair in combinations(ready, 2)):
         notes.append("not all peers can say whether they reach each other; see their /status")
