@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / "build" / "nightly"
 MUTANT_SHARDS, LAB_SHARDS = 4, 3
 RESOLVED_SEEDS = range(0, 10_000, 5_000)
-"""The first seed of each part of the resolved time's model; a seed takes 0.25 s of CPU."""
+"""The first seed of each part of the resolved time's model; a seed takes 0.4 s of CPU."""
 
 
 class Part(NamedTuple):

@@ -256,7 +256,7 @@ class ResolvedBook:
             began_ms = pauses.records_begin_ms(mark.losses[sender])
             # The first mark of a new store. That store has never seen the terms that have ended
             # since its start, so it cannot report what it has not delivered under them.
-            if self._cursors[relay].marked_ms < began_ms:
+            if max(self._cursors[relay]) < began_ms:  # a retired sender's has only the second time
                 self._doubt(sender, began_ms - LIVE_TOLERANCE_MS, began_ms)
         # Without the time of the last mark, a retired sender's new store notices no reset.
         is_retired = self.is_retired(sender)

@@ -180,9 +180,9 @@ class MarkExchange:
         (source, relay), floors = link, position.floors
         if source.is_member:  # its own name for this firm may be any text, and is not saved
             floors = {book.table.own: min(floors.values(), default=0)}
-            self.terms.confirmed(relay, owed.position, now_ms)
+            owed.report(self.terms.confirmed(relay, owed.position))
         elif position.forwards:
-            self.terms.forwarded(relay, owed.position.cursor.answered_ms, now_ms)
+            self.terms.forwarded(relay, owed.position.cursor.answered_ms)
         book.peer_floors[source] = floors
         owed.report(book.reset(source, position.cursor.marked_ms) or ())
         book.check_own(source, position.cursor.marked_ms, now_ms)

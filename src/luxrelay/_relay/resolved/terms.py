@@ -145,17 +145,24 @@ class FirmTerms:
 
     # What a member lacks when a topic stops crossing.
 
-    def confirmed(self, relay: str, position: MarkPosition, now_ms: int) -> None:
-        """Record the position with which a partner's relay has answered a mark."""
+    def confirmed(self, relay: str, position: MarkPosition) -> list[LostSpan]:
+        """Record the position with which a partner's relay has answered a mark.
+
+        Return what it may lack, if it has left as a retired relay and is back with the same store.
+        """
         floor_ms = min(position.floors.values(), default=0)
-        self._deliveries[relay] = PartnerProgress(floor_ms, position.cursor.answered_ms, now_ms)
+        *_, retired_ms, omitted_ms = self._deliveries.get(relay, PartnerProgress())
+        omitted_ms = omitted_ms if any(position.cursor) and floor_ms < omitted_ms else 0
+        answered_ms = position.cursor.answered_ms
+        self._deliveries[relay] = PartnerProgress(floor_ms, answered_ms, retired_ms, omitted_ms)
         for peer in self._forwarders():  # the roster has come to list this relay
             del self._deliveries[peer]
+        return [LostSpan(ANY, LossReason.REMOVED, floor_ms, omitted_ms)] if omitted_ms else []
 
-    def forwarded(self, peer: str, answered_ms: int, now_ms: int) -> None:
+    def forwarded(self, peer: str, answered_ms: int) -> None:
         """Record that a peer of the cluster answers for the messages that arrived before a time."""
         if not self._membership.partners:
-            self._deliveries[peer] = PartnerProgress(0, answered_ms, now_ms)
+            self._deliveries[peer] = PartnerProgress(0, answered_ms)
 
     def _forwarders(self) -> list[str]:
         return [each for each in self._deliveries if not self._links[each].is_member]
@@ -177,11 +184,14 @@ class FirmTerms:
     def _find_undelivered(
         self, member: MarkSource, before: SharingTerms, after: SharingTerms, now_ms: int
     ) -> list[LostSpan]:
-        relays = [x for relay, x in self._deliveries.items() if self._links[relay] == member]
-        relays = relays or [self._deliveries[each] for each in self._forwarders()]
-        # A relay that has been away for long gets the messages from its own cluster.
-        latest_ms = max((each.heard_ms for each in relays), default=0)
-        relays = [each for each in relays if each.heard_ms > latest_ms - AHEAD_MS]
+        known = {k: v for k, v in self._deliveries.items() if self._links[k] == member}
+        # A relay that is away counts, because marks may reach it before its cluster's backlog does.
+        # A retired one may stay in the roster for days after its removal.
+        left = {k: v for k, v in known.items() if v.retired_ms and k not in self._stated}
+        if relays := [v for k, v in known.items() if k not in left]:
+            omitted_ms = now_ms + AHEAD_MS
+            self._deliveries |= {k: v._replace(omitted_ms=omitted_ms) for k, v in left.items()}
+        relays = relays or [self._deliveries[each] for each in known or self._forwarders()]
         answered_ms = min((each.answered_ms for each in relays), default=0)
         floor_ms = min((each.floor_ms for each in relays), default=0)
         if before[:2] == after[:2]:  # the member has narrowed its share, which a liar can repeat
@@ -224,6 +234,8 @@ class FirmTerms:
         """Record the patterns that a partner's relay states for its firm."""
         if (name := self._links[relay].name) not in self._terms or mark.shares is None:
             return
+        if (progress := self._deliveries.get(relay)) is not None:
+            self._deliveries[relay] = progress._replace(retired_ms=now_ms * mark.is_retired)
         if self._terms[name].is_stated != (is_stated := mark.terms is not None):
             self._set(name, self._terms[name]._replace(is_stated=is_stated))
         if self._stated.get(relay) != (shares := _fitted(mark.shares)):

@@ -252,8 +252,10 @@ class PartnerProgress(NamedTuple):
     """The partner has the messages that are dated before this time."""
     answered_ms: int = 0
     """The partner has the messages that had arrived at this relay before this time."""
-    heard_ms: int = 0
-    """When the partner last answered a mark."""
+    retired_ms: int = 0
+    """When that relay's last mark arrived, if it was retired then."""
+    omitted_ms: int = 0
+    """Topics stopped crossing after it had left, and it may lack their messages up to this date."""
 
 
 class MarkCursor(NamedTuple):

@@ -45,7 +45,11 @@ def test_a_history_of_changes_that_once_failed_passes(seed):
 @pytest.mark.regression
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(114, id="a member joins after a period of a limited topic has closed")],
+    [
+        pytest.param(114, id="a member joins after a period of a limited topic has closed"),
+        pytest.param(284, id="a topic is limited just after a partner has removed a relay"),
+        pytest.param(444, id="a firm's only relay retires just after a topic stopped crossing"),
+    ],
 )
 def test_an_early_history_that_once_failed_passes(seed):
     assert not failure(seed, [EarlyChangeHistory])
