@@ -52,6 +52,8 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 KEPT_MS: Final = 30 * 24 * 3_600_000
 RUNS_MAX: Final = 32
 _FORGET_STEP_MS: Final = 5000
+_STARTS_MS: Final = 5000
+"""Relays that start within this time, by clocks that differ, count as having started together."""
 _DAY_MS: Final = 24 * 3_600_000
 
 Holds = Mapping[MarkSource, Sequence[tuple[TopicCover, int]]]
@@ -94,6 +96,8 @@ class ResolvedBook:
         self._unheard, self.pauses = self.table.unheard, self.table.pauses
         self._first_marks: dict[tuple[str, MarkSource], int] = {}
         """When a relay with younger records first tried to move a row; see `_must_wait`."""
+        self._heard_ms: dict[MarkSource, int] = {}
+        """Shortly after each member's first mark of this run."""
         self.peer_floors = dict(self.table.peer_floors)
         self.divisions: Sequence[str] = ()
         """The shared and the limited patterns; see `merged`."""
@@ -139,6 +143,7 @@ class ResolvedBook:
         self._unheard = (self._unheard | added).intersection(sources)
         self._cursors = {k: v for k, v in self._cursors.items() if k in links}
         self.peer_floors = {k: v for k, v in self.peer_floors.items() if k in sources}
+        self._heard_ms = {k: v for k, v in self._heard_ms.items() if k in sources}
         self._links, self._partial, self._first_marks = links, {}, {}
         for member in self._shared.keys() - self._rows.keys():
             self.share(member, Sharing(SharingTerms()), now_ms)
@@ -250,6 +255,8 @@ class ResolvedBook:
         if sender not in self._rows:
             return
         self.hear([sender])
+        if sender.is_member:
+            self._heard_ms.setdefault(sender, now_ms + _STARTS_MS)
         self._take_pauses(sender, mark, now_ms)
         self.check_own(sender, mark.yours_ms, now_ms)
         if sender.is_member and relay in self._cursors and sender in mark.losses:
@@ -296,13 +303,17 @@ class ResolvedBook:
         """Record the losses beside a mark's row, and return that row as far as it counts."""
         old, losses = self._rows[source], self._as_of_joining(source, spans, new)
         began_ms = pauses.records_begin_ms(losses)
+        # A member has not started with a store that is younger than its first mark.
+        if (stated_ms := pauses.records_begin_ms(spans)) > self._heard_ms.get(source, MAX_U64):
+            began_ms = stated_ms
         pause = self.pauses.get(source, Pause(0))
         is_explained = began_ms <= max(pause.until_ms, pause.resumed_ms)
         is_young = began_ms > self.table.rows.get(source, old).floor_ms and not is_explained
         if must_wait := is_young and self._must_wait(source, relay, began_ms, new, now_ms):
             new = SourceRow(0, unknown=old.unknown)
-        if is_explained or must_wait:
-            losses = tuple(x for x in losses if x[:2] != (ANY, LossReason.UNRECORDED))
+        if began_ms and (is_explained or must_wait):
+            rest = [x for x in spans if x[:2] != (ANY, LossReason.UNRECORDED)]
+            losses = self._as_of_joining(source, rest, new)
         self.lose(source, losses, now_ms)
         return new
 

@@ -4,6 +4,7 @@ import pytest
 from tests.unit.relay.resolved.changes import ChangeHistory, EarlyChangeHistory
 from tests.unit.relay.resolved.faults import FaultHistory
 from tests.unit.relay.resolved.histories import failure
+from tests.unit.relay.resolved.network import ORDERS
 
 
 def first_failure(kind, seeds):
@@ -20,11 +21,14 @@ def test_a_few_histories_of_changes_are_safe_and_precise():
 
 
 @pytest.mark.regression
-@pytest.mark.parametrize("seed", [0, 12, 14])
+@pytest.mark.parametrize("seed", [0, 8, 12, 14])
 def test_a_relay_that_is_added_and_wiped_as_the_firms_start_leaves_periods_complete(seed):
     history = EarlyChangeHistory(seed)
     history.changes = lambda: [(x, "shipper") for x in ("add_relay", "replace_disk", "add_topic")]
     history.run()
+    for relay in history.cluster("north"):
+        period = history.began_ms + 5000, history.began_ms + 60_000
+        assert history.ask(relay, ORDERS, *period, members={"shipper"}).complete
 
 
 @pytest.mark.regression
