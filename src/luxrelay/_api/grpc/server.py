@@ -27,6 +27,7 @@ from grpc_reflection.v1alpha.reflection import enable_server_reflection
 
 from luxrelay._api.grpc.interceptor import AuthInterceptor, Guard
 from luxrelay._api.grpc.node_service import NodeServicer
+from luxrelay._api.grpc.readiness import ReadinessServicer
 from luxrelay._limits.acceptor import AcceptorStats, GrpcAcceptor
 from luxrelay._limits.connection_table import ConnectionTableConfig
 from luxrelay._limits.cost import Payer, Price, price_of_piece
@@ -42,7 +43,6 @@ from luxrelay._proto.relay_sync_pb2_grpc import add_RelaySyncServicer_to_server
 from luxrelay.bus._policy_pages import PolicySource
 from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import SyncUnreachableError, cannot_listen
-from luxrelay.sync.rpc._readiness import ReadinessServicer
 from luxrelay.sync.rpc._resolved_answers import Resolver
 from luxrelay.sync.rpc._seal_calls import Sealer
 from luxrelay.sync.rpc._topic_answers import Directory

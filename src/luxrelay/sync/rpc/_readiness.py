@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import grpc
-from grpc_health.v1.health import HealthServicer
-from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
-from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from luxrelay._parsing.wire import varint
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 READY: Final = "luxrelay.ready"
@@ -20,29 +16,10 @@ PEER: Final = "luxrelay.peer."
 """Followed by a peer id in hex, it is a service of that relay alone."""
 REACHES: Final = "luxrelay.reaches."
 """Followed by a peer id in hex, it serves while the relay lists that peer and is connected."""
-_REACHES: Final = re.compile(re.escape(REACHES) + "((?:[0-9a-f]{2}){1,64})")
 _IDENTITY_S: Final = 2.0
-
-
-class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library has no types
-    """Answers ``Check`` for `READY`, `PEER` and `REACHES` as well, once these are set."""
-
-    ready: Callable[[], bool] | None = None
-    peer_id = b""
-    reaches: Callable[[bytes], bool] | None = None
-
-    def Check(self, request: Any, context: grpc.ServicerContext) -> Any:  # noqa: N802
-        """Return the status of one service."""
-        if self.peer_id and request.service == PEER + self.peer_id.hex():
-            return HealthCheckResponse(status=HealthCheckResponse.SERVING)
-        if self.reaches is not None and (named := _REACHES.fullmatch(request.service)):
-            passes = self.reaches(bytes.fromhex(named[1]))
-        elif request.service == READY and self.ready is not None:
-            passes = self.ready()
-        else:
-            return super().Check(request, context)
-        serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
-        return HealthCheckResponse(status=serving if passes else not_serving)
+_CHECK: Final = "/grpc.health.v1.Health/Check"
+_SERVING, _SERVICE_UNKNOWN = b"\x08\x01", b"\x08\x03"
+"""Encoded answers. gRPC's own messages would need a newer protobuf than Spark platforms have."""
 
 
 def is_peer(client: RelaySyncClient, peer_id: bytes) -> bool:
@@ -57,19 +34,20 @@ def is_unready(client: RelaySyncClient) -> bool:
 
 def _serves(client: RelaySyncClient, service: str, timeout_s: float) -> bool | None:
     """Return whether a service is serving; None if the relay does not know it."""
-    status = client._unary(partial(_check, service, timeout_s)).status  # noqa: SLF001
-    if status == HealthCheckResponse.SERVICE_UNKNOWN:
-        return None
-    return bool(status == HealthCheckResponse.SERVING)
+    answer = client._unary(partial(_check, service.encode(), timeout_s))  # noqa: SLF001
+    return None if answer == _SERVICE_UNKNOWN else answer == _SERVING
 
 
-def _check(service: str, timeout_s: float, channel: grpc.Channel) -> Any:
+def _check(service: bytes, timeout_s: float, channel: grpc.Channel) -> bytes:
     try:
-        return HealthStub(channel).Check(HealthCheckRequest(service=service), timeout=timeout_s)
+        answer: bytes = channel.unary_unary(_CHECK)(
+            b"\x0a" + varint(len(service)) + service, timeout=timeout_s
+        )
     except grpc.RpcError as error:
         if error.code() in {grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED}:
-            return HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+            return _SERVICE_UNKNOWN
         raise
+    return answer
 
 
 class ReadinessClient(RelaySyncClient):
