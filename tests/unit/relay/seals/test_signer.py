@@ -22,7 +22,7 @@ from luxrelay._relay.resolved.values import Sharing, SharingTerms
 from luxrelay._relay.seals.doubts import resolved_doubts, within
 from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, SealDoubt, SealPeriod, read_seal
 from luxrelay.node._health.seals import seal_problems
-from luxrelay.store import layout
+from luxrelay.store import RelayStoreConfig, layout
 from luxrelay.store._routes import Provenance
 from luxrelay.store.rocks import RocksTable
 
@@ -249,3 +249,16 @@ def test_too_many_doubts_become_one_that_covers_them():
     many = [SealDoubt("lost", 2 * at, 2 * at + 1, "x") for at in range(DOUBTS_MAX + 1)]
 
     assert within(SealPeriod(0, 10_000), many) == (SealDoubt("lost", 0, 2 * DOUBTS_MAX + 1, "x"),)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_day_with_as_many_senders_as_a_store_may_have_verifies(new_relay, clock):
+    usual = RelayStoreConfig()
+    senders, size = usual.namespaces_max, usual.max_storage_bytes
+    relay = new_relay(namespaces_max=senders, max_storage_bytes=size, namespace_quota_bytes=size)
+    relay.offer(held := [sent(10_000 + each, 1, clock.now_ms) for each in range(senders)])
+    clock.now_ms += 2 * DAY_MS
+
+    assert state_of(relay, held) == "verified"
+    assert not warning_of(relay)

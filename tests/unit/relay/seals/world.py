@@ -112,7 +112,8 @@ class Relay:
                 at = each.header.timestamp
                 self.losses.append(PossibleLoss("partner", each.topic, at, at + 1, "refused"))
         if whole:
-            self.expected = [each for each in self.expected if each not in set(messages)]
+            offered = set(messages)
+            self.expected = [each for each in self.expected if each not in offered]
 
     def seal(self, period, member="", topic=SHARED):
         """Return the notes of a period of one day."""
