@@ -86,7 +86,8 @@ def test_the_page(
     shown.wait(eventually, lambda: Path("dev.log").read_text())
     stored = run(*hello)
     follower = begin(sub, "sub.log", "hello\n")
-    shown.check(stored + Path("sub.log").read_text())
+    # The log also has standard error, where a hint comes once `sub` has waited for a while.
+    shown.check(stored + Path("sub.log").read_text().partition("luxrelay: waiting")[0])
     relay.kill()
     relay.wait()
     before = connect()

@@ -27,7 +27,7 @@ from .test_group_commit import held, spy
 from .test_multiplexing import dial, signed  # noqa: F401  a fixture
 
 SOURCE = str(Path(luxrelay.__file__).parent)
-LONE_CALLS_MAX = {"operator": 315, "end user": 588}
+LONE_CALLS_MAX = {"operator": 327, "end user": 596}
 """About 3 % above what they take. A lone publish runs on cold caches, so its time follows this."""
 WIDTH = 32
 REQUEST_CALLS_MAX = 205

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -30,6 +31,7 @@ from luxrelay.bus import (
     TFHECiphertext,
     topic_namespace,
 )
+from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.client import LaneSigner, Outgoing, RelayClient, Search
 from luxrelay.errors import ClientRefusedError
 from luxrelay.sync import WireMessage
@@ -253,8 +255,11 @@ def requests_of(kind: Any, topic: Topic) -> Iterator[Any]:
     }
     if kind.name == "PolicyExchange":
         values["namespaces"] = values["lanes"]
-    no_ids = {"cursor", "payload", "documents", "senders", "positions", "without", "nonce"}
+    no_ids = {"cursor", "payload", "documents", "senders", "positions", "without", "nonce", "start"}
     more = {name: 1 for name in ("blocks", "replicas") if name in kind.fields_by_name}
+    if kind.name == "SealRequest":
+        since_ms = time.time_ns() // 1_000_000 // DAY_MS * DAY_MS
+        more = {"since_ms": since_ms, "until_ms": since_ms + DAY_MS}
     yield make()
     for field in kind.fields:
         if field.type in {field.TYPE_BYTES, field.TYPE_MESSAGE} and field.name not in no_ids:

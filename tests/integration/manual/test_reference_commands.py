@@ -55,6 +55,7 @@ ELSEWHERE = {
     "policy show": ("docs/how-to/write-a-policy.md", "luxrelay policy show"),
     "namespace derive": ("tests/integration/validity/test_producers.py", '"namespace", "derive"'),
     "resolved": ("tests/integration/consortium/test_resolved.py", 'run_command("resolved"'),
+    "prove": ("tests/integration/consortium/test_seals.py", 'run_command("prove"'),
     "logs list": ("tests/integration/client/test_log_spool.py", 'logs("list"'),
     "logs ship": ("tests/integration/client/test_log_spool.py", 'logs("ship"'),
 }

@@ -72,10 +72,11 @@ class SealedWrite:
         tail = self._tails.get(series) or self._table.tail(series)
         if tail is not None and not rival:
             key, sender, first, last, oldest_ms, newest_ms, digest = tail
+            is_same_second = newest_ms // 1000 == timestamp // 1000
             if (
                 seq == last + 1 < first + RUN_MESSAGES_MAX
                 and newest_ms <= timestamp
-                and (newest_ms == timestamp or self._may_span(series, newest_ms, timestamp))
+                and (is_same_second or self._may_span(series, newest_ms, timestamp))
                 and (lane != topic or sender == header.sender_address)
             ):
                 digest = chained(digest, header.content_id)
