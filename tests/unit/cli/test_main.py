@@ -16,6 +16,7 @@ from luxrelay.cli.main import build_parser, main
 
 TEXT_ONLY = {
     "archive prove": "JSON already",
+    "prove": "JSON already",
     "archive report": "writes a page",
     "archive serve": "answers HTTP",
     "completion": "a script",
