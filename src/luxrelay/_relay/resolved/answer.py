@@ -37,7 +37,7 @@ from luxrelay._relay.resolved.values import (
     parsed,
 )
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 
 SILENCE_MIN_MS: Final = 30_000
 """A healthy link's marks take some seconds, which must be no loss for a short time to live."""
@@ -143,10 +143,11 @@ def crosses_elsewhere(table: ResolvedTable, question: PeriodQuery) -> bool:
         if source in table.rows and _is_named(source, question) and history[-1].partly:
             # A period that could have closed before the other relay shared the topic stays closed.
             since_ms = question.until_ms + LIVE_TOLERANCE_MS - 1
-            for each in during(history, since_ms, since_ms + 1):
-                elsewhere = SharingTerms(each.partly, closed=history[-1].terms.ours)
-                if any(crosses(elsewhere, topics) for topics in question.ttls_ms):
-                    return True
+            # So does one that could close since, while no other relay shared the topic.
+            later, ours = during(history, since_ms, MAX_U64), history[-1].terms.ours
+            elsewhere = (SharingTerms(each.partly, closed=ours) for each in later)
+            if all(any(crosses(each, x) for x in question.ttls_ms) for each in elsewhere):
+                return True
     return False
 
 

@@ -256,12 +256,15 @@ class MarkExchange:
     def _needing_records(self, table: ResolvedTable) -> Iterator[str]:
         """Yield the partners' relays that have yet to pass a time which only this store records.
 
-        That is so for about 35 s after the firm's other listed relays have got new disks.
+        That is so for about 35 s after the firm's other listed relays were added or wiped.
         """
         listed = (x for peer, x in self.successors().items() if self._membership.member_of(peer))
-        pauses = (table.pauses.get(MarkSource(each), Pause(0)) for each in listed)
-        began_ms = min((each.until_ms for each in pauses), default=0)
-        if table.taken_ms < began_ms + _RECORDS_WAIT_MS:
+        starts = (
+            max(table.pauses.get(each, Pause(0)).until_ms, table.joined_ms(each))
+            for each in map(MarkSource, listed)
+        )
+        began_ms = min(starts, default=0)
+        if table.since_ms < began_ms and table.taken_ms < began_ms + _RECORDS_WAIT_MS:
             for peer, name in self._active_partners(table):
                 if table.deliveries.get(self.links[peer][1], PartnerProgress()).floor_ms < began_ms:
                     yield name

@@ -40,6 +40,7 @@ def test_a_relay_that_is_added_and_wiped_as_the_firms_start_leaves_periods_compl
         pytest.param(1170, id="both relays of a firm get new disks in half a minute"),
         pytest.param(1318, id="a disk is replaced twice in a minute"),
         pytest.param(4554, id="a relay is listed just after a partner's relay got a new disk"),
+        pytest.param(7316, id="a firm narrows its share, and widens it again"),
     ],
 )
 def test_a_history_of_changes_that_once_failed_passes(seed):
@@ -53,6 +54,7 @@ def test_a_history_of_changes_that_once_failed_passes(seed):
         pytest.param(114, id="a member joins after a period of a limited topic has closed"),
         pytest.param(284, id="a topic is limited just after a partner has removed a relay"),
         pytest.param(444, id="a firm's only relay retires just after a topic stopped crossing"),
+        pytest.param(7478, id="a firm's first relay retires just after its second was added"),
     ],
 )
 def test_an_early_history_that_once_failed_passes(seed):
