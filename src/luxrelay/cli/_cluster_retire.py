@@ -98,6 +98,8 @@ def _objections(config: NodeConfig, timeout_s: float | None) -> list[str]:
 
     if not (state := (_resolved_of(config) or {}).get("retired")):
         return [f"{config.name} has not said that it refuses publishers"]
+    if state["only_listed"]:
+        return ["the roster lists no other relay of this cluster; have the steward list one"]
     if waiting := state["unconfirmed"]:
         return [f"{x} is down, lacks messages, or runs a release before 0.7.0" for x in waiting]
     # The peers have confirmed the headers, and fetch large payloads after those.

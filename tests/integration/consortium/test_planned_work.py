@@ -130,3 +130,10 @@ def test_a_relay_is_added_in_the_printed_order_without_waiting_for_the_steward(f
     for relay in carrier, shippers[0]:
         found = resolved(relay, since, until)
         assert (found.state, relay.payloads(ORDERS)) == ("complete", {b"before", b"order"}), found
+    if size == 1:
+        done = retire(shippers[0], "--wait-s", "10")
+        assert (done.returncode, "have the steward list" in done.stdout) == (1, True), done.stdout
+        firms.steward("add", "shipper", signing[-1]), firms.hand_to(carrier)
+        assert retire(shippers[0]).returncode == 0
+        shippers[0].end(signal.SIGTERM), shippers[0].wipe(), firms.start(shippers[0])
+        assert (found := resolved(carrier, since, now_ms())).complete, found

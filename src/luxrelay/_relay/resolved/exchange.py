@@ -237,6 +237,15 @@ class MarkExchange:
         links, table = self.links.items(), self._book.table
         return {peer: x.name for peer, (x, _) in links if not (x.is_member or table.is_retired(x))}
 
+    def is_only_listed(self) -> bool:
+        """Return whether the relay has successors, and the roster lists none of them.
+
+        Their messages reach the partners only through this relay, and a new store here could not
+        vouch for the time before its start.
+        """
+        known, peers = self._membership, self.successors()
+        return bool(known.partners and peers) and not any(map(known.member_of, peers))
+
     def is_believed_retired(self) -> bool:
         """Return whether a peer of the cluster would report no loss if this relay vanished."""
         return bool(self._believers) and not self._believers.isdisjoint(self.successors())

@@ -116,7 +116,11 @@ class ResolvedReport:
         """Return the table for the status page."""
         table, losses = self._resolved.book.table, self._losses()
         waiting = (exchange := self._resolved.exchange).unconfirmed()
-        retired = {"unconfirmed": waiting, "successors": sorted(exchange.successors().values())}
+        retired = {
+            "unconfirmed": waiting,
+            "successors": sorted(exchange.successors().values()),
+            "only_listed": exchange.is_only_listed(),
+        }
         return {
             "now_ms": self._resolved.clock_ms(),
             "open_network": self._resolved.is_open or self._resolved.has_unlisted_peers,

@@ -146,12 +146,15 @@ class ChangeHistory(World):
         if self.is_planned or self.rng.random() < 0.7:
             for relay in relays:
                 relay.disk.is_retired = True
+                if relay.up and relay.exchange.is_only_listed():  # as the command asks
+                    self.finish_chores()
                 self.wait_until(lambda x=relay: x.up and self.has_drained(x))
 
     def has_drained(self, relay):
         # The command also waits until the peers have fetched the large payloads.
         lacking = (x for each in self.cluster(relay.firm) for x in each.lacking)
-        return relay.exchange.unconfirmed() == [] and all(x.relay != relay.label for x in lacking)
+        is_confirmed = relay.exchange.unconfirmed() == [] and not relay.exchange.is_only_listed()
+        return is_confirmed and all(x.relay != relay.label for x in lacking)
 
     def drop_relay(self, relay):
         """Except the messages of a new store that leaves before a peer has heard of it."""
@@ -201,7 +204,7 @@ class ChangeHistory(World):
             self.chores.append(lambda: self.list_cluster(firm))
 
     def replace_disk(self, firm):
-        relay = self.replaceable(firm) or self.cluster(firm)[0]
+        relay = self.rng.choice(self.cluster(firm))
         # Only a peer that has one of its marks can tell a relay of its loss.
         if self.is_planned or not self.was_reset:
             self.was_reset = True
