@@ -153,7 +153,8 @@ def _changeable_members(folder: Path) -> list[ClusterMember]:
         raise UsageError(
             "a cluster in containers keeps the relays that it was written with",
             where=str(folder),
-            hint="to replace a relay, delete its data volume: it keeps its identity and refills",
+            hint="to replace a relay, run `luxrelay cluster retire` in its container, then delete "
+            "its data volume: it keeps its identity and refills",
         )
     return members_of(folder)
 

@@ -166,4 +166,6 @@ def test_certificates_are_renewed_with_their_names_and_the_relays_stay(run):
     assert after != before
     assert set(hosts_of(after)) == set(hosts_of(before))
     for change in ("add --host a.example.org", "remove relay-3"):
-        assert "keeps the relays" in run(f"cluster {change} --dir .", 1)
+        refusal = run(f"cluster {change} --dir .", 1)
+        assert "keeps the relays" in refusal
+        assert "`luxrelay cluster retire`" in refusal
