@@ -14,6 +14,11 @@ LOST, OPEN = {"state": "lost", "losses": (LOSS,)}, {"state": "open", "resolved_m
 NO_PART = UNKNOWN | {"resolved_ms": None, "topics": ()}
 OLDER = {"relay": "", "cluster": (), "topics": (), "since_ms": 0, "until_ms": 0}
 DENIES = NO_PART | {"reason": DENIED, "cluster": ()}
+YOUNG = UNKNOWN | {"topics": (EU, US), "added_ms": ((EU, 40), (US, 40))}
+
+
+def added(part, at_ms):
+    return {"added_ms": ((part, at_ms),)}
 
 
 def answer(relay, /, **changes):
@@ -37,7 +42,15 @@ CASES = {
     "a cluster denies it": ({"eu1": {}, "us1": DENIES}, "unknown"),
     "a relay of the cluster denies it": ({"eu1": {}, "eu2": DENIES}, "complete"),
     "a new relay": ({"eu1": {}, "eu2": UNKNOWN}, "complete"),
-    "a new relay carries more": ({"eu1": {}, "eu2": UNKNOWN | {"topics": (EU, US)}}, "unknown"),
+    "a new relay carries more": ({"eu1": {}, "eu2": YOUNG}, "unknown"),
+    "a new topic, then a new relay": ({"eu1": added(US, 30), "eu2": YOUNG}, "complete"),
+    "a wider pattern, then a new relay": ({"eu1": added(FLEET, 30), "eu2": YOUNG}, "complete"),
+    "another topic, then a new relay": ({"eu1": added("/fleet/us/1", 30), "eu2": YOUNG}, "unknown"),
+    "a topic after its only carrier's wipe": ({"eu1": added(US, 50), "eu2": YOUNG}, "unknown"),
+    "a topic that the other has always had": (
+        {"eu1": added(US, 30), "eu2": YOUNG | {"added_ms": ()}},
+        "unknown",
+    ),
     "a new relay carries less": ({"eu1": {"topics": (FLEET,)}, "eu2": UNKNOWN}, "complete"),
     "a loss beside a wiped relay": ({"eu1": LOST, "eu2": UNKNOWN}, "lost"),
     "a loss beside an unknown cluster": ({"eu1": LOST, "us1": UNKNOWN}, "lost"),

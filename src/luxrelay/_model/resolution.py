@@ -81,6 +81,8 @@ class Resolution:
     """The peer ids of its cluster, with its own; over gRPC also their sync addresses."""
     topics: tuple[str, ...] = ()
     """The part of the question that the relay carries, as names, patterns and ids in hex."""
+    added_ms: tuple[tuple[str, int], ...] = ()
+    """Each part that it began to carry after the start of the period, with that time."""
     members: tuple[MemberShare, ...] = ()
     """The other members that the answer covers."""
 
@@ -105,6 +107,7 @@ class Resolution:
             "firm": self.firm,
             "cluster": [*self.cluster],
             "topics": [*self.topics],
+            "addedMs": dict(self.added_ms),
             "members": [
                 {"name": x.name, "topics": [*x.topics], "excluded": [*x.excluded]}
                 for x in self.members
@@ -129,6 +132,7 @@ class Resolution:
             firm=str(found.get("firm", "")),
             cluster=_texts(found.get("cluster", ())),
             topics=_texts(found.get("topics", ())),
+            added_ms=tuple((str(x), int(ms)) for x, ms in dict(found.get("addedMs", ())).items()),
             members=tuple(
                 MemberShare(str(x["name"]), _texts(x["topics"]), _texts(x["excluded"]))
                 for x in found.get("members", ())

@@ -6,7 +6,8 @@ its own store and for the topics that it carries, so the whole question is cover
 - each listed relay answers, or is known to belong to a cluster of which another relay does;
 - a relay that denies a topic is of such a cluster too, or of a partner of one;
 - some cluster carries each topic and pattern;
-- in each such cluster, the relays that have closed the period carry all that any of them does.
+- in each such cluster, the relays that have closed the period carry all that any of them does,
+  apart from topics that were added after the period began.
 
 Any relay may lie. The earliest time and the losses of all count, so a liar can delay a reader or
 make it fail, but cannot close a period that another relay holds open.
@@ -14,6 +15,7 @@ make it fail, but cannot close a period that another relay holds open.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from types import MappingProxyType
@@ -200,9 +202,27 @@ def _covers(answers: Collection[Resolution], cluster: _Cluster, subject: str) ->
         return bool(answers)
     known = {part for each in answers for part in each.topics}
     wide = [*map(pattern_of, islice(filter(looks_like_pattern, sorted(known)), _PATTERNS_MAX))]
-    others = {part for each in cluster.values() for part in each.topics} - known
+    others = {part for each in cluster.values() for part in _owed(each, answers)} - known
     needed = filter(pattern_of(subject).overlaps, map(pattern_of, others))
     return all(any(each.covers(part) for each in wide) for part in needed)
+
+
+def _owed(answer: Resolution, others: Collection[Resolution]) -> Iterator[str]:
+    """Yield the parts of an answer, without those that its cluster added after the period began.
+
+    A new store names all its topics, because it cannot know which are older than itself. Another
+    relay's word that a topic is new counts only if it added the topic before that store began.
+    Otherwise a wiped store may have had the only copy.
+    """
+    own = dict(answer.added_ms)
+    stated = (x for each in others if own and each is not answer for x in each.added_ms)
+    added = dict(sorted(stated, reverse=True))  # the earliest time of each part stays
+    patterns = islice(filter(looks_like_pattern, added), _PATTERNS_MAX)
+    wide = [(pattern_of(x), added[x]) for x in patterns]
+    for part in answer.topics:
+        starts = [ms for each, ms in wide if each.covers(pattern_of(part))]
+        if min([added.get(part, math.inf), *starts]) > own.get(part, -1):
+            yield part
 
 
 def _strays(answers: Answers, absent: Mapping[str, str]) -> Iterator[str]:

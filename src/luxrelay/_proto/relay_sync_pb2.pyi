@@ -1511,6 +1511,26 @@ Global___ResolvedRequest: _TypeAlias = ResolvedRequest  # noqa: Y015
 class Resolved(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class AddedMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STATE_FIELD_NUMBER: _builtins.int
     RESOLVED_MS_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
@@ -1525,6 +1545,7 @@ class Resolved(_message.Message):
     CLUSTER_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    ADDED_MS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """complete, lost, open or unknown"""
     resolved_ms: _builtins.int
@@ -1562,6 +1583,10 @@ class Resolved(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedMember]:
         """the other members that the answer covers"""
 
+    @_builtins.property
+    def added_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """the parts that it began to carry after since_ms, and when"""
+
     def __init__(
         self,
         *,
@@ -1579,10 +1604,11 @@ class Resolved(_message.Message):
         cluster: _abc.Iterable[_builtins.str] | None = ...,
         topics: _abc.Iterable[_builtins.str] | None = ...,
         members: _abc.Iterable[Global___ResolvedMember] | None = ...,
+        added_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "resolved_ms", b"resolved_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "cluster", b"cluster", "expired", b"expired", "firm", b"firm", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "members", b"members", "reason", b"reason", "relay", b"relay", "resolved_ms", b"resolved_ms", "since_ms", b"since_ms", "state", b"state", "topics", b"topics", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "added_ms", b"added_ms", "cluster", b"cluster", "expired", b"expired", "firm", b"firm", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "members", b"members", "reason", b"reason", "relay", b"relay", "resolved_ms", b"resolved_ms", "since_ms", b"since_ms", "state", b"state", "topics", b"topics", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__resolved_ms: _TypeAlias = _typing.Literal["resolved_ms"]  # noqa: Y015
     _WhichOneofArgType__resolved_ms: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms"]  # noqa: Y015

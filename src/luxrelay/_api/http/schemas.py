@@ -214,6 +214,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "firm": _TEXT,
             "cluster": list_of(_TEXT),
             "topics": list_of(_TEXT),
+            "addedMs": {"type": "object", "additionalProperties": _U64},
             "members": list_of(
                 _object({"name": _TEXT, "topics": list_of(_TEXT), "excluded": list_of(_TEXT)})
             ),

@@ -57,7 +57,8 @@ def get_resolved(resolver: Resolver, request: pb.ResolvedRequest) -> pb.Resolved
     except BusArgumentError as error:
         raise SyncArgumentError(error.what, where="ResolvedRequest", hint=error.hint) from None
     # By the addresses a reader recognises a listed relay that is down as one of this cluster.
-    return pb.Resolved(**asdict(replace(found, cluster=(*found.cluster, *resolver.sync_peers))))
+    found = replace(found, cluster=(*found.cluster, *resolver.sync_peers))
+    return pb.Resolved(**asdict(found) | {"added_ms": dict(found.added_ms)})
 
 
 def _visible(patterns: list[TopicPattern]) -> list[TopicPattern]:

@@ -75,5 +75,6 @@ class ResolvedCalls(RelayConnection):
             firm=found.firm,
             cluster=tuple(found.cluster),
             topics=tuple(found.topics),
+            added_ms=tuple(sorted(found.added_ms.items())),
             members=tuple(MemberShare(x.name, (*x.topics,), (*x.excluded,)) for x in found.members),
         )
