@@ -10,6 +10,7 @@ from typing import Any, Final
 from luxrelay._os.files import sync_folder, write_whole
 from luxrelay._relay.resolved.retirement import RETIRED_FILE
 from luxrelay.cli._cluster_changes import print_lines, writing
+from luxrelay.cli._dates import utc_text
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_path, whole_number
@@ -19,6 +20,15 @@ from luxrelay.node.config import NodeConfig, load_config
 from luxrelay.node.folder import STORE_FOLDER
 
 _AGAIN_S: Final = 0.5
+_YOUNG_STORES: Final = (
+    "the other relays have its messages, but cannot answer for periods before {} UTC, when their "
+    "stores began. Keep it until your jobs and your archive have closed those periods; this says "
+    "yes 48 hours after that time"
+)
+_LAST_RELAY: Final = (
+    "It is the last relay of its cluster. Its private topics, groups and erasure orders go with "
+    "its store, and so do its answers on earlier periods."
+)
 
 
 def register(actions: SubParsers) -> None:
@@ -62,9 +72,10 @@ def _retire(arguments: argparse.Namespace) -> int:
         deadline = Deadline(arguments.wait_s)
         while (objections := _objections(config, arguments.timeout_s)) and deadline.pause(_AGAIN_S):
             pass
-        done = f"yes: {config.name} is retired; stop it, then remove it or replace its disk"
+        done = [f"yes: {config.name} is retired; stop it, then remove it or replace its disk"]
+        done += [] if _retirement_of(config).get("successors") else [_LAST_RELAY]
         stays = f"{config.name} refuses publishers meanwhile. Run this again, or with --undo."
-        lines = [*(f"no: {each}" for each in objections), stays if objections else done]
+        lines = [*(f"no: {each}" for each in objections), stays] if objections else done
     if arguments.json:
         print_json({"retired": not (arguments.undo or objections), "objections": objections})
     else:
@@ -83,6 +94,10 @@ def _resolved_of(config: NodeConfig) -> dict[str, Any] | None:
     return None if status is None else status.get("resolved", {})
 
 
+def _retirement_of(config: NodeConfig) -> dict[str, Any]:
+    return (_resolved_of(config) or {}).get("retired") or {}
+
+
 def _require_running(config: NodeConfig) -> None:
     if (resolved := _resolved_of(config)) is None:
         hint = "run this on its machine while it runs; only then can it hand over its messages"
@@ -96,13 +111,16 @@ def _objections(config: NodeConfig, timeout_s: float | None) -> list[str]:
     """Return why the relay must not be removed yet."""
     from luxrelay.node._deployment.can_stop import can_stop  # noqa: PLC0415  the other actions need no gRPC
 
-    if not (state := (_resolved_of(config) or {}).get("retired")):
+    if not (state := _retirement_of(config)):
         return [f"{config.name} has not said that it refuses publishers"]
     if state["only_listed"]:
         return ["the roster lists no other relay of this cluster; have the steward list one"]
     if waiting := state["unconfirmed"]:
         return [f"{x} is down, lacks messages, or runs a release before 0.7.0" for x in waiting]
     # The peers have confirmed the headers, and fetch large payloads after those.
-    if state["successors"] and config.sync_peers:
-        return list(can_stop(config, 1, timeout_s).objections)
+    has_peers = state["successors"] and config.sync_peers
+    if has_peers and (objections := can_stop(config, 1, timeout_s).objections):
+        return list(objections)
+    if until_ms := state["sole_records_until_ms"]:
+        return [_YOUNG_STORES.format(utc_text(until_ms))]
     return []

@@ -286,8 +286,8 @@ def _silence(
     """
     until_ms = table.rows[table.own].time_ms - max(question.ttls_ms[topics], SILENCE_MIN_MS)
     since_ms = table.rows[source].reached(topics, question.since_ms)
-    if table.is_retired(source) or source in table.unheard:  # it has no messages that could expire
-        until_ms = 0
+    if table.owes_nothing(source) or table.running.get(source, 0) >= until_ms:
+        until_ms = 0  # it has no messages that could expire
     if table.taken_ms - table.runs[-1][0] < SILENCE_MIN_MS:  # this relay itself was away
         until_ms = 0
     return LostSpan(topics, LossReason.SILENT, since_ms, until_ms)

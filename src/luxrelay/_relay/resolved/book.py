@@ -98,6 +98,8 @@ class ResolvedBook:
         """When a relay with younger records first tried to move a row; see `_must_wait`."""
         self._heard_ms: dict[MarkSource, int] = {}
         """Shortly after each member's first mark of this run."""
+        self._headers_only = self.table.headers_only
+        self._running: dict[MarkSource, int] = {}
         self.peer_floors = dict(self.table.peer_floors)
         self.divisions: Sequence[str] = ()
         """The shared and the limited patterns; see `merged`."""
@@ -138,12 +140,15 @@ class ResolvedBook:
         for new in added:
             self._rows[new] = SourceRow(self._earliest_joining(new, now_ms))
             self._note_closed_topics(new, now_ms)
-            self._record(new, [LostSpan(ANY, LossReason.JOINED, self._since_ms, now_ms)], now_ms)
+            # A member that returns still answers for the time of its earlier membership.
+            left_ms = max([self._since_ms, *(each.until_ms for each in self.history(new))])
+            self._record(new, [LostSpan(ANY, LossReason.JOINED, left_ms, now_ms)], now_ms)
         self.pauses = {k: v for k, v in self.pauses.items() if k not in added}
         self._unheard = (self._unheard | added).intersection(sources)
         self._cursors = {k: v for k, v in self._cursors.items() if k in links}
         self.peer_floors = {k: v for k, v in self.peer_floors.items() if k in sources}
         self._heard_ms = {k: v for k, v in self._heard_ms.items() if k in sources}
+        self._running = {k: v for k, v in self._running.items() if k in sources}
         self._links, self._partial, self._first_marks = links, {}, {}
         for member in self._shared.keys() - self._rows.keys():
             self.share(member, Sharing(SharingTerms()), now_ms)
@@ -190,6 +195,13 @@ class ResolvedBook:
     def carry(self, topics: Iterable[TopicCover], now_ms: int) -> None:
         """Record the carried topics; a period is unknown for a topic that was added after it."""
         self._carried = carried_since(topics, self._carried, now_ms, self._since_ms)
+
+    def keep_only_headers(self, topics: Iterable[TopicCover]) -> None:
+        """Record the topics whose payloads the relay does not keep in this run."""
+        # A missing payload can hold a row only at a time that the row has not passed.
+        rows_ms = max(row.time_ms for row in self.table.rows.values())
+        ended = {k: min(v, rows_ms) for k, v in self._headers_only.items() if v > self._since_ms}
+        self._headers_only = ended | dict.fromkeys(topics, MAX_U64)
 
     # Pauses.
 
@@ -269,6 +281,8 @@ class ResolvedBook:
         is_retired = self.is_retired(sender)
         self._cursors[relay] = mark.cursor._replace(marked_ms=0) if is_retired else mark.cursor
         for source in mark.rows.keys() & self._movable_by(sender):
+            if running_ms := min(mark.running.get(source, 0), now_ms):
+                self._running[source] = max(running_ms, self._running.get(source, 0))
             old = self._rows[source]
             self._rows[source] = self._moved(source, sender, relay, mark, now_ms)
             if source in unstated and self._rows[source] != old:
@@ -361,7 +375,8 @@ class ResolvedBook:
         acknowledged nothing then either, so Tuesday must not become unknown.
 
         A source whose row is unknown may be running without records, so its start moves no further.
-        The start that is known still holds: a row is also unknown while a relay is being added.
+        Nor does that of a source whose row has moved. The start that is known still holds: a row is
+        also unknown while a relay is being added, and a single topic may be held before the start.
         """
         row, joined = self._rows[source], LossReason.JOINED
         if row.unknown or new.unknown:  # a peer's own start is none of the source
@@ -369,13 +384,12 @@ class ResolvedBook:
                 x._replace(until_ms=min(x.until_ms, new.time_ms)) if x.reason is joined else x
                 for x in spans
             ]
-        ends = (x.until_ms for x in self._losses.get(source, ()) if x.reason is joined)
+        ends = (x.until_ms for x in self._losses.get(source, ()) if x[:2] == (ANY, joined))
         joined_ms = max(ends, default=0)
         # A relay that has lost its own store cannot tell whether the source ran before.
         founded_ms = 0 if self.table.own in self._losses else self._since_ms
-        if row.time_ms > max(founded_ms, joined_ms):
-            return spans
-        start_ms = joined_ms if row.unknown else MAX_U64
+        has_moved = row.time_ms > max(founded_ms, joined_ms)
+        start_ms = joined_ms if has_moved or row.unknown else MAX_U64
         return [
             x._replace(reason=joined)
             if x.reason is LossReason.UNRECORDED and x.until_ms <= start_ms
@@ -446,6 +460,8 @@ class ResolvedBook:
             unheard=self._unheard,
             pauses=self.pauses,
             peer_floors=dict(self.peer_floors),
+            headers_only=self._headers_only,
+            running={k: v for k, v in self._running.items() if v > self._rows[k].time_ms},
         )
 
     def _forget_before(self, time_ms: int) -> None:

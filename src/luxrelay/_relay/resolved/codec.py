@@ -59,6 +59,8 @@ def encode_mark(mark: Mark) -> bytes:
         terms=mark.terms,
         cluster_terms=mark.cluster_terms,
         undelivered=_by_source(mark.undelivered, _spans),
+        running=_by_source(mark.running, int),
+        records=mark.records_ms,
     )
 
 
@@ -80,6 +82,8 @@ def decode_mark(data: bytes) -> Mark:
             terms=_optional(found.get("terms"), _terms_in),
             cluster_terms=_optional(found.get("cluster_terms"), _peer_terms_in),
             undelivered=_sources_in(found.get("undelivered", {}), _spans_in),
+            running=_sources_in(found.get("running", {}), _time_in),
+            records_ms=_time_in(found.get("records", 0)),
         )
 
 
@@ -124,6 +128,7 @@ def encode_records(table: ResolvedTable) -> bytes:
         peer_terms=table.peer_terms,
         undelivered=_by_source(table.undelivered, _spans),
         settled=table.settled_ms,
+        headers_only=_dates(table.headers_only),
     )
 
 
@@ -163,6 +168,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             undelivered=_sources_in(rest.get("undelivered", {}), _spans_in),
             unlisted_since_ms=_time_in(found.get("strangers", 0)),
             settled_ms=_time_in(rest.get("settled", max(ends, default=0))),
+            headers_only=_dates_in(rest.get("headers_only", {})),
         )
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
 from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.resolved.answer import PASSING_MS
 from luxrelay._relay.resolved.book import ResolvedBook
 from luxrelay._relay.resolved.marking import MarkReader, mark_for
 from luxrelay._relay.resolved.owed import OwedMessages
@@ -18,7 +19,6 @@ from luxrelay._relay.resolved.values import (
     MarkPosition,
     MarkSource,
     PartnerProgress,
-    Pause,
     ResolvedTable,
     SharingTerms,
     SourceRow,
@@ -26,6 +26,8 @@ from luxrelay._relay.resolved.values import (
 )
 from luxrelay.net.addresses import peer_text
 
+_CLOSING_MS: Final = 48 * 3_600_000
+"""By then a daily job has closed the day of some moment, in any time zone."""
 _RECORDS_WAIT_MS: Final = 2 * AHEAD_MS
 """A partner that is down delays a retirement for no longer."""
 _peer_text: Final = lru_cache(256)(peer_text)
@@ -53,6 +55,8 @@ class MarkExchange:
         """The relays that have left the cluster, and that the roster still lists."""
         self._last_marks: dict[bytes, bool] = {}
         """The peers that were sent this relay's last mark, and whether each has saved it."""
+        self._records_ms: dict[bytes, int] = {}
+        """When the records of each peer of the cluster begin."""
         self.follow()
         self._believers = frozenset(self.successors() if book.is_retired(book.table.own) else ())
         """The peers of the cluster that may still have this relay recorded as retired."""
@@ -79,6 +83,7 @@ class MarkExchange:
         book.follow(sources, by_text, now_ms, renamed)
         self.terms.follow(by_text, sorted(x.name for x in sources if x.is_member), now_ms)
         self.ignored &= sources
+        self._records_ms = {k: v for k, v in self._records_ms.items() if k in links}
 
     @property
     def _own_firm(self) -> MarkSource:
@@ -108,6 +113,7 @@ class MarkExchange:
         if (link := self.links.get(peer)) is None:
             return None
         if mark is not None:
+            self._records_ms[peer] = mark.records_ms
             if peer not in self._former:
                 self._take(*link, mark)
             elif mark.heard is None or not mark.is_retired:
@@ -246,6 +252,15 @@ class MarkExchange:
         known, peers = self._membership, self.successors()
         return bool(known.partners and peers) and not any(map(known.member_of, peers))
 
+    def sole_records_until_ms(self) -> int:
+        """Return the end of a recent time for which no successor can answer a reader; or 0."""
+        began_ms, table = self._records_begin_ms(self.successors()), self._book.table
+        is_needed = table.since_ms + PASSING_MS < began_ms > table.taken_ms - _CLOSING_MS
+        return began_ms if is_needed else 0
+
+    def _records_begin_ms(self, peers: Iterable[bytes]) -> int:
+        return min((self._records_ms.get(each, 0) for each in peers), default=0)
+
     def is_believed_retired(self) -> bool:
         """Return whether a peer of the cluster would report no loss if this relay vanished."""
         return bool(self._believers) and not self._believers.isdisjoint(self.successors())
@@ -267,12 +282,7 @@ class MarkExchange:
 
         That is so for about 35 s after the firm's other listed relays were added or wiped.
         """
-        listed = (x for peer, x in self.successors().items() if self._membership.member_of(peer))
-        starts = (
-            max(table.pauses.get(each, Pause(0)).until_ms, table.joined_ms(each))
-            for each in map(MarkSource, listed)
-        )
-        began_ms = min(starts, default=0)
+        began_ms = self._records_begin_ms(filter(self._membership.member_of, self.successors()))
         if table.since_ms < began_ms and table.taken_ms < began_ms + _RECORDS_WAIT_MS:
             for peer, name in self._active_partners(table):
                 if table.deliveries.get(self.links[peer][1], PartnerProgress()).floor_ms < began_ms:

@@ -47,6 +47,7 @@ _RECORDS: Final = attrgetter(
     "peer_terms",
     "undelivered",
     "settled_ms",
+    "headers_only",
 )
 """The fields of `codec.encode_records`. Each is replaced only when it changes."""
 _LOOK_S: Final = 0.01, 0.25

@@ -90,7 +90,21 @@ def mark_for(reader: MarkReader, owed: OwedMessages, tables: Sequence[ResolvedTa
         behind=any(each.behind for each in debts.values()),
         pauses=pauses,
         undelivered={} if reader.is_partner else _news(table, lowest_ms),
+        running=_running(table, debts.values(), floors) if reader.is_partner else table.running,
+        records_ms=0 if reader.is_partner else table.since_ms,
     )
+
+
+def _running(
+    table: ResolvedTable, debts: Iterable[Debt], firms: Iterable[MarkSource]
+) -> dict[MarkSource, int]:
+    """Return `Mark.running` for a partner, under its name for this firm."""
+    cluster = [each for each in table.rows if not each.is_member]
+    if not any(map(table.owes_nothing, cluster)):
+        return {}
+    times = [table.rows[each].floor_ms for each in cluster if not table.owes_nothing(each)]
+    times += (ms for debt in debts for ms in debt.holds.values())
+    return dict.fromkeys(firms, min(times, default=0))
 
 
 def _with_passed(
@@ -183,6 +197,8 @@ def _losses(
     if reader.is_partner:  # also of the relays that have left the cluster
         spans = (x for each, own in table.losses.items() if not each.is_member for x in own)
         yield from (each for each in spans if each.reason is not LossReason.JOINED)
+        ended = ((topic, ms) for topic, ms in table.headers_only.items() if ms < MAX_U64)
+        yield from (LostSpan(topic, LossReason.UNRECORDED, 0, ms) for topic, ms in ended)
         return
     yield from table.losses.get(source, ())
     if source != table.own:

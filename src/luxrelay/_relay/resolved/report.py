@@ -120,6 +120,7 @@ class ResolvedReport:
             "unconfirmed": waiting,
             "successors": sorted(exchange.successors().values()),
             "only_listed": exchange.is_only_listed(),
+            "sole_records_until_ms": exchange.sole_records_until_ms(),
         }
         return {
             "now_ms": self._resolved.clock_ms(),

@@ -121,6 +121,7 @@ class ResolvedTime:
             log(logging.WARNING, "the store is a copy, so later messages count as possibly lost")
             book.restored(now_ms)
         book.carry(carried(), now_ms)
+        book.keep_only_headers(map(self.topic, headers_only))
         self.is_open = is_open()
         book.publish(book.seal(self.draft(), {}))
         self.tables: deque[ResolvedTable] = deque(maxlen=_RECENT_TABLES)
@@ -277,9 +278,10 @@ class ResolvedTime:
         """
         if self.is_open:
             return "this relay is on the open network, where nobody knows all relays", 0
-        bare = map(self.topic, self.headers_only)
-        if any(each.overlaps(topics) for each in bare for topics in question.ttls_ms):
-            return "this relay keeps only the topic's headers", 0
+        for each, until_ms in table.headers_only.items():
+            if question.since_ms < until_ms and any(map(each.overlaps, question.ttls_ms)):
+                keeps = "keeps" if each.id in self.headers_only else "then kept"
+                return f"this relay {keeps} only the topic's headers", 0
         # Carrying every topic includes those of the partners, which only their names show.
         nameless = (x for x in question.ttls_ms if x.id and not x.name and x not in table.carried)
         if table.shared and any(nameless):

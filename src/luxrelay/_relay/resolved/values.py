@@ -307,6 +307,10 @@ class Mark(NamedTuple):
     """In a cluster, by member. None on a stream means that they have not changed."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
     """In a cluster, the recent part of `ResolvedTable.undelivered`."""
+    running: Mapping[MarkSource, int] = _EMPTY
+    """See `ResolvedTable.running`."""
+    records_ms: int = 0
+    """In a cluster, when the sender's records begin."""
 
 
 class ResolvedTable(NamedTuple):
@@ -349,10 +353,19 @@ class ResolvedTable(NamedTuple):
     settled_ms: int = 0
     """The end of the last interval in ``shared`` that 0.6.0 has ended. That release reported a loss
     at once and did not wait for the member, so waiting now would reopen the periods it closed."""
+    headers_only: Mapping[TopicCover, int] = _EMPTY
+    """Until when the relay has kept only the headers of each topic; `MAX_U64` if it still does."""
+    running: Mapping[MarkSource, int] = _EMPTY
+    """A member's time without its relays that have retired or have never started, if it has any.
+    It closes no period, but shows that the member is not silent. It is not saved."""
 
     def is_retired(self, source: MarkSource) -> bool:
         """Return whether a source has delivered all its messages, and acknowledges no more."""
         return source in self.pauses and not self.pauses[source].until_ms
+
+    def owes_nothing(self, source: MarkSource) -> bool:
+        """Return whether a source has no messages to deliver, as far as this relay knows."""
+        return self.is_retired(source) or source in self.unheard
 
     def joined_ms(self, source: MarkSource) -> int:
         """Return the time at which a source's row began."""

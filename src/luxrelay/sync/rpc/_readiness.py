@@ -39,15 +39,13 @@ def _serves(client: RelaySyncClient, service: str, timeout_s: float) -> bool | N
 
 
 def _check(service: bytes, timeout_s: float, channel: grpc.Channel) -> bytes:
+    call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_CHECK)
     try:
-        answer: bytes = channel.unary_unary(_CHECK)(
-            b"\x0a" + varint(len(service)) + service, timeout=timeout_s
-        )
+        return call(b"\x0a" + varint(len(service)) + service, timeout=timeout_s)
     except grpc.RpcError as error:
         if error.code() in {grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED}:
             return _SERVICE_UNKNOWN
         raise
-    return answer
 
 
 class ReadinessClient(RelaySyncClient):

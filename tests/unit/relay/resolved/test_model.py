@@ -41,6 +41,7 @@ def test_a_relay_that_is_added_and_wiped_as_the_firms_start_leaves_periods_compl
         pytest.param(1318, id="a disk is replaced twice in a minute"),
         pytest.param(4554, id="a relay is listed just after a partner's relay got a new disk"),
         pytest.param(7316, id="a firm narrows its share, and widens it again"),
+        pytest.param(7992, id="a payload holds a topic before the start of a new member"),
     ],
 )
 def test_a_history_of_changes_that_once_failed_passes(seed):
@@ -59,6 +60,38 @@ def test_a_history_of_changes_that_once_failed_passes(seed):
 )
 def test_an_early_history_that_once_failed_passes(seed):
     assert not failure(seed, [EarlyChangeHistory])
+
+
+def started(seed=0):
+    """Return two firms in planned work, of which the shipper has two or three relays."""
+    history = ChangeHistory(seed)
+    history.begin()
+    return history, history.cluster("shipper"), history.cluster("north")[0]
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize(("is_retired", "state"), [(True, "open"), (False, "lost")])
+def test_a_stopped_relay_is_no_loss_at_the_partner_if_it_has_retired(is_retired, state):
+    history, (stopped, *others), north = started()
+    history.retire(*[stopped] * is_retired), stopped.stop()
+    period, history.is_planned = (history.now_ms, history.now_ms + 1000), is_retired
+    history.calm(6, 60_000), history.calm(3, 1000)
+    assert history.ask(north, ORDERS, *period, ttl_ms=60_000).state == state
+    # A relay that may have messages is a loss beside a retired one, too.
+    for each in others:
+        each.stop()
+    history.calm(3, 60_000)
+    assert history.ask(north, ORDERS, *period, ttl_ms=60_000).state == "lost"
+
+
+@pytest.mark.regression
+def test_a_member_that_returns_still_answers_for_its_first_membership():
+    history, (shipper, *_), _ = started()
+    history.add_member("")
+    period = history.now_ms, history.now_ms + 1000
+    for change in history.remove_member, history.add_member:
+        history.calm(4, 20_000), change("south"), history.calm(4, 20_000)
+        assert history.ask(shipper, ORDERS, *period, members={"south"}).complete
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ SCANS, PEER = "/freight/scans", peer_id_of(b"p" * 32)
 
 
 class Shipper:
-    def __init__(self, store, cluster=(), share=SHARE):
+    def __init__(self, store, cluster=(), share=SHARE, headers_only=()):
         (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
         self.store, self.membership = store, PeerMembership(own, cluster, share)
         self.take_roster(FIRMS)
@@ -61,7 +61,7 @@ class Shipper:
             self.names,
             own=own,
             carried=lambda: [ANY],
-            headers_only=(),
+            headers_only=headers_only,
             is_open=lambda: False,
             has_unlisted_peers=lambda: self.has_unlisted_peers,
             clock_ms=lambda: self.now_ms,
@@ -302,14 +302,14 @@ def test_a_member_without_marks_hides_no_loss_of_another(shipper):
     assert (found.state, [each.source for each in found.losses]) == ("unknown", ["south"])
 
 
-def mark_to(relay, firm, answered_ms):
+def mark_to(relay, firm, answered_ms, gets=lambda _: False):
     """Return the relay's mark for a firm that has answered all that arrived before a time."""
     (peer,), exchange, owed = firm.peers, relay.resolved.exchange, OwedMessages(relay.names.name_of)
     owed.begin_comparison(), owed.end_comparison([])
     row = MarkSource("shipper", is_member=True)
     exchange.answered(peer, MarkPosition(MarkCursor(0, answered_ms), {row: NOW}), owed)
     relay.ask(ORDERS)
-    reader = MarkReader(peer_text(peer), firm.name, lambda _: False)
+    reader = MarkReader(peer_text(peer), firm.name, gets)
     return exchange.mark(peer, reader, owed, [relay.resolved.book.table])
 
 
@@ -465,3 +465,33 @@ def test_a_relay_counts_as_retired_until_its_peer_has_saved_a_later_mark(shipper
     for yours_ms, is_believed in (0, True), (relay.now_ms, False):
         say(relay, PEER, yours_ms=yours_ms)
         assert exchange.is_believed_retired() == is_believed
+
+
+def test_a_period_stays_unknown_for_which_the_relay_kept_only_headers(shipper):
+    shipper.names.learn([ORDERS])
+    relay = Shipper(shipper.store, headers_only=[topic_namespace(ORDERS)])
+    for run in "bare", "whole", "whole again":
+        for firm in FIRMS[1:]:
+            say(relay, *firm.peers, time_ms=NOW + 29_000)
+        assert "only the topic's headers" in relay.ask(ORDERS).reason, run
+        assert relay.ask(SCANS).complete
+        table = relay.resolved.book.table
+        saved = {TIMES_KEY: codec.encode_times(table), RECORDS_KEY: codec.encode_records(table)}
+        relay.store._deliveries.save(saved)
+        relay = Shipper(shipper.store)
+    assert relay.ask(ORDERS, NOW + 30_000).state == "open"
+    spans = [x for each in mark_to(relay, FIRMS[1], 0, bool).losses.values() for x in each]
+    assert LostSpan(TopicCover.named(ORDERS), LossReason.UNRECORDED, 0, NOW + 30_000) in spans
+
+
+@pytest.mark.parametrize(
+    ("began_h", "now_h", "is_needed"), [(0, 2, False), (1, 2, True), (1, 50, False)]
+)
+def test_a_relay_is_needed_for_recent_periods_before_its_peers_stores(
+    shipper, began_h, now_h, is_needed
+):
+    relay, began_ms = Shipper(shipper.store, [PEER]), NOW + 5000 + began_h * 3_600_000
+    relay.now_ms = NOW + now_h * 3_600_000
+    mark = Mark(MarkCursor(), {}, {}, records_ms=began_ms)
+    relay.resolved.take(PEER, codec.decode_mark(codec.encode_mark(mark))), relay.ask(ORDERS)
+    assert relay.resolved.exchange.sole_records_until_ms() == began_ms * is_needed
