@@ -131,7 +131,19 @@ def _subject(table: ResolvedTable, question: PeriodQuery) -> dict[str, Any]:
         "relay": table.own.name,
         "cluster": tuple(sorted([each.name for each in table.rows if not each.is_member])),
         "topics": tuple(sorted(topics)),
+        "added_ms": _added(table, question),
     }
+
+
+def _added(table: ResolvedTable, question: PeriodQuery) -> tuple[tuple[str, int], ...]:
+    """Return the parts of the patterns that the relay began to carry after the period's start."""
+    starts = dict[str, int]()
+    for asked in (each for each in question.ttls_ms if not each.id):
+        for each, ms in table.carried.items():
+            if asked.overlaps(each):
+                part = _common_text(each.pattern, asked.pattern) if each.pattern else _text(each)
+                starts[part] = min(starts.get(part, MAX_U64), max(ms, table.since_ms))
+    return tuple(sorted(each for each in starts.items() if each[1] > question.since_ms))
 
 
 def crosses_elsewhere(table: ResolvedTable, question: PeriodQuery) -> bool:
@@ -165,6 +177,7 @@ def confine(found: Resolution, asked: Collection[TopicCover]) -> Resolution:
         found,
         losses=tuple(dict.fromkeys(losses)),
         topics=widened(found.topics),
+        added_ms=(),
         members=tuple(MemberShare(x.name, widened(x.topics)) for x in found.members),
     )
 
