@@ -8,9 +8,10 @@ import { connect, Publisher, SigningKey, Subscriber } from "../dist/index.js";
 import { laneOf, openPolicyHash, topicNamespace } from "../dist/namespace.js";
 import { encodeRecord, MESSAGES_TYPE } from "../dist/records.js";
 import { openWebSocket } from "../dist/websocket-node.js";
+import { stopClockFor } from "./relay-clock.js";
 
 export const { a, b, strict, jwtKey } = JSON.parse(process.env.TEST_RELAYS);
-/** No test depends on the speed of the machine unless it sets a timeout itself. */
+stopClockFor([a, b, strict]);
 const PATIENT = { timeoutMs: 60_000, connectMs: 60_000 };
 export const keyNumber = (number) => new SigningKey(new Uint8Array(32).fill(number));
 export const numbered = (count) => Array.from({ length: count }, (_, index) => `message ${index + 1}`);

@@ -21,6 +21,7 @@ from libp2p.exceptions import BaseLibp2pError
 from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.peer.id import ID
 from libp2p.security.noise.transport import Transport as NoiseTransport
+from unloaded_clock import UnloadedClock
 
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
@@ -59,7 +60,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         with trio.fail_after(DEADLINE_S):
             await test(**arguments)
 
-    trio.run(main)
+    trio.run(main, clock=UnloadedClock())
     return True
 
 

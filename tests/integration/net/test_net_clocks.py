@@ -89,12 +89,9 @@ async def test_silence_is_asked_before_it_is_believed(world: Any) -> None:
         assert near.driver.quiet_s() is None
         await near.driver.connect(proxy.address)
         await world.until(lambda: near.driver.stats().router.peers)
-        quiet: list[float] = []
-        with trio.move_on_after(4.0):
-            while True:
-                quiet.append(near.driver.quiet_s() or 0.0)
-                await trio.sleep(0.05)
-        assert min(quiet[len(quiet) // 2 :]) < 1.0  # bytes came in the second half, too
+        await trio.sleep(2.0)  # the greetings are over
+        idle_ms = near.host.steady_ms()
+        await world.until(lambda: near.host.heard_ms > idle_ms, seconds=2.0)
         proxy.freeze()
         await world.until(lambda: (near.driver.quiet_s() or 0.0) > 1.5)
         nursery.cancel_scope.cancel()

@@ -345,6 +345,7 @@ async def test_names_that_never_resolve_leave_threads_to_others(world: Any) -> N
                     await host.dial(f"/dns4/name{number}.invalid/tcp/9640/p2p/{absent}")
             with trio.fail_after(30):
                 assert await trio.to_thread.run_sync(lambda: 7) == 7
+            await world.until(lambda: len(asked) >= 3)
             assert len(asked) == 3
             assert trio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
         finally:

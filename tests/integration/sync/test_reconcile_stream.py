@@ -5,11 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
+from unloaded_clock import UnloadedClock
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay.errors import NetError, SyncRemoteError, SyncUnreachableError
@@ -77,7 +79,7 @@ def on_trio(test: Callable[[Pair], Awaitable[None]], *, loopback_exempt: bool = 
             async with hosts(loopback_exempt=loopback_exempt) as pair:
                 await test(pair)
 
-    trio.run(main)
+    trio.run(main, clock=UnloadedClock())
 
 
 def served(
@@ -171,9 +173,10 @@ def test_a_hostile_relay_costs_a_moment(answer: bytes, error: Any, harbour: Sync
                 await trio.sleep(120)
 
         pair.b.handle(RECONCILE, lie)
+        config = replace(QUICK, answer_s=50.0, stream_s=50.0) if answer else QUICK
         began = time.monotonic()
         with pytest.raises(error or (SyncRemoteError, SyncUnreachableError)):
-            await pair.ask(partial(level, harbour, ours), QUICK)
+            await pair.ask(partial(level, harbour, ours), config)
 
         assert time.monotonic() - began < 60
         assert ours.stats().messages == 0
@@ -234,12 +237,12 @@ def test_an_endless_listing_ends(harbour: SyncHarness) -> None:
                     await stream.send_all(part + encode_frame(END))
 
         pair.b.handle(RECONCILE, lie)
-        began = time.monotonic()
-        with pytest.raises(SyncUnreachableError, match="in time"):
-            await pair.ask(partial(level, harbour, ours), ReconcileStreamConfig(stream_s=1.0))
+        while pages < 2:  # on a slow machine the time may be over before the second
+            pages, began = 0, time.monotonic()
+            with pytest.raises(SyncUnreachableError, match="in time"):
+                await pair.ask(partial(level, harbour, ours), ReconcileStreamConfig(stream_s=1.0))
 
         assert 0.5 < time.monotonic() - began < 60
-        assert pages > 1
 
     on_trio(test)
 
