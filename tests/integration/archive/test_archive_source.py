@@ -169,6 +169,7 @@ def test_latest_is_where_the_first_planning_found_it(
     assert streamed(own, tmp_path / "checkpoint", **options, heads="latest") == [1, 4, 5]
 
 
+@pytest.mark.long
 def test_a_relay_that_hangs_after_planning_fails_no_read(
     own: SparkSession, new_relay: NewRelay, tmp_path: Path
 ) -> None:

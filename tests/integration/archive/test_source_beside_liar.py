@@ -91,7 +91,7 @@ def is_clean(stream):
 
 
 @pytest.mark.parametrize("liar_first", [True, False], ids=["first", "last"])
-@pytest.mark.parametrize("lie", [*LIES, *STALLS])
+@pytest.mark.parametrize("lie", [*LIES, *(pytest.param(x, marks=pytest.mark.long) for x in STALLS)])
 def test_a_lie_neither_loses_nor_repeats_nor_fails(world, lie, liar_first, caplog):
     rng = Random(f"{lie} {liar_first}")
     more = rng.choice(SELECTIONS) | {"readMode": rng.choice(["all", "any"])}

@@ -76,6 +76,7 @@ def test_a_channel_reads_the_history_of_all_senders(relay, topic, monkeypatch):
         assert {reader.receive(PATIENCE_S / 6).message for _ in "abc"} == {b"a", b"b", b"c"}
 
 
+@pytest.mark.long
 def test_positions_shrink_and_readers_are_told_the_truth(node, tmp_path, eventually):
     """A store of ten lanes lists one of those that the horizon has passed."""
     store = {"ttl_ms": 4000, "expire_interval_ms": 100, "lanes_max": 10}

@@ -28,6 +28,7 @@ def through(link, relay):
     return connect(f"127.0.0.1:{link.port}", relay.token, connect_s=PATIENCE_S)
 
 
+@pytest.mark.long
 def test_an_upload_that_outlasts_every_timeout_is_sent_once(node, frames):
     relay = started(node, gossip={"carry": "open"}, gateway={"request_ms": 3000})
     link, payload = Link(int(relay.url.rpartition(":")[2])), os.urandom(600_000)

@@ -144,6 +144,7 @@ def test_a_relay_notices_a_client_that_vanished(
         eventually(lambda: server.stats().active == 0, 25.0)
 
 
+@pytest.mark.long
 def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
     stand: RunningGateway, over_wire: Callable[..., tuple[Wire, RelaySyncServer]]
 ) -> None:
@@ -163,6 +164,7 @@ def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
     assert len(page.messages) == len(messages)
 
 
+@pytest.mark.long
 def test_a_ping_without_an_answer_does_not_hold_back_the_next() -> None:
     """A keepalive ping is answered with data alone, and gRPC's ping on that data goes out.
 

@@ -382,6 +382,7 @@ def test_a_relay_that_knows_no_such_call_is_asked_lane_by_lane(harbour: Any) -> 
         assert report.peers[0].unusable == 0
 
 
+@pytest.mark.long
 def test_what_came_before_a_relay_fell_silent_is_kept(harbour: Any) -> None:
     """A page is over by silence; the next one goes on behind what came of it."""
     author = harbour.author()
