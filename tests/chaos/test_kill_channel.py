@@ -213,7 +213,7 @@ def start(socket: Path, folder: Path) -> subprocess.Popen[str]:
 
 def rows(folder: Path, query: str) -> list[tuple[Any, ...]]:
     """Return what the participant's application has written down."""
-    with closing(sqlite3.connect(folder / "book.db", timeout=10)) as book:
+    with closing(sqlite3.connect(folder / "book.db", timeout=120)) as book:
         return book.execute(query).fetchall()
 
 

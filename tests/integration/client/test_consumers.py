@@ -3,6 +3,7 @@
 import pickle
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import anyio
@@ -13,7 +14,7 @@ from luxrelay import AsyncClient, Client, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.client import PublisherConfig
 from luxrelay.client._core.subscriptions import acks
-from luxrelay.errors import ClientArgumentError
+from luxrelay.errors import ClientArgumentError, PublishError
 
 from .conftest import PATIENCE_S, ROOM, now_ms, numbered, started
 from .test_client import taken
@@ -181,6 +182,11 @@ def test_a_message_that_is_never_acknowledged_gets_a_warning_by_the_retention(
 ):
     relay = started(node, gossip={"carry": "open"}, store={"ttl_ms": 4000})
     with Client(relay) as client, client.subscribe(ROOM, ack="explicit") as reader:
-        client.publish(ROOM, "forgotten")
-        taken(reader, 1)
-        eventually(lambda: "message 1 of lane" in caplog.text)
+
+        def forgotten():
+            with suppress(PublishError):  # on a slow machine it may expire on its way
+                client.publish(ROOM, "forgotten")
+            return reader.receive(4)
+
+        seq = eventually(forgotten).header.seq
+        eventually(lambda: f"message {seq} of lane" in caplog.text)

@@ -139,12 +139,13 @@ def test_under_gunicorn_send_waits_less_at_a_full_queue(node, monkeypatch):
         assert caught.value.payloads == (b"queued",)
 
 
-def test_a_relay_that_waits_for_its_peers_refuses_at_once(node):
+def test_a_relay_that_waits_for_its_peers_refuses_at_once(node, eventually):
     """A message that it held could neither be withdrawn nor go to another relay."""
     sync = {"peers": [f"127.0.0.1:{held_port()}"], "start_wait_ms": 600_000}
     relay = started(node, gossip={"carry": "open"}, sync=sync | {"start_hold_ms": 60_000})
-    client = Client(relay, config=PublisherConfig(wait_s=3))
+    client = Client(relay, config=PublisherConfig(wait_s=0.5))
     client.send("/shop/1/orders", "early")
+    eventually(lambda: client.stats.retries, 50)  # before the relay would end a hold
     with pytest.raises(PublishError, match="catches up with its peers") as caught:
         client.close()
     assert caught.value.payloads == (b"early",)

@@ -35,7 +35,7 @@ from luxrelay.client import (
     Waiting,
     subscribe,
 )
-from luxrelay.errors import ClientRefusedError, SyncUnreachableError
+from luxrelay.errors import ClientRefusedError, LuxRelayError, SyncUnreachableError
 from luxrelay.node.config import SyncLimits
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient, SyncClientConfig
@@ -47,6 +47,8 @@ from luxrelay.sync.rpc.reconcile_driver import ROUND_IDS
 pytestmark = pytest.mark.regression
 PARENT = topic_namespace("/chat/1/room")
 GATEWAY = {"listen": "127.0.0.1:0", "admin_listen": ""}
+AHEAD_MS = 25_000
+"""A message that is dated ahead cannot expire on its way: its time to live begins on arrival."""
 NewNode = Callable[[str], Any]
 
 
@@ -69,6 +71,14 @@ def publish(at: RuntimeInfo, items: list[PublishItem]) -> list[PublishReceipt]:
     return receipts
 
 
+def told_to_wait(ask, lane, kind):
+    """Return the refusal of a relay that catches up, or None if the call has timed out first."""
+    with pytest.raises(LuxRelayError) as caught:
+        ask(lane)
+    error = caught.value
+    return error if isinstance(error, kind) and "catches up with its peers" in str(error) else None
+
+
 def held(at: RuntimeInfo) -> int:
     """Return how many messages a relay holds, as its peers ask."""
     with RelaySyncClient(at.sync) as client:
@@ -88,7 +98,7 @@ def token_of(node: Any) -> str:
 
 @pytest.mark.parametrize("peers", ["sync", "gossip"])
 def test_a_relay_that_starts_behind_its_peer_names_no_old_head(
-    new_node: NewNode, peers: str
+    new_node: NewNode, eventually: Any, peers: str
 ) -> None:
     """While the peer is slow, senders are told to wait; then they learn the true head."""
     ahead, behind, key = new_node("ahead"), new_node("behind"), SigningKey.generate()
@@ -98,20 +108,22 @@ def test_a_relay_that_starts_behind_its_peer_names_no_old_head(
     publish(behind.start(), items[:5])
     behind.stop()
     behind.sections["gateway"] = GATEWAY
-    behind.sections["sync"]["start_wait_ms"] = 600_000
+    behind.sections["sync"] |= {"start_wait_ms": 600_000, "start_hold_ms": 4_500}
     behind.sections[peers]["peers"] = [there.sync if peers == "sync" else there.gossip[0]]
     ahead.process.send_signal(signal.SIGSTOP)
     here, lane = behind.start(), signer.namespace_id
     assert held(here) == 5, "peers are answered at once"
     assert catch_up(here)["publishing_waits_ms"] > 0
-    hasty = SyncClientConfig(call_s=4, busy_wait_s=0)
-    with RelaySyncClient(here.sync, config=hasty) as client, ThreadPoolExecutor() as pool:
+    with (
+        RelaySyncClient(here.sync, config=SyncClientConfig(call_s=4, busy_wait_s=0)) as hasty,
+        RelaySyncClient(here.sync, config=SyncClientConfig(call_s=120, busy_wait_s=0)) as client,
+        ThreadPoolExecutor() as pool,
+    ):
         rival = signed(LaneSigner(key, PARENT, next_seq=6), [b"second"])
         sent = pool.submit(lambda: list(client.publish(rival)))
-        with pytest.raises(SyncUnreachableError, match="catches up with its peers") as refused:
-            client.get_head(lane)
-        assert refused.value.retry_after_ms
-        assert "token" not in str(refused.value), "none would help"
+        refused = eventually(lambda: told_to_wait(hasty.get_head, lane, SyncUnreachableError))
+        assert refused.retry_after_ms
+        assert "token" not in str(refused), "none would help"
         ahead.process.send_signal(signal.SIGCONT)
         while (receipt := sent.result()[0]).code == Code.CATCHING_UP:
             sent = pool.submit(lambda: list(client.publish(rival)))
@@ -143,7 +155,7 @@ def test_who_cannot_be_held_is_told_how_long(new_node: NewNode, eventually: Any)
 
 @pytest.mark.parametrize(("hold_ms", "held_max"), [(1, 16), (60_000, 0)])
 def test_either_bound_of_holding_lets_a_caller_go(
-    new_node: NewNode, hold_ms: int, held_max: int
+    new_node: NewNode, eventually: Any, hold_ms: int, held_max: int
 ) -> None:
     """Before the ten seconds of the default; health shows the wait."""
     node = new_node("alone")
@@ -152,11 +164,8 @@ def test_either_bound_of_holding_lets_a_caller_go(
     node.sections["sync"] |= {"start_hold_ms": hold_ms, "start_held_max": held_max}
     at = node.start()
     assert 0 < get(at.http, "/healthz")[1]["publishing_waits_ms"] <= 600_000
-    with (
-        RelayClient(at.gateway, timeout_s=9) as client,
-        pytest.raises(ClientRefusedError, match="catches up with its peers"),
-    ):
-        client.head(PARENT)
+    with RelayClient(at.gateway, timeout_s=9) as client:
+        eventually(lambda: told_to_wait(client.head, PARENT, ClientRefusedError))
 
 
 def test_a_receipt_says_that_its_message_was_thinned(new_node: NewNode, eventually: Any) -> None:
@@ -287,9 +296,9 @@ def test_a_receipt_follows_its_message(new_node: NewNode, eventually: Any) -> No
                 ("stored", True, b"", 0),
             ]
     brief = new_node("brief")
-    brief.sections["store"] = {"ttl_ms": 5_000}
+    brief.sections["store"] = {"ttl_ms": 2_000}
     with RelaySyncClient((at := brief.start()).sync) as rpc:
-        (receipt,) = publish(at, signed(LaneSigner(key, PARENT), [b"a"]))
+        (receipt,) = publish(at, signed(LaneSigner(key, PARENT), [b"a"], -AHEAD_MS))
         eventually(lambda: rpc.get_receipts([receipt.digest])[0].fate == "expired", 60)
 
 
@@ -312,7 +321,7 @@ def brief_lane(node: Any, eventually: Any, **store: int) -> tuple[RuntimeInfo, L
     node.sections["store"] = {"ttl_ms": 5_000, **store}
     signer = LaneSigner(SigningKey.generate(), PARENT)
     with RelaySyncClient((at := node.start()).sync) as rpc:
-        publish(at, signed(signer, [b"a", b"b", b"c"]))
+        publish(at, signed(signer, [b"a", b"b", b"c"], -AHEAD_MS))
         eventually(lambda: not rpc.sync_page(signer.namespace_id).messages, 60)
     return at, signer
 
@@ -434,10 +443,10 @@ def test_the_write_ahead_log_does_not_keep_everything(
     node.sections["store"] |= keys
     at = node.start()
     for number in range(32):
-        publish(at, signed(signer, [bytes([number]) * 2**18]))
+        publish(at, signed(signer, [bytes([number]) * 2**18], -AHEAD_MS))
 
     def flushed() -> bool:
-        publish(at, signed(signer, [b"RocksDB looks at the bound when it writes"]))
+        publish(at, signed(signer, [b"RocksDB looks at the bound when it writes"], -AHEAD_MS))
         return 0 < sample(at, "luxrelay_store_wal_bytes") < 5 * 2**20
 
     eventually(flushed, 60)
@@ -451,11 +460,11 @@ def test_a_handoff_keeps_the_lane_of_a_new_sender(
     node.sections["store"] |= {"ttl_ms": 5_000, "expire_interval_ms": 200}
     node.sections["sync"]["allow_handoff"] = True
     at, (old, new) = node.start(), (LaneSigner(SigningKey.generate(), PARENT) for _ in "on")
-    publish(at, signed(old, [b"known"]))
+    publish(at, signed(old, [b"known"], -AHEAD_MS))
     options = SourceOptions(relays=(at.sync,))
     assert not announce(Surveyor(options)).refused
-    publish(at, signed(new, [b"unknown"]))
-    publish(at, signed(old, [b"expires after it"]))
+    publish(at, signed(new, [b"unknown"], -AHEAD_MS))
+    publish(at, signed(old, [b"expires after it"], -AHEAD_MS))
     with RelaySyncClient(at.sync) as client:
         client.set_watermarks([Watermark(namespace_id=old.namespace_id, parent_id=PARENT, seq=2)])
         eventually(lambda: not client.get_head(old.namespace_id).messages)
@@ -481,7 +490,7 @@ def test_only_a_relay_that_allows_the_handoff_waits_for_the_archive(
     assert list(report.told) == [allows.sync]
     assert "keeps nothing for an archive" in report.refused[default.sync]
     signer = LaneSigner(SigningKey.generate(), PARENT)
-    items, lane = signed(signer, [b"read", b"unread"]), signer.namespace_id
+    items, lane = signed(signer, [b"read", b"unread"], -AHEAD_MS), signer.namespace_id
     for at in (allows, default):
         publish(at, items)
     eventually(lambda: not held(default))

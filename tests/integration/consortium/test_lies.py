@@ -163,9 +163,12 @@ def test_a_forged_storage_receipt_does_not_count(scene):
     mock.visit(relay.address)
     wait_for(lambda: peer_of(relay.address) in mock.compared, "the link")
     trusted = [relay.peer_id, mock.address.rpartition("/")[2]]
-    options = {"replicas": 2, "trusted_relays": trusted, "config": PublisherConfig(wait_s=5)}
-    with pytest.raises(ReplicationError), relay.application(**options) as client:
-        client.publish(ORDERS, b"kept once")
+    options = {"replicas": 2, "trusted_relays": trusted, "config": PublisherConfig(wait_s=1)}
+    client = relay.application(**options)
+    client.send(ORDERS, b"kept once")
+    wait_for(lambda: client.stats.retries >= 2 or client.stats.stored, "the relay's answers")
+    with pytest.raises(ReplicationError), client:
+        client.flush()
     wait_for(lambda: b"kept once" in mock.payloads(), "the copy at the partner")
 
 

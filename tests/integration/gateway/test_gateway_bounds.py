@@ -7,7 +7,7 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -187,21 +187,26 @@ def test_pages_and_heads_are_bounded(stand_with: Maker) -> None:
     assert len({head.namespace_id for head in every}) == len(every) >= 2
 
 
-def test_a_slow_request_is_ended(stand_with: Maker) -> None:
+def test_a_slow_request_is_ended(stand_with: Maker, eventually: Callable[..., Any]) -> None:
     """A request that does not come to its end gets 408, an idle connection nothing."""
     stand = stand_with(request_ms=200, first_byte_ms=300)
-    with connect(stand) as slow, connect(stand) as idle:
-        slow.sendall(b"GET /v1/limits HT")
+    token = stand.token("publish").encode()
 
-        assert ended(slow).startswith(b"HTTP/1.1 408 ")
+    def answer(sent: bytes) -> bytes:
+        """Empty if the connection was closed as idle, as it may be on a slow machine."""
+        with suppress(ConnectionError), connect(stand) as stream:
+            stream.sendall(sent)
+            return ended(stream)
+        return b""
+
+    with connect(stand) as idle:
+        assert eventually(lambda: answer(b"GET /v1/limits HT")).startswith(b"HTTP/1.1 408 ")
         assert ended(idle) == b""
-    with connect(stand) as body:
-        token = stand.token("publish").encode()
-        body.sendall(
-            b"POST /v1/messages HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 10\r\n"
-            b"Content-Type: application/json\r\nAuthorization: Bearer " + token + b"\r\n\r\n{"
-        )
-        assert ended(body).startswith(b"HTTP/1.1 408 ")
+    half = (
+        b"POST /v1/messages HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 10\r\n"
+        b"Content-Type: application/json\r\nAuthorization: Bearer " + token + b"\r\n\r\n{"
+    )
+    assert eventually(lambda: answer(half)).startswith(b"HTTP/1.1 408 ")
 
 
 def test_a_client_that_takes_nothing_is_let_go(

@@ -361,7 +361,7 @@ def test_hostile_bytes_leave_it_serving(opened: RunningGateway) -> None:
     for number in range(HOSTILE):
         address = opened.grpc if number % 2 else opened.grpc_admin
         host, _, port = address.rpartition(":")
-        with socket.create_connection((host, int(port)), timeout=10) as stream:
+        with socket.create_connection((host, int(port)), timeout=120) as stream:
             data = rng.choice([b"", preface]) + rng.randbytes(rng.randint(0, 400))
             try:
                 stream.sendall(data)

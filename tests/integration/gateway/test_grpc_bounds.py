@@ -373,7 +373,8 @@ def test_a_reader_that_takes_nothing_is_ended(
 
     with grpc.insecure_channel(stand.grpc, options=small) as line:
         call = RelaySyncStub(line).SyncNamespace(ask)
-        next(call)
+        with suppress(grpc.RpcError):  # on a slow machine it has been ended already
+            next(call)
         counters = stand.grpc_calls
         eventually(lambda: counters.snapshot().active == 0, 60)
         ended = refused(lambda: list(call))

@@ -86,7 +86,7 @@ def test_a_refusal_reads_the_token_again_and_an_empty_file_keeps_it(relay, sourc
         assert client.gaps(PARENT) == []
 
 
-def test_queue_and_subscription_outlast_a_late_token(relay, caplog, cut_off):
+def test_queue_and_subscription_outlast_a_late_token(relay, caplog, cut_off, eventually):
     old = issue(relay)
     with Client(connect(context="work")) as client:
         subscription = client.subscribe(TOPIC)
@@ -94,7 +94,7 @@ def test_queue_and_subscription_outlast_a_late_token(relay, caplog, cut_off):
         for number in range(20):
             client.send(TOPIC, str(number))
         assert subscription.receive(1) is None
-        assert "gateway.token" in caplog.text
+        eventually(lambda: "gateway.token" in caplog.text)
         assert client.stats.stored == 0
         issue(relay)
         client.flush()

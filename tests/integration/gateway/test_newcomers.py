@@ -117,12 +117,20 @@ def test_readers_that_take_nothing_give_way(
     assert stand.service.public.counters.crowded == 1
 
 
-def test_a_connection_that_says_nothing_is_closed_within_seconds(stand_with: Maker) -> None:
+def test_a_connection_that_says_nothing_is_closed_within_seconds(
+    stand_with: Maker, eventually: Callable[..., Any]
+) -> None:
     """`first_byte_ms` for the first byte; `idle_ms` only between two requests."""
     stand = stand_with(first_byte_ms=200, idle_ms=600_000)
-    with connect(stand) as silent, connect(stand) as waits:
-        assert answered(waits) == b"200"
-        assert over(silent)
+    with ExitStack() as stack:
+
+        def served() -> socket.socket | None:
+            """None if a slow machine has sent the first byte too late."""
+            stream = stack.enter_context(connect(stand))
+            return stream if answered(stream) == b"200" else None
+
+        waits = eventually(served)
+        assert over(stack.enter_context(connect(stand)))
         assert answered(waits) == b"200"
 
 

@@ -31,7 +31,10 @@ class Backend:
         self.calls = self._ahead_s = 0
         self.life_s = 600
         self._issuer, clock = Issuer(folder), conftest.now_ms
-        monkeypatch.setattr(conftest, "now_ms", lambda: clock() + 1000 * self._ahead_s)
+        self.stopped_ms = 0
+        monkeypatch.setattr(
+            conftest, "now_ms", lambda: (self.stopped_ms or clock()) + 1000 * self._ahead_s
+        )
         config = replace(GENEROUS, anonymous="nobody", **self._issuer.settings)
         self.stand = RunningGateway(folder, config, unnamed=[UNNAMED])
         # Messages keep the real clock, which their senders have.
@@ -86,6 +89,7 @@ def test_a_token_is_renewed_in_place(backend: Backend, eventually: Any) -> None:
         return backend.token()
 
     backend.life_s = 6
+    backend.stopped_ms = conftest.now_ms()  # the renewal cannot come too late
     with Client(backend.stand.address, token=token) as client:
         subscription = client.subscribe(UNNAMED)
         eventually(lambda: backend.calls == 2)

@@ -18,6 +18,7 @@ from luxrelay._mesh.only_copies.keeper import DELAY_MAX_S
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.blobs.missing import SENDER_MAX
 from luxrelay.cli.main import main
+from luxrelay.node.folder import DataFolder
 
 pytestmark = pytest.mark.slow
 TOPIC = "/chat/1/room"
@@ -41,11 +42,11 @@ class Node:
         self.token = ""
 
     def start(self):
-        self.at = self.process.start()
         if not self.token:
+            DataFolder(self.process.folder / "data").identity()
             tokens = TokenFile(self.process.folder / "data", 10)
             self.token, _ = tokens.new("app", ["read", "publish"], time.time_ns() // 1_000_000)
-            time.sleep(1.1)  # the relay reads new tokens once a second
+        self.at = self.process.start()
         return self
 
     def status(self):

@@ -6,6 +6,7 @@ import os
 import random
 import socket
 import sys
+import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -268,11 +269,14 @@ def test_messages_go_when_their_time_is_past(
     eventually: Callable[..., Any],
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A node forgets on time, counts it, and the next sequence still follows the last (21-10)."""
     node = new_node("relay-1")
     node.sections["store"] |= {"ttl_ms": 1500, "expire_interval_ms": 100}
     runtime = node.start()
+    # The command dates its messages ahead, so that they cannot expire on their way.
+    monkeypatch.setattr(time, "time_ns", lambda now=time.time_ns: now() + 25 * 10**9)
     key = str(tmp_path / "alice.pem")
     main(["keys", "new", key])
     arguments = ["--relay", runtime.sync, "--topic", TOPIC, "--key", key]

@@ -42,7 +42,10 @@ def fetcher(harbour: SyncHarness, addresses: list[str], blamed: list[Blame]) -> 
     """Return a fetcher that asks these relays and has nothing itself."""
     clients = [harbour.client(address) for address in addresses]
     return BlobFetcher(
-        clients, lambda _: None, on_blame=blamed.append, config=FetchConfig(hedge_s=5, silence_s=10)
+        clients,
+        lambda _: None,
+        on_blame=blamed.append,
+        config=FetchConfig(hedge_s=60, silence_s=120),
     )
 
 

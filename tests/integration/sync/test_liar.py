@@ -141,11 +141,12 @@ def test_catch_up_although_one_of_two_lies(harbour: SyncHarness) -> None:
 
 
 def catch_up(
-    harbour: SyncHarness, ours: RelayStore, addresses: list[str], page_s: float = 120
+    harbour: SyncHarness, ours: RelayStore, addresses: list[str], first_page_s: float = 120
 ) -> CatchUpReport:
-    """Catch up in small pages."""
-    config = SyncClientConfig(page_s=page_s, call_s=120, connect_s=120, reconnect_s=0.1)
-    clients = [RelaySyncClient(address, config=config) for address in addresses]
+    """Catch up in small pages; the first relay has ``first_page_s`` for each."""
+    config = SyncClientConfig(page_s=120, call_s=120, connect_s=120, reconnect_s=0.1)
+    clients = [RelaySyncClient(addresses[0], config=replace(config, page_s=first_page_s))]
+    clients += [RelaySyncClient(address, config=config) for address in addresses[1:]]
     harbour.clients += clients
     small = CatchUpConfig(page_messages=10, backoff_s=0.01, backoff_max_s=0.05)
     return run_catchup(clients, harbour.sink(ours), small)
@@ -248,7 +249,7 @@ def test_a_stream_that_stalls(harbour: SyncHarness) -> None:
     stalled = harbour.serve(Stalled(theirs), SyncServerConfig())
     good = harbour.serve(Late(theirs, asked))
     try:
-        report = catch_up(harbour, ours, [stalled, good], page_s=2)
+        report = catch_up(harbour, ours, [stalled, good], first_page_s=2)
     finally:
         stuck.set()
 

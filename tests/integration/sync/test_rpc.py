@@ -978,11 +978,16 @@ def test_publishers_of_one_peer_are_bounded(harbour: Any) -> None:
 
 
 @pytest.mark.regression
-def test_a_client_asks_a_busy_relay_again_when_that_has_said_when(harbour: Any) -> None:
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_client_asks_a_busy_relay_again_when_that_has_said_when(
+    harbour: Any, waits: bool
+) -> None:
     """Whoever waits for the time that a refusal names is answered; who does not is told it."""
     post = Post()
     address = harbour.serve(
-        None, SyncServerConfig(publishers_max=1, publisher_silent_s=3), publisher=post
+        None,
+        SyncServerConfig(publishers_max=1, publisher_silent_s=2 if waits else 50),
+        publisher=post,
     )
     done = threading.Event()
 
@@ -992,17 +997,19 @@ def test_a_client_asks_a_busy_relay_again_when_that_has_said_when(harbour: Any) 
 
     with grpc.insecure_channel(address) as line:
         held = RelayNodeStub(line).Publish(requests())
-        next(held)  # after 3 s of silence it gives way
-        hasty = harbour.client(address, SyncClientConfig(busy_wait_s=0))
-        with pytest.raises(SyncUnreachableError, match=r"taken, .*; ask again in 3\.0 s") as told:
-            hasty.publish([PublishItem(header=b"0")])
-        patient = harbour.client(address, SyncClientConfig(busy_wait_s=600))
-        receipts = patient.publish([PublishItem(header=b"1"), PublishItem(header=b"2")])
+        next(held)  # it gives way when it has been silent for so long
+        client = harbour.client(address, SyncClientConfig(busy_wait_s=600 * waits))
+        items = [PublishItem(header=b"1"), PublishItem(header=b"2")]
+        if waits:
+            assert [each.stored for each in client.publish(items)] == [True, True]
+        else:
+            with pytest.raises(SyncUnreachableError, match=r"taken, .*again in 50\.0 s") as told:
+                client.publish(items)
+            assert told.value.retry_after_ms == 50_000
         done.set()
 
-    assert told.value.retry_after_ms == 3_000
-    assert [each.stored for each in receipts] == [True, True]
-    assert [item.header for batch in post.batches for item in batch] == [b"h", b"1", b"2"]
+    stored = [item.header for batch in post.batches for item in batch]
+    assert stored == [b"h", *[b"1", b"2"] * waits]
 
 
 @pytest.mark.regression

@@ -72,8 +72,8 @@ class Relay:
             found = client.policy(NAMESPACE)["policyHashes"][0]
         return found == "0x" + document.policy.policy_hash.hex()
 
-    def send(self, sender, document):
-        made = message(sender, document)
+    def send(self, sender, document, ahead_ms=0):
+        made = message(sender, document, ahead_ms)
         with RelaySyncClient(self.at.sync) as client:
             item = PublishItem(header=made.header, blob=made.blob, parent_id=NAMESPACE)
             return client.publish([item])[0]
@@ -86,9 +86,9 @@ class Relay:
         return json.loads(self.page("status"))
 
 
-def message(sender, document):
+def message(sender, document, ahead_ms=0):
     key, policy_hash = signing_key(number=sender), document.policy.policy_hash
-    return LaneSigner(key, NAMESPACE, policy_hash=policy_hash).sign(b"hello", now_ms())
+    return LaneSigner(key, NAMESPACE, policy_hash=policy_hash).sign(b"hello", now_ms() + ahead_ms)
 
 
 def link(kind, relay):
@@ -194,7 +194,7 @@ def test_relays_agree_on_one_of_two_documents_with_one_version(new_node, eventua
 def test_policies_outlive_messages_reloads_and_the_store(new_node, eventually, capsys, monkeypatch):
     relay = Relay(new_node("relay"), store={"ttl_ms": 2_000, "expire_interval_ms": 200})
     relay.publish(second := version(2, writers_mode=WritersMode.OWNER_ONLY), backdate=True)
-    assert relay.send(1, second).stored
+    assert relay.send(1, second, ahead_ms=25_000).stored  # so that it cannot expire on its way
     relay.node.process.send_signal(signal.SIGHUP)
     eventually(lambda: "reloaded" in (relay.node.folder / "log").read_text())
     eventually(lambda: not relay.status()["store"]["messages"])

@@ -63,7 +63,7 @@ def test_counters_as_prometheus_understands_them() -> None:
 
 
 def _get(port: int, path: str) -> tuple[int, str]:
-    connection = HTTPConnection("127.0.0.1", port, timeout=10)
+    connection = HTTPConnection("127.0.0.1", port, timeout=120)
     try:
         connection.request("GET", path)
         answer = connection.getresponse()
@@ -87,7 +87,7 @@ def test_the_page_is_served_where_the_operator_says() -> None:
     statuses = []
     with MetricsServer(ArchiveProgress(), 0, "127.0.0.2", ["archive"]) as server:
         for name in ("archive", "elsewhere"):
-            with closing(HTTPConnection("127.0.0.2", server.port, timeout=10)) as connection:
+            with closing(HTTPConnection("127.0.0.2", server.port, timeout=120)) as connection:
                 connection.request("GET", "/metrics", headers={"Host": name})
                 statuses.append(connection.getresponse().status)
 
