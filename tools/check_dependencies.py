@@ -18,6 +18,7 @@ import base64
 import hashlib
 import json
 import re
+import ssl
 import subprocess
 import sys
 import sysconfig
@@ -35,6 +36,9 @@ OVERRIDDEN: Final = frozenset({("fastecdsa", "2.3.2"), ("fastecdsa", "4.0.0")})
 """libp2p's own pin, which pip installs, and the override in pyproject.toml, which uv installs."""
 BUNDLED: Final = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
 """The wheels that it brings them from."""
+CERTIFICATE: Final = re.compile(
+    rb"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----"
+)
 ALLOWED: Final = re.compile(
     r"MIT|Apache|BSD|PSF|Python Software Foundation|MPL|Mozilla|CC0|ISC|Public Domain|Zlib|CNRI|CMU"
     r"|ZPL-2\.1"
@@ -98,21 +102,49 @@ def changed_files(package: Distribution) -> Iterator[str]:
         if not path.is_file():
             yield f"{file} is missing"
             continue
-        digest = base64.urlsafe_b64encode(hashlib.sha256(path.read_bytes()).digest())
-        if digest.rstrip(b"=").decode() != file.hash.value and not is_bundled(package, file):
+        content = path.read_bytes()
+        rest = appended(package, file, content)
+        if rest == b"":
+            continue
+        if rest is not None and are_system_authorities(rest, path):
+            print(f"note: {file} ends with certificates from this machine's trust store")
+        else:
             yield f"{file} was changed"
 
 
-def is_bundled(package: Distribution, file: PackagePath) -> bool:
-    """Return whether a file is byte for byte the one in this Python's own wheel of the package.
+def appended(package: Distribution, file: PackagePath, content: bytes) -> bytes | None:
+    """Return what follows a file's original bytes; None if it does not begin with them.
 
-    Whoever builds a Python may patch the pip that it brings and leave its RECORD as it was. That
-    pip is trusted as far as the interpreter is.
+    The original is what the wheel recorded, or else the file in this Python's own wheel of the
+    package: whoever builds a Python may patch the pip that it brings and leave its RECORD as it
+    was. That pip is trusted as far as the interpreter is.
     """
+    recorded = content[: file.size]
+    digest = base64.urlsafe_b64encode(hashlib.sha256(recorded).digest()).rstrip(b"=").decode()
+    originals = [recorded] if file.hash and digest == file.hash.value else []
     for wheel in BUNDLED.glob(f"{package.metadata['Name']}-{package.version}-*.whl"):
         with ZipFile(wheel) as files:
-            return str(file) in files.namelist() and files.read(str(file)) == file.read_binary()
-    return False
+            originals += [files.read(str(file))] if str(file) in files.namelist() else []
+    return min(
+        (content[len(each) :] for each in originals if content.startswith(each)),
+        key=len,
+        default=None,
+    )
+
+
+def are_system_authorities(rest: bytes, bundle: Path) -> bool:
+    """Return whether the end of a CA bundle holds only certificates that the system trusts.
+
+    Behind a TLS proxy, the machine's administrator appends the proxy's authority to bundles such
+    as certifi's. That adds no trust if the system's store has it already.
+    """
+    store = ssl.get_default_verify_paths().cafile
+    # SSL_CERT_FILE often names certifi's bundle, which must not vouch for itself.
+    if bundle.suffix != ".pem" or store is None or bundle.samefile(store):
+        return False
+    trusted = {b"".join(each.split()) for each in CERTIFICATE.findall(Path(store).read_bytes())}
+    added = {b"".join(each.split()) for each in CERTIFICATE.findall(rest)}
+    return bool(added) and added <= trusted and not CERTIFICATE.sub(b"", rest).strip()
 
 
 def faults_of(package: Distribution, pinned: dict[str, str]) -> Iterator[str]:

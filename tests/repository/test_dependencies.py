@@ -98,6 +98,39 @@ def test_a_patch_that_came_with_python_is_no_fault(
     assert list(CHECK.changed_files(package)) == ["toy.py was changed"]
 
 
+def certificate(body):
+    return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
+
+
+OWN, PROXY, STRANGER = map(certificate, ("b3du", "cHJveHk=", "c3RyYW5nZXI="))
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "store", "passes"),
+    [
+        ("ca.pem", OWN + "\n" + PROXY, "system.crt", True),
+        ("ca.pem", OWN + STRANGER, "system.crt", False),
+        ("ca.pem", OWN + PROXY + STRANGER, "system.crt", False),
+        ("ca.pem", OWN + PROXY + "text", "system.crt", False),
+        ("ca.pem", PROXY + OWN, "system.crt", False),
+        ("ca.pem", OWN + STRANGER, "ca.pem", False),
+        ("ca.py", OWN + PROXY, "system.crt", False),
+    ],
+)
+def test_a_bundle_may_gain_only_what_the_system_trusts(
+    package, tmp_path, monkeypatch, capsys, *, name, content, store, passes
+):
+    digest = CHECK.base64.urlsafe_b64encode(CHECK.hashlib.sha256(OWN.encode()).digest())
+    record = f"{name},sha256={digest.decode().rstrip('=')},{len(OWN)}\n"
+    (tmp_path / "toy-1.0.dist-info" / "RECORD").write_text(record)
+    (tmp_path / name).write_text(content)
+    (tmp_path / "system.crt").write_text(OWN + PROXY)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / store))
+
+    assert list(CHECK.changed_files(package)) == ([] if passes else [f"{name} was changed"])
+    assert ("trust store" in capsys.readouterr().out) == passes
+
+
 def test_ci_runs_it() -> None:
     """`make lint` asks, `make test` lints, and CI runs `make test`."""
     lint = (ROOT / "Makefile").read_text().split("\nlint:")[1].split("\n\n")[0]
