@@ -8,7 +8,7 @@ reason would cost most. Each table of the TOML files under ``tests/mutants`` is 
     threat = "blob streams that ask for everything, lie, or are never read"
     tests = ["FILE::TEST"]
     [[blob-askers-unbounded.edits]]
-    at = "BlobExchange._remember"
+    at = "BlobNotifier.remember"
     old = "self._config.told_max"
     new = "2 ** 31"
 

@@ -39,7 +39,7 @@ from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip.envelope import MessageType, RelayMessage
-from luxrelay.net._blob_wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
+from luxrelay.net._blobs.wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
 from luxrelay.net.config import MESHSUB, NetConfig
 from luxrelay.net.exchange import PEERS
 from luxrelay.net.hello import HELLO, Hello

@@ -26,7 +26,7 @@ from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.bus._storage_receipt import NONCE_BYTES
 from luxrelay.gossip import rpc, topic_for_namespace
 from luxrelay.gossip._topics import TopicKind, global_topic
-from luxrelay.net import _blob_wire as blobs
+from luxrelay.net._blobs import wire as blobs
 from luxrelay.net._libp2p.identify import IDENTIFY
 from luxrelay.net.config import MESHSUB
 from luxrelay.net.hello import HELLO

@@ -20,7 +20,7 @@ from luxrelay._observers import Observers
 from luxrelay.conduct import Cause
 from luxrelay.errors import FrameError, HelloError, NetError
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_wire import BLOB_BATCHES, BLOB_CUT_THROUGH, BLOB_RANGES, CONFIRMATIONS
+from luxrelay.net._blobs.wire import BLOB_BATCHES, BLOB_CUT_THROUGH, BLOB_RANGES, CONFIRMATIONS
 from luxrelay.net.addresses import parse_peer_address, peer_text
 from luxrelay.net.config import NetConfig
 from luxrelay.net.hello import HELLO, HELLO_MAX, Hello

@@ -21,7 +21,7 @@ from luxrelay._cluster.replicas.wire import STORAGE
 from luxrelay._cluster.seals import SEALS
 from luxrelay._relay.access.revocations import user_id
 from luxrelay.bus import topic_namespace
-from luxrelay.net._blob_wire import BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS
+from luxrelay.net._blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS
 from luxrelay.net.reconcile import RECONCILE
 from luxrelay.sync._policy_exchange import POLICIES
 

@@ -12,8 +12,8 @@ from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._limits.peer_meter import peer_payer
 from luxrelay._mesh.blobs.batches import BatchFetcher
-from luxrelay.net._blob_batch import BATCH_BLOBS_MAX, BatchAnswer, ask_batch
-from luxrelay.net._blob_wire import BLOB_BATCHES, BlobStatus
+from luxrelay.net._blobs.batch import BATCH_BLOBS_MAX, BatchAnswer, ask_batch
+from luxrelay.net._blobs.wire import BLOB_BATCHES, BlobStatus
 from luxrelay.net._stats import BlobCounters
 from luxrelay.net.config import BlobConfig
 

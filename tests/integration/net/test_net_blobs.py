@@ -14,8 +14,8 @@ from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import SharedMeter
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import FrameError, StoreError
-from luxrelay.net._blob_response import BlobAnswerStream
-from luxrelay.net._blob_wire import BLOB_RANGES, BLOBS, BlobRequest, BlobStatus, CommitmentKind
+from luxrelay.net._blobs.response import BlobAnswerStream
+from luxrelay.net._blobs.wire import BLOB_RANGES, BLOBS, BlobRequest, BlobStatus, CommitmentKind
 from luxrelay.net.blobs import BlobExchange
 from luxrelay.net.config import BlobConfig
 from luxrelay.net.host import RelayHost
@@ -188,7 +188,7 @@ async def test_one_peer_has_its_share(world: Any) -> None:
         assert got == [BlobStatus.FOUND, BlobStatus.FOUND, BlobStatus.BUSY, BlobStatus.BUSY]
         assert (await modest.ask(host.peer_id, request(b"a")))[0] is BlobStatus.FOUND
         assert served.counters.busy == 2
-        served._unmetered = lambda _: True
+        served._server._unmetered = lambda _: True
         assert (await greedy.ask(host.peer_id, request(b"a")))[0] is BlobStatus.FOUND
         nursery.cancel_scope.cancel()
 
@@ -565,7 +565,7 @@ async def test_news_of_a_blob_takes_no_place(world: Any) -> None:
         answer = await ours.open(host.peer_id, part(LARGEST, 0))
         assert answer is not None
         assert (await ours.ask(host.peer_id, request(b"a")))[0] is BlobStatus.BUSY
-        await ours._notify(bytes(32), host.peer_id)  # as after a question of the server's
+        await ours._notifier._notify(bytes(32), host.peer_id)  # as after a question of the server's
         await world.until(lambda: heard == [bytes(32)])
         nursery.cancel_scope.cancel()
 

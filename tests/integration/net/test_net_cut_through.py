@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from luxrelay.errors import FrameError
-from luxrelay.net._blob_response import BlobAnswerStream
-from luxrelay.net._blob_wire import BLOB_CUT_THROUGH, BlobRequest, BlobStatus
+from luxrelay.net._blobs.response import BlobAnswerStream
+from luxrelay.net._blobs.wire import BLOB_CUT_THROUGH, BlobRequest, BlobStatus
 from luxrelay.net.blobs import BlobExchange
 from luxrelay.net.host import RelayHost
 from luxrelay.sync.rpc.uplink import BlobUplink
@@ -109,7 +109,7 @@ async def test_what_is_not_the_blob_never_comes_whole(
     world: Any, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     """A whole answer is the relay's word, so the source's lie must not become its own."""
-    monkeypatch.setattr("luxrelay.net._cut_through.CHECK_S", 0.05)
+    monkeypatch.setattr("luxrelay.net._blobs.cut_through.CHECK_S", 0.05)
     async with trio.open_nursery() as nursery:
         source, middle, last = await line(nursery, world, bytes(8) + BLOB[8:])
         first = await middle.open(source)
@@ -126,7 +126,7 @@ async def test_what_is_not_the_blob_never_comes_whole(
         assert len(came) + len(await read(second)) < len(BLOB)
         assert not middle.exchange._arrivals
         if end != "stored from another":  # who got a part is told when the blob is here
-            await world.until(lambda: middle.exchange._asked_us)
+            await world.until(lambda: middle.exchange._notifier._asked_us)
             middle.store()
             await world.until(lambda: last.heard == [KEY])
         nursery.cancel_scope.cancel()

@@ -36,8 +36,8 @@ from luxrelay.gossip import (
 )
 from luxrelay.gossip.announcements import ANNOUNCE_TAG
 from luxrelay.gossip.envelope import SIGNATURE_TAG
+from luxrelay.net._blobs.server import BlobServer
 from luxrelay.net.addresses import peer_text
-from luxrelay.net.blobs import BlobExchange
 from luxrelay.net.guarded import Faults
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.assembly import Parts, assemble
@@ -369,14 +369,14 @@ async def test_who_asks_before_a_relay_has_it_is_told_when_it_has(
     signer = LaneSigner(
         SigningKey.generate(), PARENT, policy_hash=default_policy(PARENT).policy_hash
     )
-    gate, answer, shut = trio.Event(), BlobExchange._answer, set[str]()
+    gate, answer, shut = trio.Event(), BlobServer._answer, set[str]()
 
-    async def held_back(self: BlobExchange, *asked: Any) -> None:
+    async def held_back(self: BlobServer, *asked: Any) -> None:
         if peer_text(self._host.peer_id) in shut:
             await gate.wait()
         await answer(self, *asked)
 
-    monkeypatch.setattr(BlobExchange, "_answer", held_back)
+    monkeypatch.setattr(BlobServer, "_answer", held_back)
 
     async with trio.open_nursery() as nursery:
         near = await run_node(nursery, tmp_path / "near", "", None)

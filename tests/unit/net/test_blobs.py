@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import ConfigError, FrameError
-from luxrelay.net._blob_wire import BlobRequest, CommitmentKind
+from luxrelay.net._blobs.wire import BlobRequest, CommitmentKind
 from luxrelay.net.config import BlobConfig
 
 REQUEST = BlobRequest(commitment=bytes(range(32)), length=5, kind=CommitmentKind.KZG)

@@ -33,8 +33,8 @@ from luxrelay.bus._kzg_blob import has_proofs
 from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.errors import NetError
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_batch import BATCH_BLOBS_MAX, BATCH_BYTES_MAX
-from luxrelay.net._blob_wire import BlobRequest, BlobStatus
+from luxrelay.net._blobs.batch import BATCH_BLOBS_MAX, BATCH_BYTES_MAX
+from luxrelay.net._blobs.wire import BlobRequest, BlobStatus
 from luxrelay.sync.fetch import Blame
 from luxrelay.sync.rpc.blob_driver import sha3_matches
 from luxrelay.sync.rpc.workers import Workers

@@ -21,9 +21,9 @@ from luxrelay.bus import constants as c
 from luxrelay.errors import FrameError, NetError, SyncProtocolError, SyncUnreachableError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
-from luxrelay.net._blob_batch import BatchAnswer, ask_batch
-from luxrelay.net._blob_response import BlobAnswerStream
-from luxrelay.net._blob_wire import BLOB_BATCHES, BlobRequest, BlobStatus, CommitmentKind
+from luxrelay.net._blobs.batch import BatchAnswer, ask_batch
+from luxrelay.net._blobs.response import BlobAnswerStream
+from luxrelay.net._blobs.wire import BLOB_BATCHES, BlobRequest, BlobStatus, CommitmentKind
 from luxrelay.net._gossip_state import GossipState
 from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.net.blobs import BlobExchange

@@ -24,7 +24,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_wire import CONFIRMATIONS, BlobRequest, BlobStatus
+from luxrelay.net._blobs.wire import CONFIRMATIONS, BlobRequest, BlobStatus
 from luxrelay.net.blobs import BlobExchange
 from luxrelay.net.host import RelayHost
 from luxrelay.net.peer_streams import BROKEN, InboundStreams

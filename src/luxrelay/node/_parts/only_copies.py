@@ -15,7 +15,7 @@ from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import NodeRole, PeerId, topic_for_namespace
 from luxrelay.net import GossipDriver
-from luxrelay.net._blob_wire import CONFIRMATIONS
+from luxrelay.net._blobs.wire import CONFIRMATIONS
 from luxrelay.net.addresses import parse_peer_address
 from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._health.network import ALONE_S

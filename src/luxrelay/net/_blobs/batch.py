@@ -4,7 +4,7 @@
     response = status u8; after FOUND a byte for each blob (1: it follows), then those blobs
 
 A batch has whole blobs with SHA3 commitments only. Ranges, KZG proofs, sidecars and cut-through are
-left to the requests of `_blob_wire.py`. The requester ends the stream.
+left to the requests of `wire.py`. The requester ends the stream.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import trio
 from luxrelay.bus import constants as c
 from luxrelay.errors import FrameError, NetError
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_wire import BLOB_BATCHES, BlobRequest, BlobStatus
+from luxrelay.net._blobs.wire import BLOB_BATCHES, BlobRequest, BlobStatus
 from luxrelay.net._stats import BlobCounters
 from luxrelay.net.config import COALESCED_BYTES
 from luxrelay.net.host import RelayHost

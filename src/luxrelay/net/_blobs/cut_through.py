@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from luxrelay.gossip import PeerId
-from luxrelay.net._blob_wire import BlobRequest, CommitmentKind
+from luxrelay.net._blobs.wire import BlobRequest, CommitmentKind
 
 CHECK_S: Final = 2.0
 """Seconds to wait for a complete blob to be verified and stored; then it counts as wrong."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from luxrelay._observers import Observers
 from luxrelay.errors import FrameError
-from luxrelay.net._blob_wire import BLOB_CUT_THROUGH, TOTAL, BlobRequest, BlobStatus
+from luxrelay.net._blobs.wire import BLOB_CUT_THROUGH, TOTAL, BlobRequest, BlobStatus
 from luxrelay.net._stats import BlobCounters
 from luxrelay.net.config import COALESCED_BYTES
 from luxrelay.net.streams import FrameCutError, FrameDecoder, RelayStream

@@ -29,7 +29,7 @@ BLOB_RANGES: Final = "/lux/relay/blob/1.1.0"
 BLOB_CUT_THROUGH: Final = "/lux/relay/blob/1.2.0"
 """The same, and the answer may be of a blob that is still arriving at the answerer."""
 BLOB_BATCHES: Final = "/lux/relay/blobs/1.0.0"
-"""The protocol of a stream with one question for many blobs (`_blob_batch.py`)."""
+"""The protocol of a stream with one question for many blobs (`batch.py`)."""
 CONFIRMATIONS: Final = "/lux/relay/stored/1.0.0"
 """The protocol of a stream that asks which messages are stored with their blobs."""
 VERSION: Final = 1

@@ -1,0 +1,1 @@
+"""The parts of `luxrelay.net.blobs`: the wire formats, the server and its notifications."""
