@@ -3,6 +3,10 @@
  *
  * Such a relay would accept the topic, for its own firm's programs, and pass it to nobody. A relay's word counts for
  * itself and for those after it in the list, so a spare one that lies cannot turn the client away from its first.
+ *
+ * A relay cannot tell a partner's client from its own firm's, so it never refuses one for a limit. A client that has
+ * failed over to a partner therefore asks it before each publish. The partner's roster may be old, so the client also
+ * goes on asking the earlier relays.
  */
 
 import { orNothing, RefusedError } from "./errors.js";
@@ -10,11 +14,15 @@ import { Http } from "./http.js";
 import type { JsonObject } from "./json.js";
 import { covers } from "./patterns.js";
 import { probeRelay } from "./probe.js";
+import type { RelayState } from "./relay-state.js";
 
-/** So long, a relay's statement serves all calls; a new limit counts from then on. */
+/** So long, a relay's statement serves all calls but those that publish at a partner's relay. */
 const FRESH_MS = 5000;
+/** An earlier relay that is frozen holds up a call, so the next question waits this much longer. */
+const PAUSE_FACTOR = 12;
 
 const said = (http: Http): JsonObject | undefined => http.state.probe.last?.limits;
+const askedAt = (http: Http): number => http.state.probe.last?.askedAt ?? -Infinity;
 const listed = (value: unknown): unknown[] => (Array.isArray(value) ? value : []);
 
 /** Relays with one token are taken to be of one firm unless they say otherwise, or outnumber its cluster. */
@@ -45,15 +53,39 @@ function excludes(http: Http, firm: unknown, topic: string): boolean {
   });
 }
 
+/** By the state of the partner's relay: the earlier relay that was asked last, and when the next is due. */
+const turns = new WeakMap<RelayState, { index: number; dueAt: number }>();
+
+/** Asks them in turns, but not at once after the move: they have just failed. */
+async function askAnEarlierRelay(http: Http, earlier: readonly Http[]): Promise<void> {
+  const began = performance.now();
+  const turn = turns.get(http.state) ?? { index: -1, dueAt: began + FRESH_MS };
+  turns.set(http.state, turn);
+  const index = (turn.index + 1) % earlier.length;
+  if (began < turn.dueAt || !earlier[index]) return;
+  Object.assign(turn, { index, dueAt: Infinity });
+  try {
+    await orNothing(probeRelay(earlier[index], true));
+  } finally {
+    turn.dueAt = performance.now() + Math.max(FRESH_MS, PAUSE_FACTOR * (performance.now() - began));
+  }
+}
+
 /** Throws unless a relay may be used for some topics or patterns. A client of one firm asks nothing. */
-export async function requireWithinLimits(http: Http, topics: readonly string[]): Promise<void> {
+export async function requireWithinLimits(http: Http, topics: readonly string[], publishes = false): Promise<void> {
   const { connection, signal } = http;
   if (connection.urls.length < 2) return;
   const all = connection.urls.map((url) => new Http(url, connection, "", signal));
   if (all.every((each) => each.tokenSource === http.tokenSource && areOfOneFirm(http, each, all))) return;
-  if (performance.now() - (http.state.probe.last?.askedAt ?? -Infinity) >= FRESH_MS) await probeRelay(http, true);
-  const firm = firmOf(http, all);
+  const began = performance.now();
+  if (began - askedAt(http) >= FRESH_MS) await probeRelay(http, true);
   const trusted = all.slice(0, connection.urls.indexOf(http.url) + 1);
+  if (trusted.some((each) => said(each)?.["firm"]) && !areOfOneFirm(all[0] ?? http, http, all)) {
+    await askAnEarlierRelay(http, trusted.slice(0, -1));
+    // A request that was under way may have been answered before the limit came; the next one is new.
+    while (publishes && askedAt(http) < began) await probeRelay(http, true);
+  }
+  const firm = firmOf(http, all);
   const barred = topics.find((topic) => trusted.some((each) => excludes(each, firm, topic)));
   if (barred === undefined) return;
   const unheard = all.filter((each) => !said(each) && !each.state.silent);

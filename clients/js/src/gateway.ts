@@ -338,7 +338,7 @@ export class Gateway {
 
   /** Publishes the encoded messages with these content ids. A refused one has a verdict and is no error. */
   async publish(body: Uint8Array, contentIds: readonly string[], replication?: Replication): Promise<Verdict[]> {
-    await requireWithinLimits(this.http, this.subjects);
+    await requireWithinLimits(this.http, this.subjects, true);
     // A new nonce each time: a receipt from before a relay lost its disk must prove nothing.
     const nonce = crypto.getRandomValues(new Uint8Array(16));
     const { timeoutMs, publishMs, connection } = this.http;

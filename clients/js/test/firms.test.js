@@ -7,7 +7,7 @@ import { a, b, topicOf } from "./support.js";
 
 /** Returns a client of A and B, which state these firms; `topic` is limited to the shipper. */
 function between(t, topic, firms) {
-  const tap = { postsToB: 0, isDown: false };
+  const tap = { postsToB: 0, isDown: false, limitedAt: [true, true] };
   const limitedTopics = [{ pattern: topic, members: ["shipper"] }];
   const relay = connect({ [a.url]: a.token, [b.url]: b.token }, "", {
     timeoutMs: 1000,
@@ -19,7 +19,7 @@ function between(t, topic, firms) {
       const response = await fetch(url, init);
       const firm = firms[Number(!isA)];
       if (!url.endsWith("/v1/limits")) return response;
-      const stated = { firm, replicaRelays: [], ...(firm && { limitedTopics }) };
+      const stated = { firm, replicaRelays: [], ...(firm && tap.limitedAt[Number(!isA)] && { limitedTopics }) };
       return Response.json({ ...(await response.json()), ...stated }, { headers: { "luxrelay-time": Date.now() } });
     },
     webSocket() {
@@ -49,6 +49,27 @@ for (const [kind, firm] of [
 
     await order;
     assert.deepEqual([posts, tap.postsToB], [1, 1]);
+  });
+}
+
+for (const [source, limitedAt] of [
+  ["the spare relay", [false, true]],
+  ["its own relay, while the spare has an older roster", [true, false]],
+]) {
+  test(`a client that has failed over learns a new limit from ${source}`, async (t) => {
+    const topic = topicOf(t);
+    const tap = between(t, topic, ["shipper", "south"]);
+    tap.limitedAt = [false, false];
+    await tap.client.publish(topic, "at home");
+    tap.isDown = true;
+    await tap.client.publish(topic, "at the spare");
+    Object.assign(tap, { isDown: false, limitedAt });
+    if (limitedAt[0]) await new Promise((resolve) => setTimeout(resolve, 5100));
+    const posts = tap.postsToB;
+
+    await tap.client.publish(topic, "limited");
+
+    assert.deepEqual([posts > 0, tap.postsToB], [true, posts]);
   });
 }
 

@@ -63,7 +63,8 @@ def user_limits(limits: Mapping[str, Any], caller: Caller) -> dict[str, Any]:
 def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
     """Return the relay's firm and the roster's limits, by which a client chooses among relays.
 
-    An end user learns only of the limits that concern the topics of its token.
+    An end user learns only of the limits that concern the topics of its token. The limits of a
+    version that is being drained count already, or a refused publisher would retry here.
     """
 
     def concerns(pattern: TopicPattern) -> bool:
@@ -71,8 +72,13 @@ def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
             return True
         return any(map(pattern.matches, own.all_names)) or any(map(pattern.under, own.all_prefixes))
 
-    limits = sorted(x for x in membership.limits.items() if concerns(TopicPattern.parse(x[0])))
-    listed = [{"pattern": pattern, "members": sorted(to)} for pattern, to in limits]
+    versions = membership.upcoming or membership, membership  # in this order, if the drain ends
+    limits = {(pattern, *sorted(to)) for each in versions for pattern, to in each.limits.items()}
+    listed = [
+        {"pattern": pattern, "members": members}
+        for pattern, *members in sorted(limits)
+        if concerns(TopicPattern.parse(pattern))
+    ]
     return {"firm": membership.own_firm} | ({"limitedTopics": listed} if listed else {})
 
 

@@ -57,6 +57,49 @@ def test_a_limited_topic_waits_for_a_relay_within_the_limit(firms, rivals):
     assert (south.payloads(ORDERS), south.payloads(NEWS)) == ({b"of South"}, {b"for all"})
 
 
+@pytest.mark.regression
+def test_a_client_that_has_failed_over_sends_nothing_after_the_spare_has_a_limit(
+    firms, monkeypatch
+):
+    monkeypatch.setattr("luxrelay.client._core.firms.FRESH_S", 3600)  # however slow the machine
+    (shipper,), (south,) = firms.found("shipper"), firms.found("south")
+    firms.start(shipper, south)
+    with Client(both(firms, shipper, south)) as client:
+        client.publish(NEWS, b"at home")
+        shipper.end()
+        client.publish(NEWS, b"at the spare")
+        firms.start(shipper)
+        firms.steward("limit", NORTH, "--to", "shipper")
+        firms.hand_to(shipper, south)
+        firms.wait_for_version(shipper, south)
+
+        client.publish(ORDERS, b"an order")
+    assert (shipper.payloads(ORDERS), south.payloads(ORDERS)) == ({b"an order"}, set())
+
+
+@pytest.mark.regression
+def test_a_later_run_keeps_a_limit_from_a_spare_with_an_older_roster(firms):
+    (shipper,), (south,) = firms.found("shipper"), firms.found("south")
+    firms.hand_to(south)
+    firms.steward("limit", NORTH, "--to", "shipper")
+    firms.start(shipper)
+    with Client(both(firms, shipper, south)) as client:
+        client.publish(ORDERS, b"the first run")
+    shipper.end()
+    south.launch()
+    south.wait_ready()
+
+    with Client(both(firms, shipper, south)) as client:
+        client.send(ORDERS, b"the second run")
+        client.publish(NEWS, b"for all")
+        with pytest.raises(LuxRelayError):
+            client.publish(ORDERS, b"it waits", timeout_s=1)
+        assert south.payloads(ORDERS) == set()
+        firms.start(shipper)
+    assert b"the second run" in shipper.payloads(ORDERS)
+    assert south.payloads(ORDERS) == set()
+
+
 def test_a_relay_that_began_later_leaves_the_answer_to_another_of_its_cluster(firms):
     old, new = firms.found("shipper", 2)
     firms.hand_to(old)

@@ -1,7 +1,11 @@
 """Which of several firms' relays a limited topic may go to."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from luxrelay._relay.membership import Firm, PeerMembership
+from luxrelay._relay.reports import firm_report
 from luxrelay.client._core.firms import FRESH_S, ListedFirms
 from luxrelay.client._io.no_loop import result_of
 from luxrelay.client._state.known_relays import KnownRelays
@@ -25,7 +29,7 @@ def relay(firm, peer_id="", cluster=(), limits=(LIMIT,)):
 class Listed:
     def __init__(self, *documents, tokens="abc"):
         self.documents, self.now, self.asked = [*documents], 0.0, 0
-        count = len(documents)
+        count, self.timeout_s = len(documents), 0
         given = "xyz"[:count], tokens[:count], self.fetch, lambda: self.now
         self.firms = ListedFirms(*given, KnownRelays("firm"))
         for index, document in enumerate(documents):
@@ -35,6 +39,7 @@ class Listed:
     async def fetch(self, index):
         self.asked += 1
         if self.documents[index] is DOWN:
+            self.now += self.timeout_s
             raise ClientUnreachableError("down")
         return self.documents[index]
 
@@ -51,9 +56,18 @@ class Listed:
     def for_topic(self, topic=ORDERS):
         return self.allowed(lambda index: self.firms.require_within_limits(index, [topic]))
 
+    def publishes_at(self, index, after_s=0.001):
+        self.now += after_s
+        try:
+            result_of(self.firms.require_within_limits(index, [ORDERS], publishes=True))
+        except ClientRefusedError:
+            return False
+        return True
+
 
 SHIPPER, NORTH, SOUTH = map(relay, ("shipper", "north", "south"))
 SOUTH_1, SOUTH_2 = relay("south", "s1", ["s2"]), relay("south", "s2", ["s1"])
+OLD_SHIPPER, OLD_SOUTH = relay("shipper", limits=()), relay("south", limits=())
 TO_ITSELF = {"pattern": "**", "members": ["south"]}
 CASES = {
     "a competitor": ((SHIPPER, SOUTH, NORTH), "abc", [0, 2]),
@@ -95,6 +109,70 @@ def test_a_new_limit_counts_within_seconds_and_one_firm_is_asked_nothing():
     assert listed.for_topic() == [0]
     assert (own := Listed(SOUTH_1, SOUTH_2, tokens="aa")).for_topic() == [0, 1]
     assert not own.asked
+
+
+@pytest.mark.regression
+def test_only_a_partners_relay_is_asked_before_each_publish():
+    listed = Listed(OLD_SHIPPER, relay("shipper", "second", limits=()), OLD_SOUTH)
+    assert all(map(listed.publishes_at, [0, 1, 0, 1, 2]))
+    assert listed.asked == 3
+    listed.documents[2] = SOUTH
+    assert not listed.publishes_at(2)
+
+
+@pytest.mark.regression
+def test_a_client_at_a_partner_that_is_cut_off_learns_a_limit_from_its_own_relays():
+    listed = Listed(OLD_SHIPPER, relay("shipper", "second", limits=()), OLD_SOUTH)
+    listed.documents[:2] = DOWN, relay("shipper", "second")
+    listed.timeout_s = 5
+    # It moves, waits for the frozen relay, leaves both alone for a minute, and asks the second.
+    steps = [listed.publishes_at(2, after_s) for after_s in (1, FRESH_S, 59, 1)]
+    assert steps == [True, True, True, False]
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("tokens", ["ab", "aa"])
+def test_the_limits_of_an_earlier_run_hold_beside_a_spare_with_an_older_roster(tokens):
+    def later(topic=ORDERS):
+        return Listed(DOWN, OLD_SOUTH, tokens=tokens).for_topic(topic)
+
+    assert later() == [1]
+    many = [{"pattern": f"/freight/{x}/**", "members": ["shipper"]} for x in range(100)]
+    Listed(relay("shipper", limits=[LIMIT, *many]), DOWN, tokens=tokens).for_topic()
+    assert (later(), later("/freight/news")) == ([], [1])
+    Listed(OLD_SHIPPER, DOWN, tokens=tokens).for_topic()
+    assert later() == [1]
+
+
+@pytest.mark.parametrize(
+    ("token", "allowed"),
+    [
+        ({"topics": ["/freight/news"], "topicPrefixes": ["/freight/south/"]}, []),
+        ({"topics": [ORDERS]}, [1]),
+        ({"topics": [], "readTopicPrefixes": ["/freight/"]}, [1]),
+    ],
+)
+def test_a_token_withdraws_only_the_remembered_limits_that_it_can_see(token, allowed):
+    Listed(SHIPPER, DOWN)
+    Listed(OLD_SHIPPER | token, DOWN)
+    assert Listed(DOWN, OLD_SOUTH).for_topic() == allowed
+
+
+@pytest.mark.parametrize("record", ["shipper", "[]", '{"firm": 1, "limitedTopics": [2]}'])
+def test_a_damaged_record_is_replaced(record):
+    KnownRelays("firm").remember("x", record)
+    assert Listed(DOWN, OLD_SOUTH).for_topic() == [1]
+    Listed(SHIPPER | {"topics": [ORDERS]}, DOWN)
+    assert Listed(DOWN, OLD_SOUTH).for_topic() == []
+
+
+def test_a_relay_states_a_limit_while_it_drains_the_topics():
+    members = [Firm("south", (), frozenset({b"own"}))]
+    membership = PeerMembership(b"own", (), ["/freight/**"])
+    membership.update(members, ["/freight/**"])
+    limits = {LIMIT["pattern"]: frozenset(LIMIT["members"])}
+    membership.upcoming = membership.preview(members, ["/freight/**"], limits)
+    assert firm_report(membership, SimpleNamespace(topics=None))["limitedTopics"] == [LIMIT]
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,15 @@ of several firms asks each for the limits before it uses it, and leaves out thos
 A relay's word counts for itself and for the relays after it in the list. A spare relay that lies
 can therefore not turn the client away from its first one. It can still claim to be of a firm
 within the limit, and then sees what it is sent.
+
+A relay cannot tell a partner's client from its own firm's, so it never refuses one for a limit. A
+client that has failed over to a partner therefore asks it before each publish. The partner's roster
+may be old, so the client also goes on asking the earlier relays, and remembers their limits.
 """
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -19,13 +24,15 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from luxrelay._model.resolution import pattern_of
-from luxrelay._parsing.text import clean
+from luxrelay._parsing.text import clean, parse_json
 from luxrelay.bus._patterns import PatternIndex, TopicPattern
 from luxrelay.client._core.relay_choice import FAULTS
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 FRESH_S: Final = 5.0
-"""So long, a relay's statement serves all calls; a new limit counts from then on."""
+"""So long, a relay's statement serves all calls but those that publish at a partner's relay."""
+_PAUSE_FACTOR: Final = 12
+"""An earlier relay that is frozen holds up a call, so the next question waits this much longer."""
 _OWN: Final = "if all are your own, give them one token"
 _Refresh = Callable[[], Awaitable[None]]
 
@@ -71,6 +78,30 @@ def _listed(value: object) -> list[object]:
     return value if isinstance(value, list) else []
 
 
+def _record(document: Mapping[str, Any], before: Mapping[str, Any]) -> str:
+    """Return what a later run needs of a statement; an empty text for a relay without a roster."""
+    limits = _listed(document.get("limitedTopics"))
+    if "topics" in document:  # the token sees only some limits, and other programs need the others
+        limits = [
+            *limits,
+            *(x for x in _listed(before.get("limitedTopics")) if _hides(document, x)),
+        ]
+    record = {"firm": document.get("firm"), "limitedTopics": limits}
+    return json.dumps(record) if any(record.values()) else ""
+
+
+def _hides(document: Mapping[str, Any], limit: object) -> bool:
+    """Return whether a limit concerns none of the topics of a statement's token."""
+    if not isinstance(limit, dict) or limit in _listed(document.get("limitedTopics")):
+        return False
+    pattern = pattern_of(str(limit.get("pattern")))
+    names, prefixes = (
+        [str(each) for key in keys for each in _listed(document.get(key))]
+        for keys in (("topics", "readTopics"), ("topicPrefixes", "readTopicPrefixes"))
+    )
+    return not (any(map(pattern.matches, names)) or any(map(pattern.under, prefixes)))
+
+
 class ListedFirms:
     """A relay is its index in the list.
 
@@ -92,12 +123,16 @@ class ListedFirms:
         memory: RelayMemory,
     ) -> None:
         self._memory = memory
-        self._recalled: dict[int, str] = {}
+        self._recalled: dict[int, _FirmStatement | None] = {}
+        self._remembered: dict[int, object] = {}
+        self._tried: set[int] = set()
         self._places, self._fetch, self._clock = places, fetch, clock
         self._first_with_token = [tokens.index(each) for each in tokens]
         self._said: list[_FirmStatement | None] = [None] * len(places)
         self._indexes = range(len(places))
         self._asked_at = [-math.inf] * len(places)
+        self._earlier = -1
+        self._earlier_due_at: float | None = None
         self.may_differ = any(self._first_with_token)
         """Whether there is a sign of several firms; without one, no relay is asked."""
 
@@ -108,17 +143,32 @@ class ListedFirms:
             self.may_differ |= not all(self._are_of_one_firm(index, x) for x in self._indexes)
 
     def _take(self, index: int, document: Mapping[str, Any]) -> None:
-        before, said = self._said[index], _FirmStatement.of(document)
-        self._said[index] = said
-        self._recalled.pop(index, None)
-        if self.may_differ and (before is None or before.firm != said.firm):
-            self._memory.remember(self._places[index], said.firm or "")
+        self._said[index] = _FirmStatement.of(document)
+        stated = document.get("firm"), document.get("limitedTopics")
+        if self.may_differ and self._remembered.get(index) != stated:
+            self._remembered[index] = stated
+            self._memory.remember(self._places[index], _record(document, self._saved(index)))
+
+    def _saved(self, index: int) -> Mapping[str, Any]:
+        try:
+            record = parse_json(self._memory.recall(self._places[index]))
+        except ValueError:
+            return {}
+        return record if isinstance(record, dict) else {}
+
+    def _statement(self, index: int) -> _FirmStatement | None:
+        """Return a relay's last word, which is that of an earlier run until it has answered."""
+        if self.may_differ and self._said[index] is None and index not in self._recalled:
+            self._recalled[index] = _FirmStatement.of(x) if (x := self._saved(index)) else None
+        return self._said[index] or self._recalled.get(index)
 
     async def require_within_limits(
         self,
         index: int,
         topics: Sequence[str],
         in_turn: Callable[[_Refresh], Awaitable[None]] = lambda refresh: refresh(),
+        *,
+        publishes: bool = False,
     ) -> None:
         """Raise `ClientRefusedError` unless a relay may be used for some topics or patterns.
 
@@ -126,9 +176,16 @@ class ListedFirms:
         """
         if not (self.may_differ and topics):
             return
+        began = self._clock()
         if self._is_due(index):
             await in_turn(partial(self._refresh, index))
-        firm, said = self._firm(index), [*filter(None, self._said[: index + 1])]
+        said = self._statements_up_to(index)
+        if any(each.firm for each in said) and not self._are_of_one_firm(0, index):
+            await self._ask_an_earlier_relay(index)
+            if publishes:
+                await in_turn(partial(self._refresh, index, since=began))
+            said = self._statements_up_to(index)
+        firm = self._firm(index)
         if not (barred := next((x for x in topics for y in said if y.excludes(firm, x)), "")):
             return
         await self._learn(self._indexes)
@@ -149,34 +206,51 @@ class ListedFirms:
             what = "the relay may be of another firm than the first one, and speaks for its own"
             raise self._refusal(index, what, f"list first the relay whose store you read; {_OWN}")
 
+    def _statements_up_to(self, index: int) -> list[_FirmStatement]:
+        return [*filter(None, map(self._statement, range(index + 1)))]
+
     def _is_due(self, index: int) -> bool:
         return self._clock() - self._asked_at[index] >= FRESH_S
 
-    async def _refresh(self, index: int) -> None:
-        if self._is_due(index):
+    async def _refresh(self, index: int, since: float = -math.inf) -> None:
+        """Ask a relay, unless its statement is fresh and was asked for at ``since`` or later."""
+        if self._is_due(index) or self._asked_at[index] < since:
             began = self._clock()
+            self._tried.add(index)
             try:
-                self._take(index, await self._fetch(index))
+                document = await self._fetch(index)
             except ClientUnreachableError as error:
                 error.unsent = True  # the caller's own request has not left
                 raise
-            self._asked_at[index] = began
+            if began >= self._asked_at[index]:  # a later question may have been answered first
+                self._take(index, document)
+                self._asked_at[index] = began
+
+    async def _ask_an_earlier_relay(self, index: int) -> None:
+        """Ask them in turns, but not at once after the move: they have just failed."""
+        began = self._clock()
+        if self._earlier_due_at is None:
+            self._earlier_due_at = began + FRESH_S
+        elif began >= self._earlier_due_at:
+            self._earlier, self._earlier_due_at = (self._earlier + 1) % index, math.inf
+            try:
+                with suppress(*FAULTS):
+                    await self._refresh(self._earlier)
+            finally:
+                now = self._clock()
+                self._earlier_due_at = now + max(FRESH_S, _PAUSE_FACTOR * (now - began))
 
     async def _learn(self, indexes: Sequence[int]) -> None:
-        """Ask those that have never answered, and recall the firms of those that are down."""
+        """Ask those that have never answered; one with a record is asked only once."""
         for index in indexes:
-            if self._said[index] is None and index not in self._recalled:
+            if self._said[index] is None and not (index in self._tried and self._statement(index)):
                 with suppress(*FAULTS):
                     await self._refresh(index)
-                if self._said[index] is None and (firm := self._memory.recall(self._places[index])):
-                    self._recalled[index] = firm
 
     def _firm(self, index: int) -> str | None:
         """Return a relay's firm by its own word, or else by that of a relay of its cluster."""
-        if (own := self._said[index]) and own.firm is not None:
+        if (own := self._statement(index)) and own.firm is not None:
             return own.firm
-        if index in self._recalled:
-            return self._recalled[index]
         stated = ((n, x.firm) for n, x in enumerate(self._said) if x and x.firm is not None)
         return next((firm for n, firm in stated if self._are_peers(n, index)), None)
 

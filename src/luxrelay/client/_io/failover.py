@@ -72,7 +72,7 @@ class _Several(Generic[Client]):
         if (listed := relay._listed) is not None and listed[0].may_differ:  # noqa: SLF001
             parents = {each.parent for each in messages}
             names = [name for topic, name in [*self._names.items()] if topic in parents]
-            await listed[0].require_within_limits(listed[1], names)
+            await listed[0].require_within_limits(listed[1], names, publishes=True)
 
     async def _first_answer(
         self, ask: Callable[[Client], Awaitable[Result]], *, posts: bool = False

@@ -111,11 +111,15 @@ class HttpRelay(HttpProbe):
         """POST requests that were sent again because a kept connection had ended."""
         return self._client.posts_repeated
 
-    async def _require_within_limits(self, patterns: Sequence[str] = ()) -> None:
+    async def _require_within_limits(
+        self, patterns: Sequence[str] = (), *, publishes: bool = False
+    ) -> None:
         """Raise if the relay is of a firm from which the roster keeps one of the topics."""
         if (listed := self._shared._listed) is not None and listed[0].may_differ:  # noqa: SLF001
             topics = [*self._named, *patterns]
-            await listed[0].require_within_limits(listed[1], topics, self._in_slot)
+            await listed[0].require_within_limits(
+                listed[1], topics, self._in_slot, publishes=publishes
+            )
 
     async def _in_turn(self, request: Job[Result]) -> Result:
         await self._require_within_limits()
@@ -262,7 +266,8 @@ class HttpRelay(HttpProbe):
                 wait_s=min(replicas.wait_s, stall.seconds() / 2) if stall else replicas.wait_s,
             )
         size_bytes = sum([each._size_bytes for each in messages])  # noqa: SLF001
-        return await self._in_turn(partial(self._post, publish, size_bytes))
+        await self._require_within_limits(publishes=True)
+        return await self._in_slot(partial(self._post, publish, size_bytes))
 
     async def _leave_impaired(self) -> None:
         """A relay that is cut off still stores posts, which no reader at another relay gets."""

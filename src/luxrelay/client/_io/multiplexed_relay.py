@@ -320,6 +320,7 @@ class MultiplexedRelay(HttpRelay):
         async def attempt() -> list[Receipt] | None:
             if await self._dialler.socket() is None:
                 return None
+            await self._require_within_limits(publishes=True)
             return await self._dialler.frames.publish(LaneBatch(messages, self._topics, condition))
 
         try:
@@ -334,9 +335,9 @@ class MultiplexedRelay(HttpRelay):
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
         """Publish in one frame."""
-        await self._require_within_limits()
         if (socket := await self._dialler.socket()) is None:
             return await super().submit(messages, replicas)
+        await self._require_within_limits(publishes=True)
         if socket.token:  # it is a callback's, which is asked for another after a refusal
             return await self._credentials.run_async(
                 partial(self._submit_renewing, messages, replicas)

@@ -17,6 +17,8 @@ from luxrelay.client._state.lane_mark import state_folder
 FILES_MAX: Final = 1_024
 """Beyond this number the oldest are deleted."""
 _BYTES_MAX: Final = 256
+_FIRM_BYTES_MAX: Final = 256 * 1024
+"""A firm's record has the limits of its roster."""
 
 
 class KnownRelays:
@@ -39,7 +41,9 @@ class KnownRelays:
     def remember(self, address: str, said: str) -> None:
         """Save what the relay says now; an empty text withdraws the record."""
         data = said.encode(errors="replace")
-        data = data if len(data) <= _BYTES_MAX else b""
+        data = (
+            data if len(data) <= (_FIRM_BYTES_MAX if self._fact == "firm" else _BYTES_MAX) else b""
+        )
         if data.decode() == self.recall(address):
             return
         with suppress(OSError):
