@@ -23,10 +23,10 @@ export async function probeRelay(http: Http, fresh: boolean): Promise<Probed> {
   try {
     return await abortable(running.result, http.signal);
   } finally {
-    if (!--running.waiters) {
-      running.stop.abort();
-      probe.running = undefined;
-    }
+    const isLast = !--running.waiters;
+    if (isLast) running.stop.abort();
+    // Nobody may join a request that has ended: callers that need a newer answer would keep it alive in turns.
+    if (probe.running === running && (isLast || !http.signal.aborted)) probe.running = undefined;
   }
 }
 

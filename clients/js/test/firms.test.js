@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { requireWithinLimits } from "../dist/firms.js";
+import { Http } from "../dist/http.js";
 import { Client, connect } from "../dist/index.js";
 import { a, b, topicOf } from "./support.js";
 
@@ -77,4 +79,26 @@ test("a limited topic fails among other firms, and works within one firm", async
   const topic = topicOf(t);
   await assert.rejects(between(t, topic, ["east", "south"]).client.publish(topic, "x"), /roster limits/);
   await between(t, topic, ["south", "south"]).client.publish(topic, "stays in the firm");
+});
+
+test("lanes that become ready as an answer arrives share the next question", async () => {
+  let asked = 0;
+  let answer;
+  const answered = new Promise((resolve) => (answer = resolve));
+  const connection = connect({ [a.url]: a.token, [b.url]: b.token }, "", {
+    async fetch() {
+      asked++;
+      await answered;
+      return Response.json({ bodyBytesMax: 1, firm: "south" }, { headers: { "luxrelay-time": Date.now() } });
+    },
+  });
+  const check = () => requireWithinLimits(new Http(b.url, connection, "", new AbortController().signal), ["/x"], true);
+  const lanes = [check()];
+  await new Promise((resolve) => setTimeout(resolve, 10));
+
+  answer();
+  while (lanes.length < 200) await lanes.push(check());
+  await Promise.all(lanes);
+
+  assert.ok(asked > 1 && asked < 20, `${asked} questions`);
 });
