@@ -2,7 +2,8 @@
 
 Safety: no period is complete without a message whose topic was shared with the asker when it was
 acknowledged. What a new relay or member acknowledges before the others know it is excepted, and so
-is a retired relay's new store if it is removed while others still take it for retired.
+is a retired relay's new store if it is removed while others still take it for retired. So is what
+was dated ahead on the old disk of a firm's only relay, if that starts without the prescribed wait.
 Precision: after planned work alone every period is complete, and was never anything but complete
 again once it had been. In other histories the work meets outages and skips steps, and only safety
 and progress must hold.
@@ -210,10 +211,13 @@ class ChangeHistory(World):
             self.was_reset = True
             self.retire(relay)
             relay.stop()
-            relay.disk, self.now_ms = Disk(), self.now_ms + 10
+            old, relay.disk, self.now_ms = relay.disk, Disk(), self.now_ms + 10
             self.wait(self.rng.randrange(4))
             if len(self.cluster(firm)) == 1:  # nobody refills the messages that are dated ahead
                 self.calm(2, 20_000)
+                if table := relay.disk.table:  # the end of an outage has started it early
+                    for each in (x for x in old.had if x.timestamp >= table.since_ms):
+                        self.acknowledged[each] = [x for x in self.acknowledged[each] if x != relay]
             self.restart(relay)
             self.wait()
 
