@@ -48,7 +48,8 @@ class BlobParts:
         self.doubted = False
         """Parts from several peers did not match the commitment."""
         self.unchecked: dict[str, None] = {}
-        """Peers that forwarded a part while still receiving it, and stopped before verifying it."""
+        """Peers whose parts are dropped without blame if the blob does not match: they sent them
+        unasked, or while still receiving the blob, and stopped before verifying it."""
         self._most = length
         self._total: int | None = length if exact else None
         self._shared: list[_Piece] = []
@@ -113,6 +114,14 @@ class BlobParts:
             others = [each for each in self._own if each != peer]
             largest = max(others, key=lambda each: sum(len(p.data) for p in self._own[each]))
             del self._own[largest]
+
+    def take_prefix(self, peer: str, total: int, data: bytes) -> bool:
+        """Begin with bytes that a peer has sent unasked; return False if they are no prefix."""
+        if not 0 < len(data) < total or self.told(peer, total):
+            return False
+        self._shared = [_Piece(peer, 0, bytearray(data))]
+        self.unchecked[peer] = None
+        return True
 
     def whole(self, peer: str) -> bytes:
         """Return the assembled blob; call it only when `gap` finds nothing missing."""

@@ -23,7 +23,7 @@ send the same bytes over our link. ``came`` may complete the blob: if it matches
 not, a sole sender is blamed, and among several senders the liar is searched for. ``missing``,
 ``failed``, ``busy``, ``wrong`` and ``wake`` ask the next peer. So does ``later``, and that peer is
 asked again after its delay. ``heard`` adds a peer that announced the blob. ``have`` ends a fetch
-that is no longer needed.
+that is no longer needed. ``keep`` takes parts that have come another way.
 
 *Timers*: a request ends ``silence_s`` after its last byte, or when it is slower than
 ``crawl_bytes_per_s`` and another peer is available. A request without a first byte is hedged after
@@ -378,6 +378,12 @@ class BlobFetch:
         self._blobs[commitment] = blob = _Blob(parts, asked[::-1], now + 2 * self._config.silence_s)
         self._ask_for(commitment, blob, now)
         return WantedRange.ASKED
+
+    def keep(self, commitment: bytes, parts: BlobParts) -> None:
+        """Keep parts for the next `want` of a blob, unless it has some or they do not fit."""
+        known = commitment in self._blobs or commitment in self._kept
+        if not known and parts.bound <= c.MAX_WIRE_BLOB_BYTES and self._fit_in_budget(parts.bound):
+            self._kept[commitment] = parts
 
     def heard(self, commitment: bytes, peers: Iterable[str], now: float) -> None:
         """Add peers that have announced a blob being fetched, even if they lacked it before."""
@@ -818,8 +824,8 @@ class BlobFetch:
     def _give_up(self, commitment: bytes, now: float) -> None:
         parts = self._blobs[commitment].parts
         self._end(commitment, now)
-        if parts.held and not parts.doubted and self._fit_in_budget(parts.bound):
-            self._kept[commitment] = parts
+        if parts.held and not parts.doubted:
+            self.keep(commitment, parts)
         self._absent[commitment] = now + self._config.absent_s
         if len(self._absent) > self._config.absent_max:
             self._absent.popitem(last=False)

@@ -1,6 +1,7 @@
 """The links of a cluster from ``cluster init``; its relays run in threads, to be counted."""
 
 import asyncio
+import math
 import re
 import threading
 from collections import Counter
@@ -350,6 +351,24 @@ def test_a_peer_signs_for_a_payload_that_it_must_fetch_only_once_it_has_it(
         client.publish(ROOM, payload := Random(1).randbytes(wire.INLINE_BYTES_MAX + 1))
         assert first.parts.replicas.counters.asked
         assert not second.parts.blobs.wanted
+    with cluster.client(second) as client:
+        assert [each.payload for each in client.history(ROOM)] == [payload]
+
+
+def test_a_payload_crosses_once_although_the_sender_gives_up_its_pieces(cluster, monkeypatch):
+    take, sent = pieces.PieceSender.take, []
+
+    def take_until_behind(self, _):
+        if (frame := take(self, math.inf if sum(sent) > 600_000 else 0)) is not None:
+            sent.append(len(wire.decode(frame)[1][1]))
+        return frame
+
+    monkeypatch.setattr(pieces.PieceSender, "take", take_until_behind)
+    first, second = cluster.linked(2)
+    with cluster.client(first, replicas=2, config=PublisherConfig(wait_s=WAIT_S)) as client:
+        client.publish(ROOM, payload := Random(1).randbytes(1_000_000))
+    assert 600_000 < sum(sent) < len(payload)
+    assert sum(sent) + second.parts.blobs.exchange.counters.fetched_bytes == len(payload)
     with cluster.client(second) as client:
         assert [each.payload for each in client.history(ROOM)] == [payload]
 

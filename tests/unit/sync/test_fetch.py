@@ -6,6 +6,7 @@ import pytest
 
 from luxrelay.bus import sha3_commitment
 from luxrelay.errors import SyncArgumentError
+from luxrelay.sync.blob_parts import BlobParts
 from luxrelay.sync.fetch import (
     AskBlob,
     Blame,
@@ -50,6 +51,43 @@ def test_ask_one_and_deliver() -> None:
 
     assert machine.drain() == [BlobFetched(ID, BLOB)]
     assert (machine.wanted, machine.wake_at()) == (0, None)
+
+
+def _with_prefix(data: bytes, most: int = 7) -> BlobFetch:
+    machine, parts = fetcher(), BlobParts(most, exact=most == 7)
+    assert parts.take_prefix("a", 7, data)
+    machine.keep(ID, parts)
+    machine.want(ID, most, PEERS, 0.0, exact=most == 7)
+    assert [each.offset for each in machine.drain()] == [len(data)]
+    machine.began(1, 7, 0.1)
+    machine.came(1, BLOB[len(data) :], 0.1)
+    return machine
+
+
+@pytest.mark.parametrize("most", [7, 100], ids=["blob", "sidecar"])
+def test_a_fetch_continues_from_a_prefix(most: int) -> None:
+    assert _with_prefix(BLOB[:3], most).drain() == [BlobFetched(ID, BLOB)]
+
+
+def test_a_wrong_prefix_costs_one_more_request_and_no_blame() -> None:
+    machine = _with_prefix(b"bad")
+    assert asked(machine) == [(2, "a")]
+    send(machine, 2, BLOB, 0.2)
+    assert machine.drain() == [BlobFetched(ID, BLOB)]
+
+
+@pytest.mark.parametrize(("total", "data"), [(7, b""), (7, BLOB), (7, 2 * BLOB), (8, b"pay")])
+def test_bytes_that_cannot_be_a_prefix_are_refused(total: int, data: bytes) -> None:
+    assert not BlobParts(7).take_prefix("a", total, data)
+
+
+def test_prefixes_stay_within_the_budget() -> None:
+    machine = fetcher(partial_bytes_max=2**22)
+    for number, size in enumerate([2**20] * 9 + [2**31]):
+        parts = BlobParts(size)
+        assert parts.take_prefix("a", size, b"x")
+        machine.keep(number.to_bytes(32), parts)
+    assert machine.partial_bytes == 2**22
 
 
 def test_a_burst_does_not_try_full_links_for_each_blob(monkeypatch: pytest.MonkeyPatch) -> None:

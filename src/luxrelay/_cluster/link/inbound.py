@@ -154,7 +154,7 @@ class LinkReader:
         # A partner is not offered pieces, so the receiver refuses them as it does unknown frames.
         pieces = None if self._peer.member else PieceReceiver()
         while True:
-            commits = []
+            commits, unfinished = [], []
             for frame in await stream.receive(_FRAMES_AT_ONCE):
                 if frame[0] is Kind.REFUSED:
                     return
@@ -163,13 +163,15 @@ class LinkReader:
                 elif frame[0] is Kind.PIECE and pieces is not None:
                     pieces.add(frame[1])
                 elif frame[0] is Kind.PIECED_COMMIT and pieces is not None:
-                    commits.append(pieces.completed(frame[1]))
+                    fields, rest = pieces.completed(frame[1])
+                    commits.append(fields)
+                    unfinished += rest
                 else:
                     await calls.send(frame)
             self._link.part_at, self._link.heard_at = -math.inf, time.monotonic()
             if commits:
                 self._parts.metrics.hops += 1
-                work = partial(self._peer.measured, partial(receiver.commit, commits))
+                work = partial(self._peer.measured, partial(receiver.commit, commits, unfinished))
                 await stream.send(await in_thread(work))
 
     async def _answer_calls(

@@ -4,8 +4,8 @@ Other frames pass between the pieces. The peer then stores each message whole, w
 signs for it in its answer, so a byte costs it as much as that of a small message.
 
 A commit's own frame never has such a payload. So the sender may give up at any piece and send the
-frame, and the peer's fetcher gets what is missing. That is better on a slow link: the header does
-not wait, and the fetcher resumes after a break and asks other relays too.
+frame, and the peer's fetcher continues where the pieces have ended. That is better on a slow link:
+the header does not wait, and the fetcher resumes after a break and asks other relays too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.pushes import Payload
@@ -31,7 +31,7 @@ BEHIND_S: Final = 0.5
 """The sender gives up when a commit's payloads are this far behind `BYTES_PER_S_MIN`."""
 PAUSE_S: Final = 2.0
 PAUSE_MAX_S: Final = 300.0
-"""Each attempt wastes some bytes, so it then sends no pieces for a time. That doubles with each
+"""Each attempt delays a header, so it then sends no pieces for a time. That doubles with each
 slow write of the failed attempts: a peer that has stalled causes one, and a slow link many."""
 _PLACE: Final = Struct(">HI")
 
@@ -80,6 +80,16 @@ class PieceSender:
         self._size_bytes = max(LEAST_BYTES, min(size_bytes, MOST_BYTES))
 
 
+class UnfinishedPayload(NamedTuple):
+    """What had come of a payload when its sender gave up."""
+
+    header: bytes
+    """Of its message; not validated yet."""
+    sidecar: bool
+    size_bytes: int
+    prefix: bytes
+
+
 class PieceReceiver:
     """Collects the pieces of one stream; its methods raise only `FrameError`."""
 
@@ -97,14 +107,17 @@ class PieceReceiver:
             raise wire.malformed()
         self._pieces.setdefault(fields[0], []).append(fields[1])
 
-    def completed(self, fields: Sequence[bytes]) -> list[bytes]:
-        """Return the fields of a `Kind.PIECED_COMMIT` with the payloads that have come whole."""
-        whole = list(fields)
+    def completed(self, fields: Sequence[bytes]) -> tuple[list[bytes], list[UnfinishedPayload]]:
+        """Return the fields of a `Kind.PIECED_COMMIT` with its whole payloads, and the others."""
+        whole, unfinished = list(fields), []
         for place, pieces in self._pieces.items():
             field, size_bytes = _PLACE.unpack(place)
             if not wire.is_payload_field(field) or field >= len(whole) or whole[field]:
                 raise wire.malformed()
-            if sum(map(len, pieces)) == size_bytes:
-                whole[field] = b"".join(pieces)
+            if len(data := b"".join(pieces)) == size_bytes:
+                whole[field] = data
+            else:
+                header, sidecar = wire.owner_of(field)
+                unfinished.append(UnfinishedPayload(fields[header], sidecar, size_bytes, data))
         self._pieces, self._room_bytes = {}, 2 * wire.FRAME_BYTES_MAX
-        return whole
+        return whole, unfinished

@@ -14,10 +14,11 @@ from luxrelay._cluster.link import wire
 from luxrelay._cluster.link.declined import CAUSES, LinkRefusal, RefusalCause
 from luxrelay._cluster.link.parts import StreamParts
 from luxrelay._cluster.link.peer import LinkPeer
+from luxrelay._cluster.link.pieces import UnfinishedPayload
 from luxrelay._cluster.link.routes import StatedRoutes
 from luxrelay._cluster.link.selection import Selection, Share
 from luxrelay._cluster.link.wire import Disposition, Entry, Kind
-from luxrelay._relay.blobs.missing import SENDER_MAX
+from luxrelay._relay.blobs.missing import SENDER_MAX, BlobPrefix
 from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay._relay.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.log import field_log
@@ -32,7 +33,7 @@ from luxrelay.bus import (
 )
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.errors import LuxRelayError
+from luxrelay.errors import HeaderError, LuxRelayError
 from luxrelay.net.addresses import peer_text
 from luxrelay.store.config import WhenFull
 from luxrelay.sync import WireMessage
@@ -128,7 +129,9 @@ class Receiver:
                 raise wire.malformed()
         return b""
 
-    def commit(self, frames: Sequence[Sequence[bytes]]) -> list[bytes]:
+    def commit(
+        self, frames: Sequence[Sequence[bytes]], unfinished: Sequence[UnfinishedPayload]
+    ) -> list[bytes]:
         """Store some commits with one write; return the frames that answer them.
 
         Raises:
@@ -139,6 +142,8 @@ class Receiver:
             raise wire.malformed()
         messages = [wire.messages_of(each[1:]) for each in frames]
         joined = [message for each in messages for message in each]
+        for payload in unfinished:  # first, because a stored header starts the fetch
+            self._pass_to_fetcher(payload)
         taken = self._take(joined, fresh=True, pushed=True)
         answers, end = [], 0
         for (claims, *_), own in zip(frames, messages, strict=True):
@@ -149,6 +154,23 @@ class Receiver:
             fields = _fates(taken.fates[part]), signed.held, b"".join(signed.signatures)
             answers.append(wire.encode(Kind.STORED, fields))
         return answers
+
+    def _pass_to_fetcher(self, payload: UnfinishedPayload) -> None:
+        try:
+            header = MsgHeader.decode(payload.header)
+        except HeaderError:
+            return  # the commit refuses it
+        reference = header.tfhe_sidecar if payload.sidecar else None
+        commitment = header.blob_commitment if reference is None else reference.commitment
+        self._parts.ingest.wanted.received_prefix(
+            BlobPrefix(
+                commitment=commitment,
+                sidecar=reference is not None,
+                size_bytes=payload.size_bytes,
+                data=payload.prefix,
+                peer=self._peer.id,
+            )
+        )
 
     def _take_policy(self, name: str, documents: Sequence[bytes]) -> None:
         """Follow the topic as the peer does, unless our own operator has configured it."""

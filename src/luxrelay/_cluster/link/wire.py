@@ -214,6 +214,12 @@ def is_payload_field(field: int) -> bool:
     return field >= 3 and (field - 3) % 4 < 2
 
 
+def owner_of(field: int) -> tuple[int, bool]:
+    """Return the field with the header of a `payload_field`, and whether that is the sidecar."""
+    sidecar = (field - 3) % 4
+    return field - 1 - sidecar, bool(sidecar)
+
+
 def packed_message(topic: bytes, header: bytes, blob: bytes, sidecar: bytes) -> bytes:
     """Return the four fields of a message, `packed`."""
     size = _LENGTH.pack

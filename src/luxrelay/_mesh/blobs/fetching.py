@@ -23,8 +23,8 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
 from luxrelay._mesh.blobs.batches import QUEUED_MAX, BatchFetcher, Fetched
-from luxrelay._mesh.blobs.peers import BlobPeers
-from luxrelay._relay.blobs.missing import PAUSE_MIN_MS, WantedBlob, WantedBlobs
+from luxrelay._mesh.blobs.peers import BlobPeers, source_name
+from luxrelay._relay.blobs.missing import PAUSE_MIN_MS, BlobPrefix, WantedBlob, WantedBlobs
 from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.log import field_log
 from luxrelay.bus import Code, NamespaceId, Verdict
@@ -34,6 +34,7 @@ from luxrelay.errors import KzgUnavailableError, LuxRelayError
 from luxrelay.gossip import PeerId
 from luxrelay.store import RelayStore
 from luxrelay.sync import RelaySyncClient, WireMessage
+from luxrelay.sync.blob_parts import BlobParts
 from luxrelay.sync.fetch import Blame, FetchConfig, UnderWay, WantedRange
 from luxrelay.sync.rpc.blob_driver import BlobFetcher, FetchStats, sha3_matches
 
@@ -122,6 +123,7 @@ class MissingBlobs:
                 others, self._ended, order=order, blamed=blamed, has_relays=bool(clients)
             )
         wanted.arrivals.subscribe(self._fetcher.have)
+        wanted.prefixes.subscribe(self._keep_prefix)
 
     def round(self, stopping: threading.Event) -> int:
         """Start fetching each missing blob that is due, without waiting.
@@ -264,9 +266,17 @@ class MissingBlobs:
     def close(self) -> None:
         """Stop fetching; waiting callers get None."""
         self._wanted.arrivals.unsubscribe(self._fetcher.have)
+        self._wanted.prefixes.unsubscribe(self._keep_prefix)
         self._fetcher.close()
         if self._batches is not None:
             self._batches.close()
+
+    def _keep_prefix(self, prefix: BlobPrefix) -> None:
+        parts = BlobParts(
+            self._wanted.largest if prefix.sidecar else prefix.size_bytes, exact=not prefix.sidecar
+        )
+        if parts.take_prefix(source_name(PeerId(prefix.peer)), prefix.size_bytes, prefix.data):
+            self._fetcher.keep(prefix.commitment, parts)
 
     def _free_fetches(self) -> int:
         """Return how many more may be fetched singly at once."""

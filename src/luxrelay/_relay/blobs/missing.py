@@ -71,6 +71,18 @@ class WantedBlob:
     """Only a reader's request fetches it, because the store may not keep it."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BlobPrefix:
+    """The first bytes of a blob or sidecar, which a peer has sent unasked; not verified."""
+
+    commitment: bytes
+    sidecar: bool
+    size_bytes: int
+    """Of the whole, as the peer states it."""
+    data: bytes
+    peer: bytes
+
+
 Lack = tuple[ContentId, bool]
 """What is lacking: of which message, and whether it is the sidecar."""
 
@@ -109,6 +121,8 @@ class WantedBlobs:
         self._coming: set[bytes] = set()
         self.arrivals: Observers[bytes] = Observers()
         """Notified, in any thread, of the commitment of a blob that is stored now."""
+        self.prefixes: Observers[BlobPrefix] = Observers()
+        """Notified, in any thread, of bytes that need not be fetched."""
         self.named: dict[bytes, dict[Lack, None]] = {}
         """The entries by commitment; other modules only test for a key."""
         self._shares = _Shares(sender_max)
@@ -190,6 +204,10 @@ class WantedBlobs:
             self.named.setdefault(commitment, {})[lack] = None
         if not requested_ms and self._unasked(parent):
             self._news()
+
+    def received_prefix(self, prefix: BlobPrefix) -> None:
+        """Have a blob fetched from the end of ``prefix`` on; call it before `add`."""
+        self.prefixes.notify(prefix)
 
     def take_overflow(self) -> int | None:
         """Return the oldest timestamp of the headers that have found no room since last time."""

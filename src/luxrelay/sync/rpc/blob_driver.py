@@ -20,6 +20,7 @@ from typing import Final, Protocol
 from luxrelay._metrics import counter, gauge
 from luxrelay.bus import sha3_commitment
 from luxrelay.errors import LuxRelayError, SyncProtocolError, SyncUnreachableError
+from luxrelay.sync.blob_parts import BlobParts
 from luxrelay.sync.fetch import (
     AskBlob,
     Blame,
@@ -247,6 +248,11 @@ class BlobFetcher:
             self._act()
         self._run_callbacks()
         return wanted
+
+    def keep(self, commitment: bytes, parts: BlobParts) -> None:
+        """Let a later fetch of a blob continue from parts that have come another way."""
+        with self._changed:
+            self._fetch.keep(commitment, parts)
 
     def joined(self) -> None:
         """Count a caller that waits for a fetch which another caller began."""

@@ -27,7 +27,8 @@ class Link:
             self.now += len(frame) / self.bytes_per_s
             self.sender.written(len(frame) / self.bytes_per_s)
             self.receiver.add(wire.decode(frame)[1])
-        return self.receiver.completed(COMMIT)[3:]
+        fields, self.unfinished = self.receiver.completed(COMMIT)
+        return fields[3:]
 
 
 def test_a_fast_link_carries_payloads_in_few_pieces_that_each_fit_a_noise_message():
@@ -56,6 +57,18 @@ def test_a_slow_link_wastes_little_on_pieces_and_is_used_again_once_it_is_fast(b
 
 def test_a_payload_that_was_whole_before_the_sender_gave_up_is_kept():
     assert Link(3e5).send(BOTH[::-1]) == [b"", SIDECAR]
+
+
+@pytest.mark.parametrize(
+    ("bits_per_s", "payload"), [(1e6, BOTH[0]), (3e6, BOTH[0]), (2e5, BOTH[1])]
+)
+def test_all_that_was_sent_before_the_sender_gave_up_is_passed_on(bits_per_s, payload):
+    link = Link(bits_per_s / 8)
+    assert link.send([payload]) == [b"", b""]
+    ((header, sidecar, size_bytes, prefix),) = link.unfinished
+    assert (header, sidecar, size_bytes) == (b"header", payload is BOTH[1], len(payload.data))
+    assert payload.data.startswith(prefix)
+    assert len(prefix) >= sum(link.sizes) - 16 * len(link.sizes)
 
 
 def _piece(field, data=b"x"):
