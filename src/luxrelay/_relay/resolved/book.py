@@ -138,10 +138,11 @@ class ResolvedBook:
         self.pauses = pauses.remembered(self.pauses, [*self._rows, self.table.own])
         added = sources - self._rows.keys()
         for new in added:
-            self._rows[new] = SourceRow(self._earliest_joining(new, now_ms))
-            self._note_closed_topics(new, now_ms)
-            # A member that returns still answers for the time of its earlier membership.
+            # A member that returns does not reopen the periods of its earlier membership.
             left_ms = max([self._since_ms, *(each.until_ms for each in self.history(new))])
+            closed_ms = min(left_ms, now_ms - LIVE_TOLERANCE_MS)
+            self._rows[new] = SourceRow(max(closed_ms, self._earliest_joining(new, now_ms)))
+            self._note_closed_topics(new, now_ms)
             self._record(new, [LostSpan(ANY, LossReason.JOINED, left_ms, now_ms)], now_ms)
         self.pauses = {k: v for k, v in self.pauses.items() if k not in added}
         self._unheard = (self._unheard | added).intersection(sources)

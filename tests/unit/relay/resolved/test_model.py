@@ -85,9 +85,13 @@ def test_a_stopped_relay_is_no_loss_at_the_partner_if_it_has_retired(is_retired,
 
 
 @pytest.mark.regression
-def test_a_member_that_returns_still_answers_for_its_first_membership():
+@pytest.mark.parametrize("is_north_stopped", [False, True])
+def test_a_member_that_returns_still_answers_for_its_first_membership(is_north_stopped):
     history, (shipper, *_), _ = started()
     history.add_member("")
+    for each in history.cluster("north") * is_north_stopped:  # its row stays before the period
+        history.retire(each), each.stop()
+    history.welcome = lambda _: None
     period = history.now_ms, history.now_ms + 1000
     for change in history.remove_member, history.add_member:
         history.calm(4, 20_000), change("south"), history.calm(4, 20_000)
