@@ -116,6 +116,9 @@ def _objections(config: NodeConfig, timeout_s: float | None) -> list[str]:
         return [f"{config.name} has not said that it refuses publishers"]
     if state["only_listed"]:
         return ["the roster lists no other relay of this cluster; have the steward list one"]
+    # With a roster this is how a firm leaves. Without one, nobody is left to confirm anything.
+    if config.gossip_peers and config.consortium.roster is None and not state["successors"]:
+        return ["the other relays of its cluster are retired too; run this with --undo at one"]
     if waiting := state["unconfirmed"]:
         return [f"{x} is down, lacks messages, or runs a release before 0.7.0" for x in waiting]
     # The peers have confirmed the headers, and fetch large payloads after those.

@@ -49,6 +49,16 @@ def test_a_retired_relay_refuses_publishers_until_that_is_undone(firms):
     publish(first, b"again")
 
 
+@pytest.mark.regression
+def test_a_cluster_without_partners_does_not_retire_all_its_relays(firms):
+    first, second = firms.found("shipper", 2, share=None, listed=False)
+    firms.start(first, second)
+    assert retire(first).returncode == 0
+    wait_for(lambda: "retired too" in retire(second, "--wait-s", "0").stdout, "the objection")
+    assert retire(first, "--undo").returncode == 0
+    assert retire(second).returncode == 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("relays", [1, 2])
 def test_a_retired_relay_gets_a_new_disk_and_its_firm_leaves_without_a_loss(firms, relays):
