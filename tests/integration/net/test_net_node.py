@@ -155,7 +155,7 @@ async def test_a_configured_peer_skips_the_default_byte_budgets(
         named, other = [await world.relay(nursery, name) for name in ("named", "other")]
         with assembled(tmp_path, f'peers = ["{named.address}"]\n{setting}') as parts:
             assert parts.blobs.exchange is not None
-            budgets = (parts.driver.unmetered, parts.blobs.exchange._unmetered)
+            budgets = (parts.driver.unmetered, parts.blobs.exchange._server._unmetered)
 
             assert tuple(each(named.host.peer_id) for each in budgets) == exempt
             assert not any(each(other.host.peer_id) for each in budgets)
