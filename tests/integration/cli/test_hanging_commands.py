@@ -103,6 +103,7 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("peers",): gateway,
         ("topics",): gateway,
         ("resolved",): [TOPIC, "--since", "yesterday", *gateway],
+        ("prove",): [TOPIC, "--since", "yesterday", *gateway],
         ("logs", "ship"): gateway,
         ("blocks", "announce"): ["finalized", "7", "ab" * 32, *gateway],
         ("blocks", "follow"): [*gateway, *once],

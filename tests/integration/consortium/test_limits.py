@@ -108,8 +108,14 @@ def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
     with shipper.application() as client:
         period = now_ms(), now_ms() + 10**6
         asked = (alone, None), (ORDERS, ["north"]), (NEWS, ["south"])
-        states = [client.resolved(x, *period, members=y, timeout_s=0).state for x, y in asked]
-    assert states == ["open", "unknown", "unknown"]  # a mock sends no marks
+        found = [client.resolved(x, *period, members=y, timeout_s=0) for x, y in asked]
+    # A mock answers marks and sends none, as a firm does in the middle of a change.
+    assert [each.state for each in found] == ["open"] * 3
+    assert [each.reason.partition(":")[0] for each in found] == [
+        "",
+        "north states no time",
+        "south states no time",
+    ]
 
 
 @pytest.mark.long

@@ -129,7 +129,8 @@ def test_publishers_are_slowed_for_a_bounded_time_and_not_for_one_slow_peer(new_
     light.send(1, MIB)
     assert time.monotonic() - began >= DELAY_MAX_S
 
-    Node(new_node, "other", seed=light).start()
+    other = Node(new_node, "other", seed=light).start()
+    Node(new_node, "third", seed=other).start()  # with only a light node, a relay confirms nothing
     eventually(lambda: light.saved()["held"] == 0, 120)
     assert light.saved()["lost"] == 0
 

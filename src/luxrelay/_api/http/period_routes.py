@@ -83,6 +83,7 @@ def _seal_route(relay: Relay) -> Route:
         sentence="The period must lie within one UTC day. The answer is 404 if the signer cannot "
         "be reached, or refuses.",
         by_topic=True,
+        statuses=(404,),
     )
 
 
