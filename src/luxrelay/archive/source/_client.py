@@ -19,6 +19,7 @@ from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.archive._tokens import TokenFileReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.displaced import DisplacedPage
 from luxrelay.sync.heads import PeerHead
@@ -184,7 +185,12 @@ class SourceClient(RelaySyncClient):
         return super()._waited(fault, until, scope)
 
     def _list_displaced(self, *wanted: Any, held: bool = False, **more: Any) -> DisplacedPage:
-        return super()._list_displaced(*wanted, held=held and self.config.held, **more)
+        try:
+            return super()._list_displaced(*wanted, held=held and self.config.held, **more)
+        except SyncUnreachableError as error:
+            # The limit holds for every namespace, so a read of all topics may ask about any.
+            topic = min(self._source.parents, default=bytes(NAMESPACE_BYTES))
+            raise self.cause_of(error, topic) from None
 
     def _beside_token(self) -> Sequence[tuple[str, str]]:
         """Return call metadata that names the topics being read.
@@ -267,7 +273,8 @@ class _Reported:
         # relay's limit; other calls just time out while that limit holds.
         if is_busy(error) or not is_busy(self.faults.get(relay)):
             # Without its traceback, which would keep a reader and its connections alive.
-            self.faults[relay] = copy(error)
+            self.faults[relay] = kept = copy(error)
+            vars(kept).update(vars(error))  # a copy lacks `retry_after_ms`, which `is_busy` reads
         if due := now >= self._faults_at.get(kind, now):
             self._faults_at[kind] = now + _REPEAT_S
         return due
