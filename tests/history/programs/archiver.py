@@ -1,5 +1,6 @@
 """Runs ``luxrelay archive ingest --every 1`` until it is asked to stop."""
 
+import logging
 import os
 import signal
 import sys
@@ -26,6 +27,9 @@ def derive_seldom(every):
 
 
 if __name__ == "__main__":
+    # The command itself sets up no logging, and so prints nothing of py4j's. Py4j logs a traceback
+    # when a stop ends a batch that waits for its turn, which would count as a crash here.
+    logging.getLogger("py4j").propagate = False
     tell("opened")
     derive_seldom(SETTINGS.get("derived_one_in", 1))
     threading.Thread(target=stop_on_request, daemon=True).start()
