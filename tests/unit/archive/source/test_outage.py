@@ -12,6 +12,7 @@ from pyspark.sql.types import StructType
 
 from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source import _outage
+from luxrelay.archive.source._relays import pacing
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import WireMessage
@@ -49,6 +50,7 @@ def clock(
         memory_relays.put(relay, *(forge(NS, seq) for seq in range(1, 6)), forge(NS, 2, b"other"))
     made = Clock(memory_relays)
     monkeypatch.setattr(_outage, "time", made)
+    monkeypatch.setattr(pacing, "INTERVAL_MAX_S", 0)  # an idle stream sleeps by the real clock
     return made
 
 
