@@ -72,8 +72,8 @@ class PeerMembership:
         self._limit_index = PatternIndex[tuple[str, frozenset[str]]]()
         self._confirmed: Mapping[bytes, TopicLimits] = {}
         self.own_firm = ""
-        self.upcoming: PeerMembership | None = None
-        """The next version of the roster, while the topics that it restricts are drained."""
+        self.draining: tuple[PeerMembership, PeerMembership] | None = None
+        """The old and the new version of the roster, while restricted topics refuse publishers."""
 
     def preview(
         self, members: Sequence[Firm], shared: Sequence[str], limits: TopicLimits

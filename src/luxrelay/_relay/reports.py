@@ -72,7 +72,7 @@ def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
             return True
         return any(map(pattern.matches, own.all_names)) or any(map(pattern.under, own.all_prefixes))
 
-    versions = membership.upcoming or membership, membership  # in this order, if the drain ends
+    versions = *(membership.draining or ())[1:], membership  # in this order, if the drain ends
     limits = {(pattern, *sorted(to)) for each in versions for pattern, to in each.limits.items()}
     listed = [
         {"pattern": pattern, "members": members}

@@ -24,6 +24,7 @@ from partner_lies import new_sender, now_ms, signed
 from ports import held_port, held_ports
 
 from luxrelay.bus import topic_namespace
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.client import Outgoing, Query
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import peer_id_of
@@ -160,6 +161,13 @@ class Changing(Workload):
         end_ms = now_ms() + 2 * PERIOD_MS
         wait_for(lambda: min(self._closed_ms.values()) >= end_ms, f"a closed period {what}")
 
+    def _wait_for_marks(self) -> None:
+        """Return when each firm's resolved time shows that it has heard all relays since now."""
+        until_ms = now_ms() - LIVE_TOLERANCE_MS + 5000
+        for relay, *_ in self.clusters.values():
+            with relay.application() as client:
+                client.resolved("**", until_ms - 1, until_ms, timeout_s=PATIENCE_S)
+
     def _had(self, firm: str, relay: FirmRelay, topic: str) -> set[str]:
         known = self._whole.setdefault((firm, topic), {})
         with relay.client() as client:
@@ -279,10 +287,12 @@ class Changing(Workload):
         wait_for(lambda: min(self._closed_ms.values()) > quiet_ms, "the last scans' period")
         self._readers[SCANS] = before
         north.set("consortium", share=[SHARED]), self._restart(north)
+        self._wait_for_marks()
         self._quiet.clear()
 
     def _limit(self) -> None:
         """Limit a pattern while all three firms publish to it, and lift the limit again."""
+        self._wait_for_marks()
         limited = partial(self._readers.update, {QUOTES: FIRMS - {"south"}})
         self._sign("limit", "/freight/north/**", "--to", "shipper", "north", meanwhile=limited)
         self._wait_for_whole_period("under the limit")

@@ -9,13 +9,17 @@ from threading import Event
 
 import pytest
 from forked import run_command
+from partner_lies import signed
 from ports import held_ports
 from tests.history.firms import FirmRelay
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
 from tests.interop.test_old_node import source_of
 
-from .test_resolved import ORDERS, exchange_marks, publish, reasons, resolved
+from luxrelay.bus import topic_namespace
+from luxrelay.client import Outgoing
+
+from .test_resolved import IDLE, ORDERS, exchange_marks, publish, reasons, resolved
 
 pytestmark = pytest.mark.slow
 
@@ -115,6 +119,39 @@ def test_a_limit_on_a_busy_topic_is_a_loss_only_where_messages_may_stay_behind(f
     assert reasons(found) == (set() if state == "linked" else {("south", topic, "removed")})
     assert found.state == ("complete" if state == "linked" else "lost")
     assert b"limited" not in shipper.payloads(ORDERS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", [("limit", ORDERS, "--to", "shipper"), ("share", IDLE)])
+def test_a_restriction_is_no_loss_if_one_relay_gets_it_late_under_traffic(firms, change):
+    shippers, (south,) = firms.found("shipper", 2), firms.found("south")
+    firms.start(*shippers, south)
+    exchange_marks(*shippers, south)
+    since, stop = now_ms(), Event()
+    publish(shippers[0], b"first")
+
+    def keep_publishing():
+        with shippers[0].client() as client:  # it does not pause after a refusal
+            while not stop.wait(0.02):
+                header, parent = signed(ORDERS, b"next").header.encode(), topic_namespace(ORDERS)
+                client.publish([Outgoing(header=header, blob=b"next", parent=parent)])
+
+    with ThreadPoolExecutor() as pool:
+        publisher = pool.submit(keep_publishing)
+        try:
+            exchange_marks(*shippers, south)
+            firms.steward(*change)
+            shippers[1].send_signal(signal.SIGSTOP)
+            firms.hand_to(south), stop.wait(1.5)
+            shippers[1].send_signal(signal.SIGCONT)
+            firms.wait_for_version(*shippers, south)
+        finally:
+            stop.set()
+        publisher.result()
+    until = now_ms()
+    for each in shippers[0], south:
+        found = resolved(each, since, until, topic="/freight/**")
+        assert (found.state, reasons(found)) == ("complete", set())
 
 
 @pytest.mark.long

@@ -171,7 +171,7 @@ def test_a_relay_states_a_limit_while_it_drains_the_topics():
     membership = PeerMembership(b"own", (), ["/freight/**"])
     membership.update(members, ["/freight/**"])
     limits = {LIMIT["pattern"]: frozenset(LIMIT["members"])}
-    membership.upcoming = membership.preview(members, ["/freight/**"], limits)
+    membership.draining = membership, membership.preview(members, ["/freight/**"], limits)
     assert firm_report(membership, SimpleNamespace(topics=None))["limitedTopics"] == [LIMIT]
 
 

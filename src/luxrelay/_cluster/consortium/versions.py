@@ -50,6 +50,9 @@ LEAVING_S: Final = 5.0
 DRAIN_S: Final = 5.0
 """How long a version waits if it restricts a topic that is in use. Meanwhile it reaches the other
 relays, they all refuse the topic's publishers, and the acknowledged messages cross."""
+_SKEW_S: Final = 2.0
+"""How much longer the publishers are refused. Another relay of the cluster ends its drain a moment
+later, and would report a message that was accepted in between as not delivered to the partner."""
 _SEND_S: Final = 60.0
 _RECEIVED: Final = b"ok"
 
@@ -129,10 +132,13 @@ class RosterVersions:
                     nursery.start_soon(self._hand_over, PeerId(peer), roster)
         put_in_force(roster, known)
         self.current = self._announced = roster
-        self.peers.leaving, known.upcoming = False, None
+        self.peers.leaving = False
         self.peers.refresh()
         version, members = roster.newest.version, ",".join(roster.members)
         log(logging.INFO, "a new roster is in force", version=version, members=members)
+        if known.draining is not None:
+            await trio.sleep(_SKEW_S)
+            known.draining = None
 
     async def _drain(self, roster: RosterBranches) -> None:
         """Let the messages under way cross, if a version stops sharing a topic that is in use."""
@@ -141,7 +147,8 @@ class RosterVersions:
             return
         later = known.preview(_firms(roster), roster.share, roster.limits)
         if any(known.stops_sharing(later, each) for each in self._recent_topics()):
-            known.upcoming, self._announced = later, roster
+            earlier = known.preview(known.members, known.shared, known.limits)
+            known.draining, self._announced = (earlier, later), roster
             self.peers.refresh()
             with trio.move_on_after(DRAIN_S):
                 await self._save(roster)

@@ -23,7 +23,8 @@ Source: docs/development/link.md.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Final
 
 from luxrelay._relay.resolved import pauses
@@ -57,6 +58,7 @@ _STARTS_MS: Final = 5000
 _DAY_MS: Final = 24 * 3_600_000
 
 Holds = Mapping[MarkSource, Sequence[tuple[TopicCover, int]]]
+_Headers = AbstractSet[Hashable]
 
 
 class ResolvedBook:
@@ -80,6 +82,8 @@ class ResolvedBook:
         """The last table that was saved. Answers and marks come from it alone."""
         if saved is not None and not self._is_new:
             self.table = saved
+        self._checkpoint: tuple[ResolvedTable, _Headers] = self.table, frozenset()
+        """An earlier draft, and the headers that then lacked their payloads."""
         runs = self.table.runs
         if len(runs) >= RUNS_MAX:
             runs = (runs[0][0], runs[1][1]), *runs[2:]
@@ -113,6 +117,7 @@ class ResolvedBook:
         """Forget the marks since the last saved table: the store may have lost what they cover."""
         self._rows = {k: self.table.rows.get(k, row) for k, row in self._rows.items()}
         self._cursors, self._partial, self.pauses = dict(self.table.cursors), {}, self.table.pauses
+        self._checkpoint = self.table, frozenset()
 
     # The configuration.
 
@@ -474,17 +479,46 @@ class ResolvedBook:
                 kept = {k: tuple(x for x in v if not 0 < x.until_ms <= time_ms) for k, v in shared}
                 self._shared = {k: v for k, v in kept.items() if k in self._rows or len(v) > 1}
 
-    def seal(self, draft: ResolvedTable, lacking: Holds) -> ResolvedTable:
-        """Return the table to save; ``lacking`` has the dates of headers without their payloads."""
+    def seal(
+        self, draft: ResolvedTable, lacking: Holds, headers: _Headers | None = frozenset()
+    ) -> ResolvedTable:
+        """Return the table to save.
+
+        Args:
+            draft: From `draft`.
+            lacking: The dates of the headers without their payloads.
+            headers: The ids of those headers; None if the store has not been searched yet.
+
+        """
         rows, cursors, whole_ms = dict(draft.rows), draft.cursors, draft.taken_ms
         for source in lacking.keys() & rows.keys():
             before = self.table.rows.get(source, rows[source])
             rows[source] = before.advanced(rows[source].holding(lacking[source]))
-        if dates := [ms for holds in lacking.values() for _, ms in holds]:
+        dates = [ms for holds in lacking.values() for _, ms in holds]
+        whole = self.table if headers is None else self._whole_draft(draft, headers)
+        if dates or headers is None:
             # If such a header is deleted during a restart, only its sender can report the loss.
-            whole_ms = max(0, min(whole_ms, min(dates) - AHEAD_MS))
-            cursors = {k: MarkCursor(x[0], min(x[1], whole_ms)) for k, x in cursors.items()}
+            # That sender has got it no earlier than a minute before its date.
+            unsent_ms = min(dates, default=0) - AHEAD_MS
+            whole_ms = min(whole_ms, max(unsent_ms, whole.whole_ms))
+            answered = {k: max(unsent_ms, x.answered_ms) for k, x in whole.cursors.items()}
+            cursors = {
+                k: x._replace(answered_ms=min(x.answered_ms, answered.get(k, max(0, unsent_ms))))
+                for k, x in cursors.items()
+            }
         return draft._replace(rows=rows, cursors=cursors, whole_ms=whole_ms, losses=self._losses)
+
+    def _whole_draft(self, draft: ResolvedTable, headers: _Headers) -> ResolvedTable:
+        """Return a recent draft or table whose cursors lie before the arrival of some headers.
+
+        Under steady traffic some payload is always missing. The cursors must advance all the same,
+        or a new limit would report the confirmed messages of the last minute as undelivered.
+        """
+        earlier, its_headers = self._checkpoint
+        if not its_headers.isdisjoint(headers):
+            return self.table
+        self._checkpoint = draft._replace(whole_ms=draft.taken_ms), headers
+        return earlier
 
     def publish(self, table: ResolvedTable) -> list[tuple[MarkSource, LostSpan]]:
         """Make a saved table the current one; return its new and widened losses."""

@@ -152,7 +152,7 @@ class ResolvedKeeper:
             pause_s = min(2 * pause_s, _LOOK_S[1])
         if refuses:  # no commit can follow, so the next table says that the relay is retired
             book.retire(clock_ms())
-        table = book.seal(draft, await self._lacking(draft))
+        table = book.seal(draft, await self._lacking(draft), self._payloads.ids())
         if not self._reopened:
             await self._save(table)
             self.time.publish(table)

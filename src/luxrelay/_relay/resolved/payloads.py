@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final, NamedTuple
 
 from luxrelay._relay.blobs.missing import WantedBlobs
@@ -66,6 +67,11 @@ class LackingPayloads:
     def __bool__(self) -> bool:
         return bool(self._lacks or self._lost)
 
+    def ids(self) -> frozenset[ContentId]:
+        """Return the headers that are listed now."""
+        with self._lock:
+            return frozenset(self._lacks)
+
     def committed(self, commit: Commit) -> None:
         """List what a commit has stored without its payload."""
         if commit.origin is not Origin.CLIENT:
@@ -120,12 +126,14 @@ class LackingPayloads:
         if not is_linked:
             self._apart_at = self._clock()
         with self._lock:
-            due = [x for x in self._lacks.items() if x[1].timestamp < now_ms - LIVE_TOLERANCE_MS]
-        for content_id, lack in due[:_CHECKED_MAX]:
+            checked = list(islice(self._lacks.items(), _CHECKED_MAX))
+        # New ones too, because a payload can arrive between `search` and the listing of its header.
+        for content_id, lack in checked:
             if self._store.is_whole(content_id, 0) or self._store.keeps_loser(content_id, 0):
                 self._strike([content_id], now_ms)
                 continue
-            may_come = self._may_come(content_id, lack)
+            is_new = lack.timestamp >= now_ms - LIVE_TOLERANCE_MS
+            may_come = is_new or self._may_come(content_id, lack)
             with self._lock:
                 if self._lacks.pop(content_id, None) is None:
                     continue

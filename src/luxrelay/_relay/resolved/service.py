@@ -123,7 +123,7 @@ class ResolvedTime:
         book.carry(carried(), now_ms)
         book.keep_only_headers(map(self.topic, headers_only))
         self.is_open = is_open()
-        book.publish(book.seal(self.draft(), {}))
+        book.publish(book.seal(self.draft(), {}, None))
         self.tables: deque[ResolvedTable] = deque(maxlen=_RECENT_TABLES)
         """The last tables that were saved."""
         self.published = trio.Event()

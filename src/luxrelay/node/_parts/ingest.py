@@ -214,9 +214,9 @@ def admission_rules_of(
         return batch
 
     def restricted_topics_wait(batch: Batch) -> Batch:
-        if (later := base.membership.upcoming) is None:
+        if (versions := base.membership.draining) is None:
             return batch
-        stops = partial(base.membership.stops_sharing, later)
+        stops = partial(versions[0].stops_sharing, versions[1])
         return _without_topics(batch, lambda topic: stops(base.names.get(topic)), _RESTRICTED)
 
     def ttl_ms_of(topic: NamespaceId) -> int:

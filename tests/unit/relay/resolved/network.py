@@ -123,7 +123,7 @@ class Relay:
             self.book.restored(self.now_ms)
         self.book.carry(self.carried, self.now_ms)
         self.topics = {x for x in BY_ID.values() if any(map(x.overlaps, self.carried))}
-        self.book.publish(self.book.seal(self.new_draft(), {}))
+        self.book.publish(self.book.seal(self.new_draft(), {}, None))
         self.up, self.tables, self.draft, self.validated = True, deque(maxlen=16), None, []
         self.lacking = {x: copy.by for x, copy in self.disk.copies.items() if not copy.whole}
 
@@ -233,7 +233,7 @@ class Relay:
         for message in self.lacking:
             for source in self.suspects(message):
                 holds.setdefault(source, []).append((BY_ID[message.parent], message.timestamp))
-        self.disk.table, self.draft = self.book.seal(self.draft, holds), None
+        self.disk.table, self.draft = self.book.seal(self.draft, holds, {*self.lacking}), None
         self.disk.is_copy = False
         self.book.publish(self.disk.table)
         self.tables.append(self.disk.table)

@@ -80,6 +80,19 @@ def test_an_older_relay_in_a_cluster_makes_its_firm_unknown_to_partners():
     assert state(book, NOW) == "unknown"
 
 
+@pytest.mark.parametrize(("lasts", "behind_ms"), [(1, 1000), (3, 3000), (10, 10_000)])
+def test_a_cursor_advances_although_some_payload_is_always_missing(lasts, behind_ms):
+    """Each second a header arrives, whose payload follows some seconds later."""
+    book, peer = started(PEER), started(OWN, own=PEER)
+    for second in range(11):
+        table_at(peer, now_ms := NOW + MINUTE + 1000 * second)
+        mark(peer, PEER, book, now_ms)
+        headers = set(range(max(1, second - lasts + 1), second + 1))
+        lacking = {PEER: [(ORDERS, now_ms)]} if headers else {}
+        book.publish(book.seal(book.draft(now_ms), lacking, headers))
+    assert book.table.cursors[PEER.name].answered_ms == book.table.whole_ms == now_ms - behind_ms
+
+
 @pytest.mark.parametrize("beyond", [MarkSource("third"), NORTH])
 def test_the_end_of_a_chain_does_not_know(beyond):
     mark(started(OWN, beyond, own=PEER), PEER, book := started(PEER))
