@@ -7,6 +7,7 @@ header. The fetcher's own list cannot serve here: it forgets entries when it is 
 from __future__ import annotations
 
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final, NamedTuple
@@ -60,7 +61,7 @@ class LackingPayloads:
     ) -> None:
         self._store, self._wanted, self._counts, self._clock = store, wanted, counts, clock
         self._named, self._lock = named, threading.Lock()
-        self._lacks: dict[ContentId, _Lack] = {}
+        self._lacks: OrderedDict[ContentId, _Lack] = OrderedDict()
         self._lost: Periods = {}
         self._old_came_at = self._apart_at = clock()
 
