@@ -60,7 +60,7 @@ RELEASE_TESTS := $(addprefix tests/integration/archive/test_,archive_of_releases
 GUIDE_TESTS := $(addprefix tests/integration/,manual/test_spark_guides.py manual/test_spark_tutorial.py cli/test_demo.py node/test_story.py) \
 	$(addprefix tests/integration/archive/test_archive_,people.py register.py submit.py service.py)
 SIGNATURE_TESTS := tests/unit/bus/test_verify_headers.py tests/property/test_ed25519_backends.py tests/property/test_signatures.py \
-  tests/unit/bus/test_wycheproof.py tests/unit/relay/commit/test_ingress.py tests/unit/relay/history/test_archive_fallback.py \
+  tests/unit/bus/test_wycheproof.py tests/unit/relay/core/commit/test_ingress.py tests/unit/relay/core/history/test_archive_fallback.py \
   tests/unit/archive/rows/test_decode.py tests/unit/client/test_batch_checks.py
 # Bytecode goes under build: the checkout stays clean, and the relays of tests do not compile again.
 export PYTHONPYCACHEPREFIX = $(CURDIR)/build/pycache
@@ -229,11 +229,11 @@ model-reader: $(STAMPS)/packages  ## 20,000 histories of a subscriber beside a l
 
 .PHONY: model-resolved
 model-resolved: $(STAMPS)/packages  ## 10,000 histories of the resolved time in a consortium, in virtual time; ARGS=--help
-	$(BIN)/python -m tests.unit.relay.resolved.histories --jobs $(JOBS) $(ARGS)
+	$(BIN)/python -m tests.unit.relay.core.resolved.histories --jobs $(JOBS) $(ARGS)
 
 .PHONY: model-seals
 model-seals: $(STAMPS)/packages  ## 1,000 histories of two firms' stores, seals and exports, in virtual time; ARGS=--help
-	$(BIN)/python -m tests.unit.relay.seals.histories --jobs $(JOBS) $(ARGS)
+	$(BIN)/python -m tests.unit.relay.core.seals.histories --jobs $(JOBS) $(ARGS)
 
 .PHONY: soak-whole
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"

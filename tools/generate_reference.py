@@ -14,14 +14,18 @@ from typing import Any
 import python_reference
 from prometheus_client import Metric
 
-from luxrelay._api.service import GatewayStats
-from luxrelay._relay.commit.rates import LAYERS
-from luxrelay._relay.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.latency import LatencyHistogram
-from luxrelay._relay.rounds import Rounds
-from luxrelay._settings.field import settings_of
-from luxrelay._settings.load import REPEATED
-from luxrelay._settings.template import describe, toml_value
+from luxrelay._base.settings.field import settings_of
+from luxrelay._base.settings.load import REPEATED
+from luxrelay._base.settings.template import describe, toml_value
+from luxrelay._relay.api.service import GatewayStats
+from luxrelay._relay.core.commit.rates import LAYERS
+from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
+from luxrelay._relay.core.latency import LatencyHistogram
+from luxrelay._relay.core.rounds import Rounds
+from luxrelay._relay.net import DriverCounters, HostStats, NetStats
+from luxrelay._relay.net._libp2p.swarm import SwarmCounters
+from luxrelay._relay.net._libp2p.yamux import MuxCounters
+from luxrelay._relay.net.guarded import Faults
 from luxrelay.archive.rows.schema import RAW, TABLES
 from luxrelay.bus import structure
 from luxrelay.bus._validity import REFUSALS
@@ -37,10 +41,6 @@ from luxrelay.bus.semantics import (
 from luxrelay.cli.main import build_parser
 from luxrelay.errors import CATALOGUE
 from luxrelay.gossip import GossipStats
-from luxrelay.net import DriverCounters, HostStats, NetStats
-from luxrelay.net._libp2p.swarm import SwarmCounters
-from luxrelay.net._libp2p.yamux import MuxCounters
-from luxrelay.net.guarded import Faults
 from luxrelay.node._metrics.collector import NodeCollector, Sources
 from luxrelay.node.settings import KEYS, PROFILES
 from luxrelay.sim.faults import KINDS

@@ -28,10 +28,10 @@ from typing import IO, Any, Final, Self
 from bench.netlab.measures import Key
 from bench.netlab.scenario import LabScenario, NetworkPlan, RelayPlan
 from bench.support.last_release import unpack_release
+from luxrelay._relay.net import NetConfig, RelayHost
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Query, RelayClient
 from luxrelay.errors import LuxRelayError
-from luxrelay.net import NetConfig, RelayHost
 from luxrelay.node.folder import DataFolder
 
 TOPIC: Final = "/chat/1/netlab"

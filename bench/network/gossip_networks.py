@@ -24,6 +24,7 @@ from typing import Any
 
 import trio
 
+from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost
 from luxrelay.bus import Digest, SignatureScheme, SigningKey, VerdictKind
 from luxrelay.gossip import (
     Deliver,
@@ -34,7 +35,6 @@ from luxrelay.gossip import (
     RelayMessage,
     Validate,
 )
-from luxrelay.net import GossipDriver, NetConfig, RelayHost
 
 STUCK_S = 5.0
 """Seconds without any arrival after which the rest of a window counts as lost."""

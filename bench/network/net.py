@@ -27,6 +27,8 @@ from typing import Any
 
 import trio
 
+from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost, RelayStream
+from luxrelay._relay.net.streams import FrameReader, PeerWriter
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     GossipParams,
@@ -37,8 +39,6 @@ from luxrelay.gossip import (
     Validate,
     topic_for_namespace,
 )
-from luxrelay.net import GossipDriver, NetConfig, RelayHost, RelayStream
-from luxrelay.net.streams import FrameReader, PeerWriter
 
 PART = "net"
 MESSAGES = 20_000

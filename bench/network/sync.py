@@ -28,11 +28,11 @@ from pathlib import Path
 from typing import Any
 
 from bench.support.rounds import median_round
-from luxrelay._mesh.catch_up.sink import StoreSink
-from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
-from luxrelay._relay.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.mesh.catch_up.sink import StoreSink
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,

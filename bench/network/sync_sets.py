@@ -74,7 +74,7 @@ def exchange(initiator: Any, responder: Any) -> tuple[int, int]:
 
 def intervals(held: list[list[int]]) -> int:
     """Return the bytes of interval lists: namespace, parent and steps, as protobuf has them."""
-    from luxrelay._proto import relay_sync_pb2 as pb
+    from luxrelay._base.proto import relay_sync_pb2 as pb
 
     return sum(
         pb.HeldNamespace(

@@ -24,7 +24,7 @@ from typing import Any
 import psutil
 
 from bench.support.relays import TOPIC, TTL_MS, Relay
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import (
     Checks,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bench.relay.node import PARENT, report
 from bench.support.relays import Relay, configure
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
 

@@ -35,7 +35,7 @@ import psutil
 from deltalake import DeltaTable
 
 from bench.support.relays import TOPIC, Relay, configure
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import (
     NO_RETRY,

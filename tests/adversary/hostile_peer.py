@@ -28,24 +28,24 @@ from hostile_bytes import (
 from hostile_play import RECENT
 from libp2p.exceptions import BaseLibp2pError
 
-from luxrelay._cluster.replicas.wire import STORAGE, Answer, Ask, Copy
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.rpc_pb2 import RPC
-from luxrelay._relay.groups.coordination.frames import MEMBERS
-from luxrelay._relay.groups.exchange import GROUPS
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.rpc_pb2 import RPC
+from luxrelay._relay.cluster.replicas.wire import STORAGE, Answer, Ask, Copy
+from luxrelay._relay.core.groups.coordination.frames import MEMBERS
+from luxrelay._relay.core.groups.exchange import GROUPS
+from luxrelay._relay.net._blobs.wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
+from luxrelay._relay.net.config import MESHSUB, NetConfig
+from luxrelay._relay.net.exchange import PEERS
+from luxrelay._relay.net.hello import HELLO, Hello
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.reconcile import RECONCILE
+from luxrelay._relay.net.streams import RelayStream, encode_frame
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.client import Outgoing
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip.envelope import MessageType, RelayMessage
-from luxrelay.net._blobs.wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
-from luxrelay.net.config import MESHSUB, NetConfig
-from luxrelay.net.exchange import PEERS
-from luxrelay.net.hello import HELLO, Hello
-from luxrelay.net.host import RelayHost
-from luxrelay.net.reconcile import RECONCILE
-from luxrelay.net.streams import RelayStream, encode_frame
 from luxrelay.sync import WireMessage, _policy_exchange
 from luxrelay.sync._policy_exchange import POLICIES
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, REQUESTS, StreamKind

@@ -22,8 +22,8 @@ import pytest
 from ports import held_port  # in tests/support
 
 from luxrelay import Client, Group, Subscriber, connect
-from luxrelay._cluster.consortium.roster import Roster
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.cluster.consortium.roster import Roster
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.node.folder import DataFolder, peer_id_of

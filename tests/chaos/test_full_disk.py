@@ -105,7 +105,7 @@ from pathlib import Path
 
 from luxrelay import Client, Subscriber, connect
 from luxrelay.node.folder import read_runtime
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 
 TOPIC, JOBS = "/jobs/1/mail", 400
 home, volume = Path(sys.argv[1]), Path(sys.argv[2])

@@ -12,7 +12,7 @@ import pytest
 from ports import held_port
 
 from luxrelay import Publisher, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Gap, Query, SubscriberConfig
 

@@ -39,28 +39,28 @@ assert DisplacedChanges.keep
 DisplacedChanges.keep = lambda self, row: False
 """
 PRELUDES["attempts"] = """
-from luxrelay._relay.groups.peer_failures import PeerFailures
+from luxrelay._relay.core.groups.peer_failures import PeerFailures
 assert PeerFailures.merge
 async def ignore(self, failures): return [], []
 PeerFailures.merge = ignore
 """
 PRELUDES["handover"] = """
-from luxrelay._relay.groups.losses import GroupLosses
+from luxrelay._relay.core.groups.losses import GroupLosses
 assert GroupLosses.kept
 GroupLosses.kept = lambda self, name, ranges: None
 """
 PRELUDES["hold"] = """
-from luxrelay._relay.groups.lane import GroupLaneState
+from luxrelay._relay.core.groups.lane import GroupLaneState
 assert GroupLaneState.awaited
 GroupLaneState.awaited = lambda self, seq: ()
 """
 PRELUDES["losses"] = """
-from luxrelay._relay.resolved.book import ResolvedBook
+from luxrelay._relay.core.resolved.book import ResolvedBook
 assert ResolvedBook.lose
 ResolvedBook.lose = lambda self, source, spans, now_ms: None
 """
 PRELUDES["fitness"] = """
-from luxrelay._relay.fitness.rules import RULES
+from luxrelay._relay.core.fitness.rules import RULES
 assert RULES
 RULES.clear()
 """

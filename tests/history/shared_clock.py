@@ -13,7 +13,7 @@ _TRUST_JUMPS = """
 from luxrelay.store.retention import ClockGuard
 assert ClockGuard.agrees
 ClockGuard.agrees = lambda *_: True
-from luxrelay.net import peer_clocks
+from luxrelay._relay.net import peer_clocks
 assert peer_clocks.DOUBT_MS
 peer_clocks.DOUBT_MS = 0
 """

@@ -26,7 +26,7 @@ from ports import held_port
 from tests.integration.archive.test_spark_versions import LINK_HOME
 
 from luxrelay import Client, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.keyfile import create_key_file

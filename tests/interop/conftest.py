@@ -18,6 +18,8 @@ from typing import Any, Protocol
 import pytest
 import trio
 
+from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost, raw_pubsub_peer
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     Action,
@@ -35,8 +37,6 @@ from luxrelay.gossip import (
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.gossip.rpc import decode_rpc
-from luxrelay.net import GossipDriver, NetConfig, RelayHost, raw_pubsub_peer
-from luxrelay.net.addresses import peer_text
 from luxrelay.testing.messages import signing_key
 
 HERE = Path(__file__).resolve().parent

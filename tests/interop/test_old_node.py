@@ -28,7 +28,7 @@ from typing import Any
 import pytest
 
 from luxrelay import Client, Last, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import (
     CiphertextType,
     Identity,

@@ -30,7 +30,7 @@ from archives import archive_of
 from model_relays import PARENT, START_WAIT_MS, TTL_MS, GrpcClient, Network, Relay
 from model_truth import TOLERANCE_MS, Subscriber, Truth, row_of, slot_of
 
-from luxrelay._relay.commit.batch import Commit
+from luxrelay._relay.core.commit.batch import Commit
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import Code, MsgHeader, SignatureScheme, SigningKey
 from luxrelay.client import LaneSigner, Outgoing

@@ -25,10 +25,10 @@ import grpc
 import pytest
 import trio
 
-from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.feed import CommitFeed
+from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.feed import CommitFeed
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Checks, RelayClient
 from luxrelay.errors import StoreError, SyncUnreachableError

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._proto.rpc_pb2 import (
+from luxrelay._base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIHave,

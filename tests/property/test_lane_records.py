@@ -8,21 +8,21 @@ from functools import partial
 
 import pytest
 from tests.support.ingest import IngestPaths, plain_validator
-from tests.unit.relay.topics.test_policy_store import trust
+from tests.unit.relay.core.topics.test_policy_store import trust
 
-from luxrelay._relay.access.auth import Caller, Scope
-from luxrelay._relay.access.topic_limit import TopicLimit
-from luxrelay._relay.caller_request import CallerRequest
-from luxrelay._relay.commit.batch import Batch, Origin
-from luxrelay._relay.commit.lanes import RECORDS_MAX, LaneTerms
-from luxrelay._relay.commit.rates import NodeRates
-from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.limits.client_rates import Rates
-from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.hosted import HostedNamespaces
-from luxrelay._relay.topics.name_table import NameTable
-from luxrelay._relay.topics.policy_store import PolicyStore
+from luxrelay._relay.core.access.auth import Caller, Scope
+from luxrelay._relay.core.access.topic_limit import TopicLimit
+from luxrelay._relay.core.caller_request import CallerRequest
+from luxrelay._relay.core.commit.batch import Batch, Origin
+from luxrelay._relay.core.commit.lanes import RECORDS_MAX, LaneTerms
+from luxrelay._relay.core.commit.rates import NodeRates
+from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.limits.client_rates import Rates
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.topics.name_table import NameTable
+from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.bus import Code, MsgHeader, lane, sender_address, sha3_commitment, topic_namespace
 from luxrelay.bus._closure import Closure
 from luxrelay.bus._patterns import TopicPattern

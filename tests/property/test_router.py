@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from luxrelay._proto.rpc_pb2 import (
+from luxrelay._base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIDontWant,

@@ -45,7 +45,10 @@ for found in pkgutil.walk_packages(luxrelay.archive.__path__, "luxrelay.archive.
     except ImportError:
         print(found.name.removeprefix("luxrelay.archive."))
 """
-MOVED = [f"src/luxrelay/{name}" for name in ("_http", "_limits", "_proto", "archive", "sync")]
+MOVED = [
+    f"src/luxrelay/{name}"
+    for name in ("_base/http", "_base/limits", "_base/proto", "archive", "sync")
+]
 """What 0.5.0 had in the node's wheel alone."""
 
 

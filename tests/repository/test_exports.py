@@ -38,7 +38,7 @@ PROMISED = {
         "create_reliable_channel", "ReliableChannel", "SdsConfig", "SegmentationConfig",
         "RateLimitConfig", "Encryption", "Persistence", "Messaging",
     },
-    "luxrelay.net": {"RelayHost", "GossipDriver", "NetConfig"},
+    "luxrelay._relay.net": {"RelayHost", "GossipDriver", "NetConfig"},
     "luxrelay.client": {
         "RelayClient", "AsyncRelayClient", "subscribe", "subscribe_async", "Subscribe", "Place",
         "LaneSigner", "PublishStream", "Message", "Gap", "Live", "Receipt", "Query", "Checks",
@@ -78,7 +78,7 @@ def test_the_package_loads_nothing_by_itself() -> None:
         "import sys; before = set(sys.modules); import luxrelay; "
         "assert set(sys.modules) - before == {'luxrelay'}, set(sys.modules) - before; "
         "luxrelay.MsgHeader; assert 'luxrelay.bus' in sys.modules; "
-        "assert not {'luxrelay.store', 'luxrelay.net', 'grpc', 'trio'} & set(sys.modules); "
+        "assert not {'luxrelay.store', 'luxrelay._relay.net', 'grpc', 'trio'} & set(sys.modules); "
         "assert 'RelayStore' in dir(luxrelay)"
     )
 

@@ -50,7 +50,7 @@ def test_every_module_of_a_mixed_room_is_in_one_list() -> None:
     groups = [
         f"archive.{name}" for name in ("source", "rows", "tables", "query", "upkeep", "_seals")
     ]
-    for room in ("_limits", "store", "sync", "archive", "channel", *groups):
+    for room in ("_base.limits", "store", "sync", "archive", "channel", *groups):
         folder = ROOT.joinpath("src", "luxrelay", *room.split("."))
         modules = {f"luxrelay.{room}.{p.stem}" for p in folder.glob("*.py") if p.stem != "__init__"}
         modules |= {

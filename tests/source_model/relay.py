@@ -11,13 +11,13 @@ from types import SimpleNamespace
 import grpc
 from lying_sync_port import LIES, STALLS, Call, LyingSyncPort
 
-from luxrelay._api.grpc.topic_interceptor import _CHECKS
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._relay.access.auth import Caller, Scope
-from luxrelay._relay.access.topic_limit import TOPIC_HEADER, TopicLimit, topics_in
-from luxrelay._relay.access.visibility import Visibility
-from luxrelay._relay.queries import Queries
-from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._relay.api.grpc.topic_interceptor import _CHECKS
+from luxrelay._relay.core.access.auth import Caller, Scope
+from luxrelay._relay.core.access.topic_limit import TOPIC_HEADER, TopicLimit, topics_in
+from luxrelay._relay.core.access.visibility import Visibility
+from luxrelay._relay.core.queries import Queries
+from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import GatewayError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from ports import held_port
 
-from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,

@@ -1,21 +1,21 @@
 """The ways of messages into a store, without a node around them."""
 
-from luxrelay._mesh.gossip.announce import MeshAnnouncer
-from luxrelay._mesh.gossip.envelopes import GossipIngest
-from luxrelay._mesh.gossip.global_topics import GlobalTopics
-from luxrelay._relay.access.budgets import UserBudgets
-from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.commit.audience import Audience
-from luxrelay._relay.commit.clients import ClientIngest
-from luxrelay._relay.commit.payload_limit import PayloadLimit
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.receipts import ReceiptIssuer
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.commit.validate import Validator
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.access.budgets import UserBudgets
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.core.commit.audience import Audience
+from luxrelay._relay.core.commit.clients import ClientIngest
+from luxrelay._relay.core.commit.payload_limit import PayloadLimit
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.commit.validate import Validator
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.mesh.gossip.announce import MeshAnnouncer
+from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
+from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
 from luxrelay.bus import SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 

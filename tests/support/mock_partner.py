@@ -23,27 +23,27 @@ import trio
 from ports import held_port
 
 import luxrelay
-from luxrelay._cluster.erasure.streams import ERASURES
-from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.selection import Selection, Share
-from luxrelay._cluster.link.wire import Kind
-from luxrelay._cluster.peer_fitness import FITNESS
-from luxrelay._cluster.replicas import wire as storage
-from luxrelay._cluster.revocations import REVOCATIONS
-from luxrelay._model.fitness import Service
-from luxrelay._relay.groups import exchange as groups
-from luxrelay._relay.resolved.codec import encode_position
-from luxrelay._relay.resolved.values import MarkCursor, MarkPosition, MarkSource
+from luxrelay._relay.cluster.erasure.streams import ERASURES
+from luxrelay._relay.cluster.link import wire
+from luxrelay._relay.cluster.link.selection import Selection, Share
+from luxrelay._relay.cluster.link.wire import Kind
+from luxrelay._relay.cluster.peer_fitness import FITNESS
+from luxrelay._relay.cluster.replicas import wire as storage
+from luxrelay._relay.cluster.revocations import REVOCATIONS
+from luxrelay._relay.core.groups import exchange as groups
+from luxrelay._relay.core.resolved.codec import encode_position
+from luxrelay._relay.core.resolved.values import MarkCursor, MarkPosition, MarkSource
+from luxrelay._relay.net.addresses import parse_peer_address
+from luxrelay._relay.net.config import MESHSUB, NetConfig
+from luxrelay._relay.net.hello import HELLO, Hello
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.peer_streams import BROKEN
+from luxrelay._relay.net.reconcile import RECONCILE
+from luxrelay._relay.net.streams import FrameDecoder, RelayStream, encode_frame
 from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus._model.fitness import Service
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
-from luxrelay.net.addresses import parse_peer_address
-from luxrelay.net.config import MESHSUB, NetConfig
-from luxrelay.net.hello import HELLO, Hello
-from luxrelay.net.host import RelayHost
-from luxrelay.net.peer_streams import BROKEN
-from luxrelay.net.reconcile import RECONCILE
-from luxrelay.net.streams import FrameDecoder, RelayStream, encode_frame
 from luxrelay.sync import _policy_exchange as policies
 from luxrelay.sync.rpc.stream_kinds import refusal
 

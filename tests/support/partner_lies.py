@@ -12,11 +12,11 @@ from typing import NamedTuple
 from mixed_traffic import sender
 from mock_partner import MockPartner
 
-from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.wire import Entry, Kind
-from luxrelay._cluster.replicas.wire import STORAGE, Ask, Copy
-from luxrelay._relay.resolved.codec import encode_mark
-from luxrelay._relay.resolved.values import (
+from luxrelay._relay.cluster.link import wire
+from luxrelay._relay.cluster.link.wire import Entry, Kind
+from luxrelay._relay.cluster.replicas.wire import STORAGE, Ask, Copy
+from luxrelay._relay.core.resolved.codec import encode_mark
+from luxrelay._relay.core.resolved.values import (
     ANY,
     LossReason,
     LostSpan,

@@ -9,28 +9,28 @@ from typing import NamedTuple
 
 from mock_partner import NETWORK, MockPartner, protocols
 
-from luxrelay._cluster.erasure.streams import ERASURES
-from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.terms import StatedTerms
-from luxrelay._cluster.link.terms_exchange import TERMS
-from luxrelay._cluster.link.wire import Entry, Kind
-from luxrelay._cluster.peer_fitness import FITNESS
-from luxrelay._cluster.replicas.wire import STORAGE, Ask
-from luxrelay._cluster.revocations import REVOCATIONS
-from luxrelay._cluster.seals import SEALS
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._relay.groups import exchange as groups
-from luxrelay._relay.groups.coordination import frames as members
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._relay.cluster.erasure.streams import ERASURES
+from luxrelay._relay.cluster.link import wire
+from luxrelay._relay.cluster.link.terms import StatedTerms
+from luxrelay._relay.cluster.link.terms_exchange import TERMS
+from luxrelay._relay.cluster.link.wire import Entry, Kind
+from luxrelay._relay.cluster.peer_fitness import FITNESS
+from luxrelay._relay.cluster.replicas.wire import STORAGE, Ask
+from luxrelay._relay.cluster.revocations import REVOCATIONS
+from luxrelay._relay.cluster.seals import SEALS
+from luxrelay._relay.core.groups import exchange as groups
+from luxrelay._relay.core.groups.coordination import frames as members
+from luxrelay._relay.net._blobs import wire as blobs
+from luxrelay._relay.net._libp2p.identify import IDENTIFY
+from luxrelay._relay.net.config import MESHSUB
+from luxrelay._relay.net.hello import HELLO
+from luxrelay._relay.net.reconcile import RECONCILE
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.bus._storage_receipt import NONCE_BYTES
 from luxrelay.gossip import rpc, topic_for_namespace
 from luxrelay.gossip._topics import TopicKind, global_topic
-from luxrelay.net._blobs import wire as blobs
-from luxrelay.net._libp2p.identify import IDENTIFY
-from luxrelay.net.config import MESHSUB
-from luxrelay.net.hello import HELLO
-from luxrelay.net.reconcile import RECONCILE
 from luxrelay.sync._policy_exchange import POLICIES
 from luxrelay.sync.rpc.stream_kinds import REQUESTS, StreamKind
 

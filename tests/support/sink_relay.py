@@ -8,7 +8,7 @@ from typing import Any
 
 from ports import held_port
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import Query, connect
 from luxrelay.keyfile import create_key_file

@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from luxrelay import keystore
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.errors import KeyFileError
-from luxrelay.keystore import (
+from luxrelay.bus._files import keystore
+from luxrelay.bus._files.keystore import (
     COST_DEFAULT,
     COST_MAX,
     COST_MIN,
@@ -18,6 +17,7 @@ from luxrelay.keystore import (
     open_keystore,
     seal_key,
 )
+from luxrelay.errors import KeyFileError
 
 PASSPHRASE = b"correct horse"
 KEY = SigningKey.generate()

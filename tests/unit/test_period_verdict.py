@@ -4,8 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._model.resolution import DENIED, NOT_CARRIED, MemberShare, PossibleLoss, Resolution
-from luxrelay._model.verdict import PeriodQuestion, judge
+from luxrelay.bus._model.resolution import (
+    DENIED,
+    NOT_CARRIED,
+    MemberShare,
+    PossibleLoss,
+    Resolution,
+)
+from luxrelay.bus._model.verdict import PeriodQuestion, judge
 
 FLEET, EU, US = "/fleet/**", "/fleet/eu/**", "/fleet/us/**"
 LOSS = PossibleLoss("eu2", "**", 12, 13, "reset")

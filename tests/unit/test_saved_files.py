@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._api.tls import server_context
-from luxrelay._parsing.textfile import NotTextError, decode_text, read_lines
+from luxrelay._base.parsing.textfile import NotTextError, decode_text, read_lines
+from luxrelay._relay.api.tls import server_context
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
+from luxrelay.bus._files.keystore import COST_MIN
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.cli.main import main
 from luxrelay.cli.passphrase import open_key, read_passphrase
@@ -22,7 +23,6 @@ from luxrelay.client import LaneSigner
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import InputError, KeyFileError
 from luxrelay.keyfile import create_key_file, create_shared_key, read_key_file, read_shared_key
-from luxrelay.keystore import COST_MIN
 from luxrelay.node._parts.tuning import read_places
 from luxrelay.node.config import load_config
 from luxrelay.node.finality import FinalityFile

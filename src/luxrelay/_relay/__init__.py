@@ -1,1 +1,1 @@
-"""The relay core: what a relay does with messages, whichever transport brings them."""
+"""The relay's internals: its core, the clients' transports, replication and libp2p."""

@@ -1,9 +1,9 @@
 """Removes secrets from text that Spark, Delta, Maven or an object store wrote, or a user mistyped.
 
-Elsewhere a foreign exception is shown without its text (`luxrelay._foreign`). Here the text is all
-that comes back from the JVM, and it names the constraint, file or setting at fault. So it is shown
-without the secrets that this process knows, and without whatever has the form of one. Filter before
-cutting a text: a part of a secret is not recognised.
+Elsewhere a foreign exception is shown without its text (`luxrelay._base.foreign`). Here the text is
+all that comes back from the JVM, and it names the constraint, file or setting at fault. So it is
+shown without the secrets that this process knows, and without whatever has the form of one. Filter
+before cutting a text: a part of a secret is not recognised.
 """
 
 from __future__ import annotations

@@ -14,8 +14,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from luxrelay._model.tokens import is_token
-from luxrelay._parsing.textfile import read_text
+from luxrelay._base.parsing.textfile import read_text
+from luxrelay.bus._model.tokens import is_token
 from luxrelay.errors import ArchiveArgumentError
 
 _BYTES_MAX: Final = 64 * 1024

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from luxrelay._os.installation import install_command
+from luxrelay._base.os.installation import install_command
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError

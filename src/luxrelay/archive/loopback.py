@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, Self
 
-from luxrelay._http.pages import Page, PageRules, PageServer
+from luxrelay._base.gate import BrowserGate
+from luxrelay._base.http.pages import Page, PageRules, PageServer
 from luxrelay.errors import ArchiveError
-from luxrelay.gate import BrowserGate
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _EVERY_S: Final = 60.0

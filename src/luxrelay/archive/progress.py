@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from luxrelay._http.pages import Page
+from luxrelay._base.http.pages import Page
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.archive.source.offsets import RelayStanding

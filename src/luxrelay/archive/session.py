@@ -26,7 +26,7 @@ from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
-from luxrelay._os.installation import install_command
+from luxrelay._base.os.installation import install_command
 from luxrelay.archive._error_text import keep_texts
 from luxrelay.archive._locale import jvm_locale
 from luxrelay.archive._secrets import without_secrets

@@ -22,7 +22,7 @@ from functools import cached_property
 from struct import Struct
 from typing import Final, NamedTuple
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.fee import network_bytes, verify_digest
 from luxrelay.bus.header import NamespaceId

@@ -19,8 +19,8 @@ from contextlib import suppress
 from hashlib import sha3_256
 from typing import Final, NamedTuple
 
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus._erasure import LINE_BYTES_MAX, Order
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.keys import SigningKey, VerifyKey

@@ -17,8 +17,8 @@ from enum import StrEnum
 from hashlib import sha3_256
 from typing import Final, NamedTuple
 
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, RETRY_MARKS, envelope_of
 from luxrelay.bus._retry import Original, originals_of

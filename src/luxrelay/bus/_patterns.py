@@ -13,7 +13,7 @@ from enum import Enum
 from itertools import zip_longest
 from typing import Final, Generic, TypeVar
 
-from luxrelay._parsing.text import clean, is_text
+from luxrelay._base.parsing.text import clean, is_text
 from luxrelay.errors import BusArgumentError
 
 NAME_BYTES_MAX: Final = 512

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus.registry import RegistryConfig
 from luxrelay.bus.signed_policy import MAX_DOCUMENT_BYTES, SignedPolicy
 from luxrelay.errors import ConfigError, PolicyError

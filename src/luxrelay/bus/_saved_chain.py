@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus._closure import ClosurePart
 from luxrelay.bus._policy_chain import CHAIN_BYTES_MAX, Document, PolicyChain, Version, started
 from luxrelay.bus.registry import PolicyRecord

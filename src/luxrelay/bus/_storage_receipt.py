@@ -16,7 +16,7 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Final, Self
 
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus._storage_proof import PATH_BYTES, root_of
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey, VerifyKey

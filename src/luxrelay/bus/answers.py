@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from luxrelay._base.parsing.text import hex_repr
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay._deprecated import renamed_field
-from luxrelay._parsing.text import hex_repr
-from luxrelay._parsing.wire import from_hex
 from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
 

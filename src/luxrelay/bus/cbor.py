@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.errors import BusArgumentError, PolicyError
 
 CborValue: TypeAlias = (

@@ -28,7 +28,7 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, TypeAlias
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus import constants as c
 from luxrelay.bus.authorization import key_address
 from luxrelay.bus.header import MsgHeader, NamespaceId

@@ -25,7 +25,7 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.fee import network_bytes, verify_digest
 from luxrelay.bus.header import NamespaceId

@@ -15,7 +15,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, Final, NewType
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus import secp256k1
 from luxrelay.bus._kzg_blob import proves, wire_len

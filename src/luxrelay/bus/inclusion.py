@@ -24,9 +24,9 @@ from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeVar
 
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import json_text, parse_json
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import json_text, parse_json
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import NONCE_BYTES, REPLICAS_MAX, BatchReceipts, StorageReceipt
 from luxrelay.bus.bound import verify_header_bound

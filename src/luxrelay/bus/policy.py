@@ -25,7 +25,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final
 
-from luxrelay._parsing.wire import ByteReader, from_hex
+from luxrelay._base.parsing.wire import ByteReader, from_hex
 from luxrelay.bus.cbor import CborValue, decode_cbor, encode_cbor
 from luxrelay.bus.constants import ADDRESS_BYTES, MAX_U32, MAX_U64
 from luxrelay.bus.schemes import SCHEMES

@@ -25,7 +25,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, Final, TypeVar
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus.cbor import CborValue
 from luxrelay.bus.constants import MAX_U32, MAX_U64
 from luxrelay.bus.policy import (

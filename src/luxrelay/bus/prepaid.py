@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus._fee_payer import with_fee
 from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.fee import (

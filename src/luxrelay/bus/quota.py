@@ -20,7 +20,7 @@ account cannot come back, not even after a restart (`forgotten_ms`).
 *Clocks*: the wall clock says whether an account is over; how long it has been over, and how long a
 charge has been in flight, is counted by a steady clock. A wall clock that jumps ahead and back
 neither forgets an account nor gives a charge back, nor keeps one for ever.
-*Threads*: one caller at a time. `luxrelay._relay.commit.fees` wraps it with a lock.
+*Threads*: one caller at a time. `luxrelay._relay.core.commit.fees` wraps it with a lock.
 *Restart*: `rows` and `restore` carry the committed state over; a ledger that starts empty would
 honour a spent quota again.
 

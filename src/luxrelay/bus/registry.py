@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final, Protocol
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus.authorization import IdentityCheck
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.namespace import RESERVED_FIRST_BYTES, is_reserved, namespace_id

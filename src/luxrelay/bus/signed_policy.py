@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Final
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus.authorization import Access, IdentityCheck, identity_access
 from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.header import NamespaceId

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, Self, cast
 
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay._deprecated import behaves_as, warn
-from luxrelay._parsing.wire import from_hex
 from luxrelay.errors import ProofError
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._parsing.wire import read_varint, varint
+from luxrelay._base.parsing.wire import read_varint, varint
 from luxrelay.errors import MessagingError
 
 _TAG: Final = varint(2047 << 3 | 2)

@@ -10,8 +10,8 @@ from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from luxrelay._settings.field import setting
-from luxrelay._settings.units import DAY_MS
+from luxrelay._base.settings.field import setting
+from luxrelay._base.settings.units import DAY_MS
 from luxrelay.errors import ChannelArgumentError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._parsing.wire import varint
+from luxrelay._base.parsing.wire import varint
 from luxrelay.bus.hashes import keccak256
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
 from luxrelay.channel.parity import fits, make_parity

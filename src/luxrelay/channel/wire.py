@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from luxrelay._parsing.wire import read_varint, varint
+from luxrelay._base.parsing.wire import read_varint, varint
 from luxrelay.bus.hashes import keccak256
 from luxrelay.errors import ChannelArgumentError, ChannelWireError, RemoteError
 

@@ -7,7 +7,7 @@ import sys
 from contextlib import closing
 from itertools import islice
 
-from luxrelay._model.blocks import STATES
+from luxrelay.bus._model.blocks import STATES
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.cli._stopping import while_read
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number

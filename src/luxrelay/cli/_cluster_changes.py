@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from luxrelay._relay.resolved.retirement import RETIRED_FILE
+from luxrelay._relay.core.resolved.retirement import RETIRED_FILE
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_path, whole_number

@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._os.files import sync_folder, write_whole
-from luxrelay._relay.resolved.retirement import RETIRED_FILE
+from luxrelay._base.os.files import sync_folder, write_whole
+from luxrelay._relay.core.resolved.retirement import RETIRED_FILE
 from luxrelay.cli._cluster_changes import print_lines, writing
 from luxrelay.cli._dates import utc_text
 from luxrelay.cli._deadline import Deadline

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from luxrelay._cluster.consortium.roster import read_roster
-from luxrelay._os.files import write_whole
+from luxrelay._base.os.files import write_whole
+from luxrelay._relay.cluster.consortium.roster import read_roster
 from luxrelay.cli.arguments import local_path
 from luxrelay.errors import ConfigError, UsageError
 from luxrelay.node._deployment.plan import ClusterPlan

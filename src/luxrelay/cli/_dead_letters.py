@@ -11,10 +11,10 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Final
 
-from luxrelay._model.dead_letter import REFUSED_JOB, DeadLetter
-from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._parsing.wire import to_hex
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus import SigningKey, lane, topic_namespace
+from luxrelay.bus._model.dead_letter import REFUSED_JOB, DeadLetter
+from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.bus._pack import rows_of
 from luxrelay.bus._retry import is_private_retry
 from luxrelay.cli._envelope import labelled

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from luxrelay._parsing.text import json_text
+from luxrelay._base.parsing.text import json_text
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope, unwrap
 from luxrelay.errors import UsageError
 

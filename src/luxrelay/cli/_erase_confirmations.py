@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.output import printable

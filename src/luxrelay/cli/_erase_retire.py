@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from luxrelay._cluster.erasure.book import OrderAuthority, due_ms
+from luxrelay._relay.cluster.erasure.book import OrderAuthority, due_ms
 from luxrelay.bus._erase_keys import (
     EraseKeys,
     Retirement,

@@ -17,9 +17,9 @@ import sys
 from contextlib import closing, suppress
 from typing import Final
 
-from luxrelay._model.groups import WAIT_MS_MAX, WINDOW_MAX
-from luxrelay._model.record import Record
-from luxrelay._parsing.wire import to_hex
+from luxrelay._base.parsing.wire import to_hex
+from luxrelay.bus._model.groups import WAIT_MS_MAX, WINDOW_MAX
+from luxrelay.bus._model.record import Record
 from luxrelay.cli._owners import add_owner, chosen_owners
 from luxrelay.cli._watchdog import Watchdog
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from luxrelay._parsing.text import is_text
-from luxrelay._parsing.textfile import CHUNK_BYTES, LineSplitter, chunks_of, read_stream
+from luxrelay._base.parsing.text import is_text
+from luxrelay._base.parsing.textfile import CHUNK_BYTES, LineSplitter, chunks_of, read_stream
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import InputError
 

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from luxrelay._cluster.erasure.book import OrderAuthority
-from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
-from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.cluster.erasure.book import OrderAuthority
+from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
+from luxrelay._relay.core.clock import wall_ms
 from luxrelay.bus import SigningKey, VerifyKey, sender_address, topic_namespace
 from luxrelay.bus._erase_keys import (
     NOT_KEPT,

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from luxrelay._os.files import write_whole
+from luxrelay._base.os.files import write_whole
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, print_json, printable

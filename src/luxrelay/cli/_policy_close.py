@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId, NamespacePolicy
 from luxrelay.bus._closure import Closure
 from luxrelay.bus._policy_file import DOCUMENTS_MAX

@@ -12,9 +12,9 @@ from struct import Struct
 from typing import Final, TypeVar
 from urllib.parse import urlencode
 
-from luxrelay._model.history import CURSOR_BYTES
-from luxrelay._model.resolution import Resolution
 from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus._model.history import CURSOR_BYTES
+from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
 from luxrelay.bus._seals.lines import order_of
 from luxrelay.bus._seals.seal import SealPeriod

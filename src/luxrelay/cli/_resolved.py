@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from luxrelay._model.resolution import PossibleLoss, Resolution
+from luxrelay.bus._model.resolution import PossibleLoss, Resolution
 from luxrelay.cli._dates import add_period, utc_text
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
-from luxrelay._model.dead_letter import DeadLetter
-from luxrelay._os.files import make_folder, write_whole
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.files import make_folder, write_whole
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._model.dead_letter import DeadLetter
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.cli.output import printable
 from luxrelay.client._state.lane_mark import state_folder

@@ -11,15 +11,16 @@ from contextlib import contextmanager
 from functools import reduce
 from pathlib import Path
 
-from luxrelay._cluster.consortium.branches import RosterBranches
-from luxrelay._cluster.consortium.draft import RosterDraft
-from luxrelay._cluster.consortium.files import (
+from luxrelay._base.os.files import locked, write_whole
+from luxrelay._relay.cluster.consortium.branches import RosterBranches
+from luxrelay._relay.cluster.consortium.draft import RosterDraft
+from luxrelay._relay.cluster.consortium.files import (
     RosterFiles,
     conflicts_of,
     with_conflicts,
     write_branches,
 )
-from luxrelay._cluster.consortium.roster import (
+from luxrelay._relay.cluster.consortium.roster import (
     SUFFIX,
     Roster,
     check_patterns,
@@ -28,7 +29,6 @@ from luxrelay._cluster.consortium.roster import (
     read_roster,
     uncovered,
 )
-from luxrelay._os.files import locked, write_whole
 from luxrelay.bus import SigningKey
 from luxrelay.bus._patterns import is_name
 from luxrelay.cli._member_relay import member_config, member_status

@@ -7,7 +7,7 @@ import sys
 from itertools import islice
 from typing import Final
 
-from luxrelay._model.topics import TopicInfo
+from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.cli._dates import utc_text
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays

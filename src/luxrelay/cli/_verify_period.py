@@ -12,9 +12,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._os.system import open_file
-from luxrelay._parsing.textfile import chunks_of, read_lines
-from luxrelay._parsing.wire import to_hex
+from luxrelay._base.os.system import open_file
+from luxrelay._base.parsing.textfile import chunks_of, read_lines
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._seals.lines import LINE_BYTES_MAX, ExportReader
 from luxrelay.bus._seals.seal import TIME_MAX_MS, SealPeriod
 from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict, SealSummary

@@ -12,8 +12,8 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from luxrelay._parsing.wire import from_hex
-from luxrelay._policy_file import read_policy_file
+from luxrelay._base.parsing.wire import from_hex
+from luxrelay.bus._files.policies import read_policy_file
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.cli.arguments import (

@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 from typing import Final
 
-from luxrelay._parsing.textfile import read_text
+from luxrelay._base.parsing.textfile import read_text
 from luxrelay.cli.archive_common import (
     _showing_steps,
     add_action,

@@ -105,7 +105,7 @@ def _register_serve(actions: SubParsers) -> None:
 
 
 def _restore(arguments: argparse.Namespace) -> int:
-    from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile  # noqa: PLC0415  of luxrelay-node
+    from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile  # noqa: PLC0415  of luxrelay-node
     from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
     from luxrelay.archive.rows.schema import TOPICS  # noqa: PLC0415  as above
     from luxrelay.archive.upkeep.recovery import restore  # noqa: PLC0415  as above
@@ -193,7 +193,7 @@ def server_of(arguments: argparse.Namespace, store: ArchiveStore) -> RelaySyncSe
         SyncArgumentError: a file cannot be read or is not what it should be.
 
     """
-    from luxrelay._api.grpc.search_service import SearchRpcServer  # noqa: PLC0415  gRPC
+    from luxrelay._relay.api.grpc.search_service import SearchRpcServer  # noqa: PLC0415  gRPC
     from luxrelay.sync import ServerTls, SyncServerConfig  # noqa: PLC0415  gRPC
 
     certificate, key = arguments.tls_certificate, arguments.tls_key

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from luxrelay._os.files import read_bounded, uri_fault
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.files import read_bounded, uri_fault
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import CiphertextType, NamespaceId, TFHECiphertext, topic_namespace
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES

@@ -25,8 +25,8 @@ from typing import Any, Final
 
 import anyio
 
-from luxrelay._os.files import move_whole
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.os.files import move_whole
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import SigningKey
 from luxrelay.channel import (
     ChannelEvent,

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from luxrelay import __version__
-from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE
-from luxrelay._model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
-from luxrelay._os.files import make_folder, sync_folder, write_whole
-from luxrelay._relay.access.tokens import TOKENS_FILE, TokenFile
+from luxrelay._base.os.files import make_folder, sync_folder, write_whole
+from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE
+from luxrelay._relay.core.access.tokens import TOKENS_FILE, TokenFile
+from luxrelay.bus._model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
 from luxrelay.cli import _cluster_certificates, _cluster_changes, _cluster_retire, _cluster_roster
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table

@@ -6,8 +6,8 @@ import argparse
 import shlex
 from collections.abc import Callable
 
-from luxrelay._cluster.consortium.roster import SUFFIX
-from luxrelay._model.resolution import PossibleLoss
+from luxrelay._relay.cluster.consortium.roster import SUFFIX
+from luxrelay.bus._model.resolution import PossibleLoss
 from luxrelay.cli import _steward
 from luxrelay.cli._dates import utc_text
 from luxrelay.cli._member_relay import member_status

@@ -15,16 +15,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE
-from luxrelay._os.files import make_folder, write_whole
-from luxrelay._parsing.textfile import read_text
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._base.gate import is_loopback
+from luxrelay._base.os.files import make_folder, write_whole
+from luxrelay._base.parsing.textfile import read_text
+from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus._patterns import EVERY_NAME
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, _user_folder, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
-from luxrelay.gate import is_loopback
 from luxrelay.keyfile import read_or_create
 from luxrelay.node._config.retention import A_DAY, bounds_text
 from luxrelay.node.config import NodeConfig, load_config, unknown_variables

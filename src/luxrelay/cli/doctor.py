@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.installation import install_command
+from luxrelay._base.os.installation import install_command
 from luxrelay.bus import _ed25519
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.diagnosis import Finding

@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._os.files import read_bounded
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.files import read_bounded
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli import diagnosis
@@ -217,7 +217,7 @@ def _of_folder(
     arguments: argparse.Namespace, config: NodeConfig, listed: _Topics
 ) -> Iterator[Finding]:
     """Ask the node that runs on the data folder; its status needs neither gateway nor token."""
-    from luxrelay._relay.commit.rates import message_rates  # noqa: PLC0415
+    from luxrelay._relay.core.commit.rates import message_rates  # noqa: PLC0415
     from luxrelay.node._certificates.in_use import Certificates  # noqa: PLC0415
     from luxrelay.node.folder import read_runtime  # noqa: PLC0415  not in a client
 

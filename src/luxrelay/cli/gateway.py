@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._os.system import exposes_secret
-from luxrelay._parsing.textfile import read_text
+from luxrelay._base.os.system import exposes_secret
+from luxrelay._base.parsing.textfile import read_text
 from luxrelay.cli.arguments import add_context_name, local_path, whole_number
 from luxrelay.cli.output import printable
 from luxrelay.client.connection import (

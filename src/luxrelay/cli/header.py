@@ -6,8 +6,8 @@ import argparse
 import time
 from typing import Any, Final
 
-from luxrelay._os.files import read_bounded, write_whole
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.os.files import read_bounded, write_whole
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import MsgHeader, attach_sidecar, sha3_commitment, verify_header
 from luxrelay.bus import constants as c
 from luxrelay.bus.bound import sign_header_bound

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Final
 
-from luxrelay._os.installation import install_command
+from luxrelay._base.os.installation import install_command
 from luxrelay.errors import NotInstalledError
 
 NODE: Final = "luxrelay-node"

@@ -17,8 +17,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from luxrelay import __version__
-from luxrelay._os.first_process import fork_if_first_process
-from luxrelay._os.signals import early_signals
+from luxrelay._base.os.first_process import fork_if_first_process
+from luxrelay._base.os.signals import early_signals
 from luxrelay.cli._commands import COMMANDS, overview
 from luxrelay.cli._stopping import Terminated
 from luxrelay.cli.installed import missing_for, not_installed, requirement_of
@@ -93,7 +93,7 @@ def _command_of(words: Sequence[str]) -> str:
 @contextmanager
 def _private_files(arguments: argparse.Namespace) -> Iterator[None]:
     """Make what a command writes readable by its user only; the caller's mask comes back."""
-    from luxrelay._os.files import PRIVATE_UMASK  # noqa: PLC0415  the help does without
+    from luxrelay._base.os.files import PRIVATE_UMASK  # noqa: PLC0415  the help does without
 
     if arguments.command in _FOR_TEAMS:
         yield

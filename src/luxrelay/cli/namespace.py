@@ -10,9 +10,9 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from luxrelay._parsing.wire import to_hex
-from luxrelay._policy_file import read_policy_file
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus import NamespaceId, lane, topic_namespace
+from luxrelay.bus._files.policies import read_policy_file
 from luxrelay.bus.constants import ADDRESS_BYTES, MAX_U64, NAMESPACE_BYTES, SALT_BYTES
 from luxrelay.bus.namespace import (
     Intent,

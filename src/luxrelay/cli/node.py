@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.core.clock import wall_ms
+from luxrelay._relay.net.names import ANY_HOST
 from luxrelay.cli import _node_erase, _node_repair, token
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
 from luxrelay.keyfile import read_key_file
-from luxrelay.net.names import ANY_HOST
 from luxrelay.node._config.retention import deletion_warnings
 from luxrelay.node._config.template import commented_file
 from luxrelay.node._health.open_paths import open_paths

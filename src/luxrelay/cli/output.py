@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, TextIO
 
-from luxrelay._parsing.text import json_text
+from luxrelay._base.parsing.text import json_text
 
 PRINTED_MAX: Final = 100_000
 """Characters of one text on a terminal."""

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from luxrelay._parsing.textfile import chunks_of, decode_text, read_lines
+from luxrelay._base.parsing.textfile import chunks_of, decode_text, read_lines
 from luxrelay.bus import SigningKey
+from luxrelay.bus._files.keystore import PASSPHRASE_BYTES_MAX
 from luxrelay.cli.arguments import local_path
 from luxrelay.errors import InputError, KeyFileError, UsageError
 from luxrelay.keyfile import needs_passphrase, read_key_file
-from luxrelay.keystore import PASSPHRASE_BYTES_MAX
 
 
 def add_passphrase_file(parser: argparse.ArgumentParser) -> None:

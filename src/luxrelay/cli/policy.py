@@ -7,7 +7,7 @@ import sys
 import time
 from typing import Final
 
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import NamespacePolicy
 from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.constants import MAX_U64

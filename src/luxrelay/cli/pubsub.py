@@ -16,14 +16,14 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from luxrelay._model.events import Live
-from luxrelay._model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
-from luxrelay._model.record import Record
-from luxrelay._model.requests import LAST_MAX
-from luxrelay._os.files import make_folder, read_bounded
-from luxrelay._parsing.text import json_text
+from luxrelay._base.os.files import make_folder, read_bounded
+from luxrelay._base.parsing.text import json_text
 from luxrelay.bus import SigningKey
 from luxrelay.bus._envelope import DELAY_MS_MAX
+from luxrelay.bus._model.events import Live
+from luxrelay.bus._model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
+from luxrelay.bus._model.record import Record
+from luxrelay.bus._model.requests import LAST_MAX
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.cli._dates import moment_ms

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from luxrelay._parsing.textfile import chunks_of, read_lines, read_stream
+from luxrelay._base.parsing.textfile import chunks_of, read_lines, read_stream
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, print_json, table
 from luxrelay.errors import InputError, UsageError

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from luxrelay._base.os.files import write_whole
 from luxrelay._deprecated import with_earlier_head_keys
-from luxrelay._os.files import write_whole
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, print_json, printable, table

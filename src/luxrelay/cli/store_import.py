@@ -24,12 +24,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.textfile import chunks_of, read_lines
-from luxrelay._parsing.wire import from_hex
-from luxrelay._statement_file import NUMBER_PREFIX
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.textfile import chunks_of, read_lines
+from luxrelay._base.parsing.wire import from_hex
+from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -39,6 +38,7 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus._files.statements import NUMBER_PREFIX
 from luxrelay.bus._validity import UNKNOWN_POLICY, PolicyHistory, judge, judge_fee
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.bus.header import check_wire_blob
@@ -130,7 +130,7 @@ def _put(
 
 
 def _import(arguments: argparse.Namespace) -> int:
-    from luxrelay._relay.topics.policy_store import read_histories  # noqa: PLC0415  it loads gRPC
+    from luxrelay._relay.core.topics.policy_store import read_histories  # noqa: PLC0415  it loads gRPC
 
     folder, now_ms = arguments.folder / STORE_FOLDER, time.time_ns() // 1_000_000
     source, refused = str(arguments.file), Refusals()
@@ -302,7 +302,7 @@ class ImportedState:
                 self._names.append(line.get("topic"))
                 self._add(head)
         elif line["state"] == "document":
-            from luxrelay._relay.commit.fees import is_fee_document  # noqa: PLC0415  it loads gRPC
+            from luxrelay._relay.core.commit.fees import is_fee_document  # noqa: PLC0415  it loads gRPC
 
             key, value = _bytes(line, "key"), _bytes(line, "value")
             if not is_fee_document(key, value):

@@ -14,14 +14,14 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._model.events import Missed, Notice, Withheld
-from luxrelay._model.groups import Blocked
-from luxrelay._os.files import read_bounded, write_whole
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.files import read_bounded, write_whole
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._model.events import Missed, Notice, Withheld
+from luxrelay.bus._model.groups import Blocked
 from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli._stopping import while_read
 from luxrelay.cli.arguments import (

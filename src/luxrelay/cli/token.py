@@ -14,10 +14,10 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from luxrelay._os.files import write_whole
-from luxrelay._parsing.text import is_text
-from luxrelay._relay.access.revocations import USER_ID, Revocations, user_id
-from luxrelay._relay.access.tokens import TOKENS_FILE, Token, TokenFile
+from luxrelay._base.os.files import write_whole
+from luxrelay._base.parsing.text import is_text
+from luxrelay._relay.core.access.revocations import USER_ID, Revocations, user_id
+from luxrelay._relay.core.access.tokens import TOKENS_FILE, Token, TokenFile
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import TokenFileError, UsageError

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from luxrelay._parsing.textfile import read_utf8
-from luxrelay._parsing.wire import to_hex
+from luxrelay._base.parsing.textfile import read_utf8
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._seals.lines import FORMAT
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
 from luxrelay.cli._dates import add_period

@@ -3,9 +3,9 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from luxrelay._model.blocks import Block
-from luxrelay._model.dead_letter import DeadLetter
-from luxrelay._model.events import (
+from luxrelay.bus._model.blocks import Block
+from luxrelay.bus._model.dead_letter import DeadLetter
+from luxrelay.bus._model.events import (
     Beyond,
     Displaced,
     Dropped,
@@ -15,10 +15,10 @@ from luxrelay._model.events import (
     Waiting,
     Withheld,
 )
-from luxrelay._model.groups import Blocked
-from luxrelay._model.record import Record
-from luxrelay._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
-from luxrelay._model.topics import TopicInfo
+from luxrelay.bus._model.groups import Blocked
+from luxrelay.bus._model.record import Record
+from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
+from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query, Search

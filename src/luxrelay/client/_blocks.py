@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlencode
 
-from luxrelay._model.blocks import RECENT_MAX, STATES, Block
+from luxrelay.bus._model.blocks import RECENT_MAX, STATES, Block
 from luxrelay.bus._storage_receipt import peer_key
 from luxrelay.client._core.backoff import Retry
 from luxrelay.client._core.ports import BasicRuntime

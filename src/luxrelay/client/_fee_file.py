@@ -8,9 +8,9 @@ from json import JSONDecodeError
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.textfile import read_text, read_utf8
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.textfile import read_text, read_utf8
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import FeePayer, OnChain, SigningKey, Stake, StateChannel
 from luxrelay.bus.fee import FeeBody
 from luxrelay.bus.prepaid import SignedQuota

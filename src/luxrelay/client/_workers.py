@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 import anyio
 import anyio.lowlevel
 
-from luxrelay._foreign import describe_at
-from luxrelay._model.groups import WINDOW_MAX
+from luxrelay._base.foreign import describe_at
+from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.groups.job import Job
 from luxrelay.client._core.message import DONE, TopicMessage

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
 
-from luxrelay._model.fitness import Service
 from luxrelay.bus import MessageId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._model.fitness import Service
 from luxrelay.bus.answers import Gap, Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._wire.fitness import impairments_of

@@ -17,11 +17,11 @@ from typing import Any, Final, Literal, Self, TypeVar
 import anyio
 import anyio.lowlevel
 
-from luxrelay._model.groups import WINDOW_MAX
-from luxrelay._model.history import HISTORY_LIMIT_DEFAULT
-from luxrelay._model.resolution import Resolution
-from luxrelay._model.topics import TopicInfo
 from luxrelay.bus import FeePayer, SigningKey, TFHECiphertext, sender_address
+from luxrelay.bus._model.groups import WINDOW_MAX
+from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
+from luxrelay.bus._model.resolution import Resolution
+from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.bus._pack import Row
 from luxrelay.bus._pack import pack as packed
 from luxrelay.bus.prepaid import PrepaidPayer

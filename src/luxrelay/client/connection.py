@@ -22,9 +22,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from luxrelay._os.files import locked, make_folder, write_whole
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.textfile import read_text
+from luxrelay._base.os.files import locked, make_folder, write_whole
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.textfile import read_text
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.firms import ListedFirms
 from luxrelay.client._core.network import ChosenChecks

@@ -17,7 +17,8 @@ from urllib.parse import quote, urlsplit
 
 import h11
 
-from luxrelay._parsing.http import HttpReader
+from luxrelay._base.gate import is_loopback
+from luxrelay._base.parsing.http import HttpReader
 from luxrelay.client._io.proxy import Proxy, proxy_for
 from luxrelay.client.calls import Call, GatewayResponse, refused
 from luxrelay.errors import (
@@ -26,7 +27,6 @@ from luxrelay.errors import (
     ClientRemoteError,
     ClientUnreachableError,
 )
-from luxrelay.gate import is_loopback
 
 Result = TypeVar("Result")
 Steps = Generator[bytes | None, bytes, Result]

@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from luxrelay._model.groups import WINDOW_MAX
 from luxrelay.bus import FeePayer, SigningKey, sender_address
+from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._arguments import as_bytes, expect
 from luxrelay.client._blocking.form import BlockingForm

@@ -29,10 +29,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from luxrelay._model.events import Beyond, Live, Progress
-from luxrelay._model.requests import PREFIX_BYTES_MAX
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._model.events import Beyond, Live, Progress
+from luxrelay.bus._model.requests import PREFIX_BYTES_MAX
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import NAMED_MAX, ToldGaps
 from luxrelay.client._core.reader.sweeps import Sweeps

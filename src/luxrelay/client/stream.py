@@ -17,7 +17,7 @@ from contextlib import aclosing, closing
 from types import TracebackType
 from typing import Final, Self
 
-from luxrelay._model.events import Progress
+from luxrelay.bus._model.events import Progress
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.backoff import Retry as Retry  # noqa: PLC0414  its public path
 from luxrelay.client._core.relay_choice import may_retry as may_retry  # noqa: PLC0414  its public path

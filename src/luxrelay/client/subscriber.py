@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, Self, TypeVar
 
 import anyio.from_thread
 
-from luxrelay._model.groups import WINDOW_MAX
+from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.bus._topic_warning import topic_warning
 from luxrelay.client._blocking.form import BlockingForm
 from luxrelay.client._config import SubscriberConfig as SubscriberConfig  # noqa: PLC0414

@@ -12,9 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from luxrelay._model.events import Missed, Notice, Withheld
-from luxrelay._model.groups import Blocked
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import (
     Code,
     MsgHeader,
@@ -24,6 +22,8 @@ from luxrelay.bus import (
 )
 from luxrelay.bus import constants as c
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._model.events import Missed, Notice, Withheld
+from luxrelay.bus._model.groups import Blocked
 from luxrelay.bus.answers import Gap, SeqRange
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import ClientArgumentError, ClientRemoteError, HeaderError, KzgUnavailableError

@@ -21,7 +21,7 @@ from itertools import islice
 from struct import Struct
 from typing import Final
 
-from luxrelay._parsing.wire import ByteReader
+from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus import ACCEPTED, Code, Digest, NamespaceId, SigningKey, Verdict
 from luxrelay.bus.constants import (
     FIXED_BYTES,

@@ -33,8 +33,8 @@ from dataclasses import dataclass, fields
 from math import inf
 from typing import TypeVar
 
-from luxrelay._settings.field import SECONDS, setting
-from luxrelay._settings.units import HOUR_MS
+from luxrelay._base.settings.field import SECONDS, setting
+from luxrelay._base.settings.units import HOUR_MS
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip._peer_ids import PeerId
 from luxrelay.gossip.location import UNKNOWN, Location, PeerLocation, PlaceResolver, locate

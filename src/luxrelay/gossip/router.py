@@ -40,8 +40,8 @@ G29.
 #   spelling of a namespace topic is the same topic, and a peer is answered in its own spelling
 #   (G5); control messages use libp2p's format, not the codes of LP-6420 §7.2 (G6, G29). A score is
 #   recomputed at each heartbeat and after each offence; credit counts from the next heartbeat.
-# Related code: `luxrelay.net.driver` and `luxrelay.sim` drive it; tests/property/test_router.py
-#   checks the invariants.
+# Related code: `luxrelay._relay.net.driver` and `luxrelay.sim` drive it;
+#   tests/property/test_router.py checks the invariants.
 
 from __future__ import annotations
 

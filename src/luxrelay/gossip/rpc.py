@@ -19,8 +19,8 @@ from typing import Final, Literal
 
 from google.protobuf.message import DecodeError
 
-from luxrelay._parsing.wire import read_varint, varint
-from luxrelay._proto.rpc_pb2 import (
+from luxrelay._base.parsing.wire import read_varint, varint
+from luxrelay._base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIDontWant,

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import Final
 
-from luxrelay._metrics import counter, gauge
+from luxrelay._base.metrics import counter, gauge
 from luxrelay.gossip._peer_ids import PeerId
 
 FORWARD_BOUNDS_MS: Final = (1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0, 5000.0)

@@ -10,8 +10,8 @@ from functools import cache
 from itertools import islice
 from typing import Final
 
-from luxrelay._statement_file import NUMBER_PREFIX
 from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus._files.statements import NUMBER_PREFIX
 from luxrelay.bus.finality import FinalityRow, FinalityState
 from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceQuery, RelayStore, StoredMessage

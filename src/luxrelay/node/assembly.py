@@ -15,53 +15,53 @@ from functools import partial
 
 import trio
 
-from luxrelay._api.grpc.server import RelaySyncServer
-from luxrelay._cluster.consortium.table import MemberTable
-from luxrelay._cluster.erasure.eraser import Eraser
-from luxrelay._cluster.erasure.streams import ErasureStreams
-from luxrelay._cluster.link.backlog import WorkKind
-from luxrelay._cluster.link.links import PeerLinks
-from luxrelay._cluster.link.onward import OnwardGossip
-from luxrelay._cluster.peer_fitness import PeerFitness
-from luxrelay._cluster.policies import PolicyStreams, policy_problems
-from luxrelay._cluster.refill import StartupRefill
-from luxrelay._cluster.replicas.replicas import ReplicaCollector
-from luxrelay._cluster.revocations import RevocationStreams
-from luxrelay._cluster.seals import SealStreams
-from luxrelay._mesh.catch_up.displaced import DisplacedSync
-from luxrelay._mesh.catch_up.gossip_blame import GossipBlame
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._mesh.catch_up.peer_heads import PeerHeads
-from luxrelay._mesh.catch_up.side import CatchUpSide
-from luxrelay._mesh.catch_up.state import CatchUpState
-from luxrelay._mesh.gossip.announce import LoopSpread, Spread
-from luxrelay._mesh.gossip.envelopes import GossipIngest
-from luxrelay._mesh.only_copies.keeper import OnlyCopyKeeper
-from luxrelay._mesh.repair.driver import Repairer
-from luxrelay._relay.access.revocations import Revocations
-from luxrelay._relay.clock import RelayClock, wall_ms
-from luxrelay._relay.commit.clients import ClientIngest
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.receipts import ReceiptIssuer
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.commit.tracing import Traces
-from luxrelay._relay.feed import CommitFeed
-from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.membership import PeerMembership
-from luxrelay._relay.provider.checks import ProviderChecks
-from luxrelay._relay.resolved.keeper import ResolvedKeeper
-from luxrelay._relay.resolved.notices import LossNotices
-from luxrelay._relay.rounds import Rounds
-from luxrelay._relay.seals.service import SealService
-from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.hosted import HostedNamespaces
-from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay._relay.cluster.consortium.table import MemberTable
+from luxrelay._relay.cluster.erasure.eraser import Eraser
+from luxrelay._relay.cluster.erasure.streams import ErasureStreams
+from luxrelay._relay.cluster.link.backlog import WorkKind
+from luxrelay._relay.cluster.link.links import PeerLinks
+from luxrelay._relay.cluster.link.onward import OnwardGossip
+from luxrelay._relay.cluster.peer_fitness import PeerFitness
+from luxrelay._relay.cluster.policies import PolicyStreams, policy_problems
+from luxrelay._relay.cluster.refill import StartupRefill
+from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
+from luxrelay._relay.cluster.revocations import RevocationStreams
+from luxrelay._relay.cluster.seals import SealStreams
+from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.clock import RelayClock, wall_ms
+from luxrelay._relay.core.commit.clients import ClientIngest
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.commit.tracing import Traces
+from luxrelay._relay.core.feed import CommitFeed
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.limits.load import PublishLoad
+from luxrelay._relay.core.membership import PeerMembership
+from luxrelay._relay.core.provider.checks import ProviderChecks
+from luxrelay._relay.core.resolved.keeper import ResolvedKeeper
+from luxrelay._relay.core.resolved.notices import LossNotices
+from luxrelay._relay.core.rounds import Rounds
+from luxrelay._relay.core.seals.service import SealService
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.wakeup import LoopWakeup
+from luxrelay._relay.mesh.catch_up.displaced import DisplacedSync
+from luxrelay._relay.mesh.catch_up.gossip_blame import GossipBlame
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.mesh.catch_up.peer_heads import PeerHeads
+from luxrelay._relay.mesh.catch_up.side import CatchUpSide
+from luxrelay._relay.mesh.catch_up.state import CatchUpState
+from luxrelay._relay.mesh.gossip.announce import LoopSpread, Spread
+from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
+from luxrelay._relay.mesh.only_copies.keeper import OnlyCopyKeeper
+from luxrelay._relay.mesh.repair.driver import Repairer
+from luxrelay._relay.net import GossipDriver, RelayHost
+from luxrelay._relay.net.bans import steady_ms
+from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import SigningKey
 from luxrelay.gossip import NodeRole
-from luxrelay.net import GossipDriver, RelayHost
-from luxrelay.net.bans import steady_ms
-from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._health.assembly import (
     health_parts_of,

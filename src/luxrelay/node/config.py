@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from luxrelay._parsing.textfile import NotTextError, read_text
-from luxrelay._settings.load import Document
+from luxrelay._base.parsing.textfile import NotTextError, read_text
+from luxrelay._base.settings.load import Document
 from luxrelay.errors import AddressError, ConfigError, KeyFileError
 from luxrelay.node._config.build import config_of
 from luxrelay.node._config.namespaces import NAMESPACES_MAX as NAMESPACES_MAX  # noqa: PLC0414
@@ -30,7 +30,7 @@ def load_config(path: Path, environ: Mapping[str, str] | None = None) -> NodeCon
 
     Args:
         path: The file.
-        environ: Variables that override it; see `luxrelay._settings.load`.
+        environ: Variables that override it; see `luxrelay._base.settings.load`.
 
     Raises:
         ConfigError: the file cannot be read or a value is invalid; names file and line.
@@ -100,7 +100,7 @@ def _document(text: str, source: str, environ: Mapping[str, str] | None) -> Docu
 
 def _of_addresses(config: NodeConfig, where: str) -> list[ConfigError]:
     """Return what the parts that use the addresses say of them: check answers as run does."""
-    from luxrelay.net import addresses as parse  # noqa: PLC0415 - loads libp2p
+    from luxrelay._relay.net import addresses as parse  # noqa: PLC0415 - loads libp2p
 
     found = []
     for texts, parser in (

@@ -18,9 +18,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from luxrelay._relay.fitness.assessment import Problem
-from luxrelay._statement_file import StatementFile
+from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._files.statements import StatementFile
 from luxrelay.bus.finality import (
     ROWS_MAX,
     FinalityRow,

@@ -14,15 +14,15 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from luxrelay._cluster.consortium.files import SAVED_FILES
-from luxrelay._cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
-from luxrelay._mesh.only_copies.saved import ONLY_COPIES_FILE
-from luxrelay._os.files import make_folder, make_private, read_bounded, write_whole
-from luxrelay._parsing.text import parse_json
-from luxrelay._relay.access.lane_file import LANES_FILE
-from luxrelay._relay.access.revocations import REVOKED_FILE, REVOKED_LOCK
-from luxrelay._relay.access.tokens import TOKENS_FILE
-from luxrelay._relay.groups.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
+from luxrelay._base.os.files import make_folder, make_private, read_bounded, write_whole
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._relay.cluster.consortium.files import SAVED_FILES
+from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
+from luxrelay._relay.core.access.lane_file import LANES_FILE
+from luxrelay._relay.core.access.revocations import REVOKED_FILE, REVOKED_LOCK
+from luxrelay._relay.core.access.tokens import TOKENS_FILE
+from luxrelay._relay.core.groups.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
+from luxrelay._relay.mesh.only_copies.saved import ONLY_COPIES_FILE
 from luxrelay.bus import SigningKey
 from luxrelay.bus._saved_chain import CHAINS_FOLDER, SUFFIXES
 from luxrelay.bus._storage_receipt import peer_text

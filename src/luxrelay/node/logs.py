@@ -19,9 +19,9 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
+from luxrelay._base.foreign import describe, trace
+from luxrelay._base.parsing.text import clean, cleaned
 from luxrelay._deprecated import RENAMED_LOGGERS
-from luxrelay._foreign import describe, trace
-from luxrelay._parsing.text import clean, cleaned
 from luxrelay.bus._topic_names import TopicNames
 
 LOGGER: Final = "luxrelay"

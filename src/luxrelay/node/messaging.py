@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final, Self
 
 import trio
 
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.feed import CommitFeed, CommitNotice
-from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.feed import CommitFeed, CommitNotice
+from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     ContentId,
     FeePayer,

@@ -31,25 +31,25 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from luxrelay import __version__
-from luxrelay._api.ports import named
-from luxrelay._api.service import GatewayService, GatewayStats
-from luxrelay._limits.descriptors import raise_descriptor_limit
-from luxrelay._model.fitness import Service
-from luxrelay._os.files import PRIVATE_UMASK
-from luxrelay._os.signals import HEARD, EarlySignals
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.clock import wall_ms
-from luxrelay._relay.commit.tracing import open_traces
-from luxrelay._relay.groups.registry import Groups
-from luxrelay._relay.limits.capacity import Capacity
-from luxrelay._relay.rounds import KINDS, Rounds, abandoned_on_cancel
+from luxrelay._base.limits.descriptors import raise_descriptor_limit
+from luxrelay._base.os.files import PRIVATE_UMASK
+from luxrelay._base.os.signals import HEARD, EarlySignals
+from luxrelay._relay.api.ports import named
+from luxrelay._relay.api.service import GatewayService, GatewayStats
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.clock import wall_ms
+from luxrelay._relay.core.commit.tracing import open_traces
+from luxrelay._relay.core.groups.registry import Groups
+from luxrelay._relay.core.limits.capacity import Capacity
+from luxrelay._relay.core.rounds import KINDS, Rounds, abandoned_on_cancel
+from luxrelay._relay.net.guarded import Faults
+from luxrelay._relay.net.scopes import ReadyReport
 from luxrelay.bus import FeePayer, SigningKey, secp256k1
+from luxrelay.bus._model.fitness import Service
 from luxrelay.bus.hashes import keccak256
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.errors import ConfigError, LuxRelayError, MessagingError
 from luxrelay.keyfile import read_shared_key
-from luxrelay.net.guarded import Faults
-from luxrelay.net.scopes import ReadyReport
 from luxrelay.node._config.node import RELOADABLE
 from luxrelay.node._health.damage import keep_checking
 from luxrelay.node._lifecycle.background import Background, watch_tokens

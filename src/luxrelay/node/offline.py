@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
-from luxrelay._cluster.policies import exchange_over_grpc
-from luxrelay._mesh.blobs.fetching import MissingBlobs
-from luxrelay._mesh.catch_up.sink import StoreSink
-from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.clock import wall_ms
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.fitness.monitor import FitnessMonitor
+from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay._relay.cluster.policies import exchange_over_grpc
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.core.clock import wall_ms
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.mesh.blobs.fetching import MissingBlobs
+from luxrelay._relay.mesh.catch_up.sink import StoreSink
 from luxrelay.bus import NamespaceId
 from luxrelay.node._parts.certificates import client_tls_of
 from luxrelay.node._parts.ingest import validator_of

@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._policy_file import read_policy_file
-from luxrelay._relay.topics.hosted import (
+from luxrelay._relay.core.topics.hosted import (
     FOLLOWED_FILE,
     HostedNamespace,
     HostedNamespaces,
     add_documents,
 )
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._files.policies import read_policy_file
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._policy_file import DOCUMENTS_MAX as DOCUMENTS_MAX  # noqa: PLC0414  public here
 from luxrelay.bus._policy_file import TEXT_BYTES_MAX
@@ -34,7 +34,7 @@ from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import ConfigError, PolicyError
 
 if TYPE_CHECKING:  # the configuration loads gRPC, which the archive commands start without
-    from luxrelay._relay.topics.name_table import NameTable
+    from luxrelay._relay.core.topics.name_table import NameTable
     from luxrelay.node.config import NodeConfig
 
 FILE_BYTES_MAX: Final = TEXT_BYTES_MAX
@@ -145,7 +145,7 @@ class CurrentPolicies(PoliciesInForce):
 
         """
         # Not at the top: it loads gRPC, which the archive commands start without.
-        from luxrelay._relay.topics.policy_store import PolicyStore  # noqa: PLC0415
+        from luxrelay._relay.core.topics.policy_store import PolicyStore  # noqa: PLC0415
 
         self._documents = read_policies(config)
         super().__init__(*_policies_of(config, self._documents))

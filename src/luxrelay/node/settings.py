@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.provider.config import ProviderConfig
-from luxrelay._settings.field import settings_of
-from luxrelay._settings.load import REPEATED
-from luxrelay._settings.units import DAY_MS, MIB, MINUTE_MS
+from luxrelay._base.settings.field import settings_of
+from luxrelay._base.settings.load import REPEATED
+from luxrelay._base.settings.units import DAY_MS, MIB, MINUTE_MS
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.provider.config import ProviderConfig
+from luxrelay._relay.net.config import NetConfig
 from luxrelay.channel.params import RateLimitConfig, SdsConfig, SegmentationConfig
-from luxrelay.net.config import NetConfig
 from luxrelay.node._config.channel import ChannelSection
 from luxrelay.node._config.consortium import ConsortiumSection
 from luxrelay.node._config.gossip import Following, Peering, Tuning

@@ -12,18 +12,18 @@ from typing import Any, Final, TypeVar
 import trio
 
 from luxrelay import __version__
-from luxrelay._api.service import GatewayStats
-from luxrelay._cluster.consortium.table import ConsortiumMetrics
 from luxrelay._deprecated import behaves_as
-from luxrelay._model.fitness import Service
-from luxrelay._relay.commit.verdict_counts import PeerVerdicts
-from luxrelay._relay.fitness.assessment import Fitness, Problem
-from luxrelay._relay.fitness.rules import NOT_SERVING, RULES
-from luxrelay._relay.rounds import Rounds
+from luxrelay._relay.api.service import GatewayStats
+from luxrelay._relay.cluster.consortium.table import ConsortiumMetrics
+from luxrelay._relay.core.commit.verdict_counts import PeerVerdicts
+from luxrelay._relay.core.fitness.assessment import Fitness, Problem
+from luxrelay._relay.core.fitness.rules import NOT_SERVING, RULES
+from luxrelay._relay.core.rounds import Rounds
+from luxrelay._relay.net import NetStats
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import Code
+from luxrelay.bus._model.fitness import Service
 from luxrelay.gossip import PeerId, PeerStats
-from luxrelay.net import NetStats
-from luxrelay.net.addresses import peer_text
 from luxrelay.node._lifecycle.modules import DOWN, Modules
 from luxrelay.node._metrics.collector import NodeMetrics, Sources, Standing
 from luxrelay.node._metrics.topics import TopicSources

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from luxrelay._settings.field import setting
+from luxrelay._base.settings.field import setting
 from luxrelay.gossip import DiversityParams, ScoreParams
 from luxrelay.sim.traffic import ValidationPlan
 

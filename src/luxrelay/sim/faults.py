@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final, Protocol
 
-from luxrelay._settings.field import setting
+from luxrelay._base.settings.field import setting
 from luxrelay.errors import ScenarioError
 from luxrelay.sim._attackers import Censor, Flooder
 from luxrelay.sim.network import PING_TIMEOUT_S, Conduct, Network

@@ -1,7 +1,7 @@
 """Nodes and links, stepped in order: the driver of many routers at once.
 
 Theory of operation
-  Contract: each router is driven as `luxrelay.net.driver` drives its one: feed inputs; `drain()`
+  Contract: each router is driven as the libp2p driver does it: feed inputs; `drain()`
     and do the actions in order; `wake(now)` at `wake_at()`. What arrives at a node within one tick
     is fed before one `drain()`, as the frames of one read are.
   Decides: nothing of the protocol. It carries frames, gives verdicts after the time a verdict

@@ -13,8 +13,8 @@ from importlib import resources
 from pathlib import Path
 from typing import Final, TypeVar
 
-from luxrelay._parsing.textfile import chunks_of, read_stream
-from luxrelay._settings.field import setting
+from luxrelay._base.parsing.textfile import chunks_of, read_stream
+from luxrelay._base.settings.field import setting
 from luxrelay.errors import GossipArgumentError, ScenarioError
 from luxrelay.gossip import DiversityParams, GossipParams, ScoreParams
 from luxrelay.sim._plans import LinkPlan, NetworkPlan, RecoveryPlan

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from luxrelay._settings.field import Setting, settings_of
+from luxrelay._base.settings.field import Setting, settings_of
 from luxrelay.errors import ScenarioError
 
 T = TypeVar("T")

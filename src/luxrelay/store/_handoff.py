@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from luxrelay._parsing.text import clean
+from luxrelay._base.parsing.text import clean
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import PatternIndex, TopicPattern

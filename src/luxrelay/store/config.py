@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Final
 
-from luxrelay._settings.field import setting
-from luxrelay._settings.units import YEAR_MS
+from luxrelay._base.settings.field import setting
+from luxrelay._base.settings.units import YEAR_MS
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import StoreArgumentError

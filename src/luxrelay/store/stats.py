@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from luxrelay._metrics import counter, gauge
+from luxrelay._base.metrics import counter, gauge
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
 from luxrelay.store._quotas import Lack, QuotaAccounts

@@ -5,8 +5,8 @@
 
 from typing import TYPE_CHECKING
 
+from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay._deprecated import add_deprecated_names
-from luxrelay._limits.fairness import FairnessConfig
 from luxrelay.sync.catchup import CatchUp
 from luxrelay.sync.heads import PeerHead, SeqRange
 from luxrelay.sync.held import HeldLane
@@ -84,7 +84,7 @@ __all__ = [
 
 def __getattr__(name: str) -> type:
     if name == "RelaySyncServer":
-        from luxrelay._api.grpc.server import RelaySyncServer  # noqa: PLC0415 - see above
+        from luxrelay._relay.api.grpc.server import RelaySyncServer  # noqa: PLC0415 - see above
 
         return RelaySyncServer
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from luxrelay._proto import relay_node_pb2 as pb
+from luxrelay._base.proto import relay_node_pb2 as pb
 from luxrelay.bus._closure import PARTS_MAX
 from luxrelay.bus._policy_chain import OPEN_MAX, RIVALS_MAX, PolicyChain, Version
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES

@@ -8,7 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._model.events import (
+from luxrelay.bus import NamespaceId
+from luxrelay.bus import constants as c
+from luxrelay.bus._model.events import (
     Beyond,
     Displaced,
     Dropped,
@@ -18,15 +20,13 @@ from luxrelay._model.events import (
     Refused,
     Waiting,
 )
-from luxrelay._model.requests import (
+from luxrelay.bus._model.requests import (
     BLOBS,
     GAP_WAIT_MS_MAX,
     RATE_MAX,
     SENDERS_MAX,
     SubscribeRequest,
 )
-from luxrelay.bus import NamespaceId
-from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.messages import WireMessage

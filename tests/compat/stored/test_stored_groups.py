@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.groups.file import GroupFile, read_group
+from luxrelay._relay.core.groups.file import GroupFile, read_group
 from luxrelay.client import Client
 
 pytestmark = pytest.mark.slow

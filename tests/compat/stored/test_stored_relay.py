@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 from luxrelay import channel
-from luxrelay._model.events import Progress
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.events import Progress
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import AsyncRelayClient, Client, Publisher, Subscriber, connect
 from luxrelay.client._core.subscriptions.position import SubscriberPosition

@@ -19,7 +19,7 @@ from partner_questions import Target, ask_everything
 from tests.interop.test_old_node import source_of
 from traces import Traces
 
-from luxrelay._cluster.consortium.versions import BRANCHES
+from luxrelay._relay.cluster.consortium.versions import BRANCHES
 
 from .. import progress, promises
 from ..clients import Client, program

@@ -20,7 +20,7 @@ from dataclasses import replace
 from forked import run_command
 from ports import held_port
 
-from luxrelay._relay.provider.checks import METHODS
+from luxrelay._relay.core.provider.checks import METHODS
 from luxrelay.archive import ArchiveReader
 from luxrelay.bus import (
     Identity,

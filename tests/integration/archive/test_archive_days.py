@@ -17,7 +17,6 @@ from tests.integration.gateway.conftest import RunningGateway
 from tests.integration.gateway.test_spark_tokens import CONFIG, store
 
 from luxrelay import connect
-from luxrelay._model.resolution import PossibleLoss, Resolution
 from luxrelay.archive import ingest
 from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY
@@ -26,6 +25,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep import completeness
 from luxrelay.archive.upkeep._closing import saved_days
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus._model.resolution import PossibleLoss, Resolution
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveArgumentError

@@ -9,7 +9,7 @@ import pytest
 from tests.interop.test_old_node import LATER_RELEASES, RELEASES, WITHOUT_ENVELOPES, source_of
 
 from luxrelay import Client, SigningKey
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.cli.main import main
 from luxrelay.keyfile import create_key_file

@@ -10,9 +10,9 @@ from shutil import rmtree
 import pytest
 from planned_stream import PlannedStream, batch, rows
 
-from luxrelay._model.resolution import DENIED, NOT_CARRIED, Holder, PossibleLoss, Resolution
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._client import SourceClient
+from luxrelay.bus._model.resolution import DENIED, NOT_CARRIED, Holder, PossibleLoss, Resolution
 from luxrelay.errors import (
     ArchiveArgumentError,
     ArchiveError,

@@ -9,7 +9,7 @@ import sys
 import psutil
 import pytest
 
-from luxrelay._os import installation
+from luxrelay._base.os import installation
 from luxrelay.archive import java
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError

@@ -19,7 +19,7 @@ VERBOSE = {"PYTHONVERBOSE": "1"}
 """Has each module named on standard error, also one that `import_module` loads."""
 OF_THE_NODE = {
     "google.protobuf", "grpc", "libp2p", "numpy", "prometheus_client", "rocksdict", "trio",
-    "luxrelay._limits", "luxrelay._proto",
+    "luxrelay._base.limits", "luxrelay._base.proto",
     *(f"luxrelay.{room}" for room in ("gossip", "net", "node", "store", "sync")),
 }  # fmt: skip
 OF_A_CLIENT = {"anyio", "cryptography", "h11", "luxrelay.bus", "luxrelay.client", "nacl", "wsproto"}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._os.files import uri_fault
+from luxrelay._base.os.files import uri_fault
 from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.archive.source.segments import SegmentOptions
 from luxrelay.archive.tables.folder import open_folder, writing

@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 from luxrelay import AsyncClient, Client, Group, Publisher, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import (
     CiphertextType,
     SigningKey,

@@ -20,7 +20,7 @@ from luxrelay import (
     Subscriber,
     connect,
 )
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.client import AsyncRelayClient, Query
 from luxrelay.client._io import multiplexed_relay

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from luxrelay import Client
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli import archive, archive_ingest
 from luxrelay.cli.main import main
 

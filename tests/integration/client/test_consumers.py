@@ -11,7 +11,7 @@ import pytest
 from ports import held_port
 
 from luxrelay import AsyncClient, Client, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.client import PublisherConfig
 from luxrelay.client._core.subscriptions import acks
 from luxrelay.errors import ClientArgumentError, PublishError

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, TFHECiphertext, topic_namespace
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.sidecar import CiphertextType, TFHESidecar

@@ -18,8 +18,8 @@ from tests.integration.manual.output import ShownOutput
 from tests.integration.manual.test_docs_commands import ROOT, Terminal, blocks, typed
 
 from luxrelay import connect
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.limits.capacity import Capacity
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.limits.capacity import Capacity
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.main import main

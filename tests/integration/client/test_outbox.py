@@ -230,7 +230,7 @@ def test_a_folder_that_cannot_be_written_only_warns(
 
     sender_key("key.pem")
     if fault == "full":
-        monkeypatch.setattr("luxrelay._os.files.Disk.write", full)
+        monkeypatch.setattr("luxrelay._base.os.files.Disk.write", full)
     else:
         machine.home.touch()
     with machine.open() as publisher:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay import Client, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.main import main
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import ClientArgumentError

@@ -8,7 +8,7 @@ from urllib.request import urlopen
 import pytest
 
 from luxrelay import LaneSigner, SigningKey, Subscriber, connect
-from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.client import Live, Reconnected
 from luxrelay.node.folder import DataFolder, read_runtime

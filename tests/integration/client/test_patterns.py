@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import pytest
 
 from luxrelay import Client, LaneSigner, Last, SigningKey, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Gap, SubscriberConfig

@@ -13,7 +13,7 @@ from itertools import accumulate
 import pytest
 
 from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber
-from luxrelay._os.files import DISK
+from luxrelay._base.os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Message, SubscriberConfig
 from luxrelay.client._blocking.loop_thread import LoopThread

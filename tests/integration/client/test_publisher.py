@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, Outgoing, PublisherConfig, Receipt

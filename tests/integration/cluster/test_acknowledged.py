@@ -16,10 +16,10 @@ import pytest
 from archives import archive_of
 from relay_pages import get
 
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.commit.startup import HELD_MAX
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.commit.startup import HELD_MAX
 from luxrelay.archive._handoff import announce, hand_off
 from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions

@@ -19,9 +19,9 @@ from urllib.request import urlopen
 import grpc
 import pytest
 
-from luxrelay._proto import relay_gateway_pb2 as pb
-from luxrelay._proto.relay_gateway_pb2_grpc import RelayAdminStub
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._base.proto import relay_gateway_pb2 as pb
+from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.main import main

@@ -11,7 +11,7 @@ from tests.history.relays import Cluster
 from tests.integration.gateway.test_multiplexing import Client as Socket
 
 from luxrelay import Client, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.node.folder import read_runtime
 

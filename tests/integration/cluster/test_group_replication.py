@@ -10,8 +10,8 @@ from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
 from luxrelay import Client, Group, Publisher, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.groups.file import read_group
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.groups.file import read_group
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig, Query

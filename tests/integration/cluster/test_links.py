@@ -15,10 +15,10 @@ import trio
 from clusters import Cluster  # in tests/support
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._cluster.link import calls, inbound, pieces, wire
-from luxrelay._cluster.replicas import replicas
-from luxrelay._relay.commit import queue as commit_queue
-from luxrelay._relay.resolved import codec, keeper
+from luxrelay._relay.cluster.link import calls, inbound, pieces, wire
+from luxrelay._relay.cluster.replicas import replicas
+from luxrelay._relay.core.commit import queue as commit_queue
+from luxrelay._relay.core.resolved import codec, keeper
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main

@@ -9,7 +9,7 @@ import pytest
 from ports import held_port
 from relay_pages import get
 
-from luxrelay._mesh.catch_up.peer_heads import PeerHeads
+from luxrelay._relay.mesh.catch_up.peer_heads import PeerHeads
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient

@@ -15,7 +15,7 @@ from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
 from luxrelay import AsyncClient, Client, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
 from luxrelay.bus.signed_policy import SignedPolicy

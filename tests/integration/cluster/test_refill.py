@@ -7,7 +7,7 @@ import pytest
 from ports import held_port
 from relay_pages import PARENT, fill, is_ready, messages, now_ms, problems, whole
 
-from luxrelay._relay.blobs.missing import SENDER_MAX
+from luxrelay._relay.core.blobs.missing import SENDER_MAX
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.node._deployment.can_stop import can_stop

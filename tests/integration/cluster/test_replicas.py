@@ -21,7 +21,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Event, Request, TextMessage
 
 from luxrelay import AsyncClient, Publisher, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, peer_text
 from luxrelay.cli.main import main

@@ -9,7 +9,7 @@ from clusters import Cluster
 from forked import run_command
 
 from luxrelay import Subscriber
-from luxrelay._relay.access.revocations import REVOKED_FILE, Revocations, user_id
+from luxrelay._relay.core.access.revocations import REVOKED_FILE, Revocations, user_id
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ClientRefusedError
 

@@ -11,7 +11,7 @@ from forked import run_command
 from relay_pages import get
 
 from luxrelay import Client
-from luxrelay._cluster.consortium.files import SAVED_ROSTER
+from luxrelay._relay.cluster.consortium.files import SAVED_ROSTER
 from luxrelay.cli.main import main
 from luxrelay.node._deployment.folder import members_of
 from luxrelay.node.folder import read_runtime

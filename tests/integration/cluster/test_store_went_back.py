@@ -12,7 +12,7 @@ import pytest
 from ports import held_port
 
 from luxrelay import Channel, Publisher, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.source._relays.standings import relay_standings
 from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions

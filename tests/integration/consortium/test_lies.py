@@ -20,9 +20,9 @@ from partner_lies import (
 from tests.history.firms import SHARED, Firms, allowing
 from tests.history.relays import wait_for
 
-from luxrelay._cluster.link import wire
-from luxrelay._cluster.link.wire import Kind
-from luxrelay._mesh.catch_up.behind import LASTING_MS
+from luxrelay._relay.cluster.link import wire
+from luxrelay._relay.cluster.link.wire import Kind
+from luxrelay._relay.mesh.catch_up.behind import LASTING_MS
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import PublisherConfig

@@ -13,8 +13,8 @@ from tests.history.firms import SHARED
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._cluster.consortium.versions import BRANCHES, ROSTER
-from luxrelay._cluster.link.terms_exchange import TERMS
+from luxrelay._relay.cluster.consortium.versions import BRANCHES, ROSTER
+from luxrelay._relay.cluster.link.terms_exchange import TERMS
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.client import Outgoing
 from luxrelay.errors import RequestTimeoutError

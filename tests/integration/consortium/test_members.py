@@ -12,9 +12,9 @@ from tests.history.firms import Firms, allowing
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._cluster.consortium.branches import SEPARATOR
-from luxrelay._cluster.consortium.versions import BRANCHES, ROSTER
-from luxrelay._cluster.link.wire import Kind
+from luxrelay._relay.cluster.consortium.branches import SEPARATOR
+from luxrelay._relay.cluster.consortium.versions import BRANCHES, ROSTER
+from luxrelay._relay.cluster.link.wire import Kind
 from luxrelay.bus import topic_namespace
 from luxrelay.keyfile import create_key_file, read_key_file
 

@@ -16,13 +16,13 @@ from tests.history.firms import SHARED, Firms, allowing
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._cluster.link import wire
-from luxrelay._cluster.replicas.wire import STORAGE
-from luxrelay._cluster.seals import SEALS
-from luxrelay._relay.access.revocations import user_id
+from luxrelay._relay.cluster.link import wire
+from luxrelay._relay.cluster.replicas.wire import STORAGE
+from luxrelay._relay.cluster.seals import SEALS
+from luxrelay._relay.core.access.revocations import user_id
+from luxrelay._relay.net._blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS
+from luxrelay._relay.net.reconcile import RECONCILE
 from luxrelay.bus import topic_namespace
-from luxrelay.net._blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS
-from luxrelay.net.reconcile import RECONCILE
 from luxrelay.sync._policy_exchange import POLICIES
 
 pytestmark = pytest.mark.slow

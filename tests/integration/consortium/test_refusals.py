@@ -7,7 +7,7 @@ import pytest
 from partner_lies import frame, mark, new_sender, now_ms, signed
 from tests.history.relays import wait_for
 
-from luxrelay._cluster.link.wire import Kind, encode
+from luxrelay._relay.cluster.link.wire import Kind, encode
 
 pytestmark = pytest.mark.slow
 ORDERS = "/freight/1/orders"

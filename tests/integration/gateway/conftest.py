@@ -22,48 +22,48 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from tests.support.ingest import IngestPaths, plain_validator
 
-from luxrelay._api.grpc.subscriptions import GrpcSubscriptions
-from luxrelay._api.http.dashboard.live import Dashboard
-from luxrelay._api.http.dashboard.state import DashboardSources
-from luxrelay._api.service import GatewayService
-from luxrelay._api.tls import gateway_tls_of
-from luxrelay._cluster.replicas.links import StorageLinks
-from luxrelay._cluster.replicas.replicas import ReplicaCollector
-from luxrelay._cluster.replicas.storage_signer import CopyIntake, StorageSigner
-from luxrelay._limits.metering import SharedMeter
-from luxrelay._limits.peer_meter import PeerMeter
-from luxrelay._relay.access.budgets import UserBudgets
-from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
-from luxrelay._relay.access.revocations import Revocations
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.blocks.calls import BlockCalls
-from luxrelay._relay.blocks.recent import RecentBlocks
-from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.feed import CommitFeed
-from luxrelay._relay.fitness.assessment import Offers
-from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.history.archive_fallback import OlderMessages
-from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
-from luxrelay._relay.relay import Relay
-from luxrelay._relay.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
-from luxrelay._relay.subscriptions.topic import TopicSubscriptions
-from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.hosted import HostedNamespace, HostedNamespaces
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._base.limits.peer_meter import PeerMeter
+from luxrelay._relay.api.grpc.subscriptions import GrpcSubscriptions
+from luxrelay._relay.api.http.dashboard.live import Dashboard
+from luxrelay._relay.api.http.dashboard.state import DashboardSources
+from luxrelay._relay.api.service import GatewayService
+from luxrelay._relay.api.tls import gateway_tls_of
+from luxrelay._relay.cluster.replicas.links import StorageLinks
+from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
+from luxrelay._relay.cluster.replicas.storage_signer import CopyIntake, StorageSigner
+from luxrelay._relay.core.access.budgets import UserBudgets
+from luxrelay._relay.core.access.lane_file import LANES_FILE, UserLaneFile
+from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.blocks.calls import BlockCalls
+from luxrelay._relay.core.blocks.recent import RecentBlocks
+from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.feed import CommitFeed
+from luxrelay._relay.core.fitness.assessment import Offers
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.history.archive_fallback import OlderMessages
+from luxrelay._relay.core.limits.load import PublishLoad
+from luxrelay._relay.core.limits.work import WorkerPool
+from luxrelay._relay.core.parts import BannedPeer, PeerControl, RelayParts
+from luxrelay._relay.core.relay import Relay
+from luxrelay._relay.core.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
+from luxrelay._relay.core.subscriptions.topic import TopicSubscriptions
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespace, HostedNamespaces
+from luxrelay._relay.net import NetConfig, NetStats, RelayHost
+from luxrelay._relay.net._libp2p.swarm import SwarmCounters
+from luxrelay._relay.net._libp2p.yamux import MuxCounters
+from luxrelay._relay.net._stats import DriverCounters
+from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
+from luxrelay._relay.net.bans import BanList
+from luxrelay._relay.net.host import HostStats
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner, Outgoing, RelayClient
 from luxrelay.errors import AddressError
 from luxrelay.gossip import GossipStats
-from luxrelay.net import NetConfig, NetStats, RelayHost
-from luxrelay.net._libp2p.swarm import SwarmCounters
-from luxrelay.net._libp2p.yamux import MuxCounters
-from luxrelay.net._stats import DriverCounters
-from luxrelay.net.addresses import peer_id_from_text, peer_text
-from luxrelay.net.bans import BanList
-from luxrelay.net.host import HostStats
 from luxrelay.node.node import first_error
 from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.sync import FairnessConfig, PublishItem, SyncClientConfig, SyncServerConfig

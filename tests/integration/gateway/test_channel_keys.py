@@ -4,7 +4,7 @@ import pytest
 from nacl.bindings import crypto_scalarmult_base
 
 from luxrelay import Channel, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.channel import SealedBoxEncryption
 from luxrelay.testing import signing_key
 

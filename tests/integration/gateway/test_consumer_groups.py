@@ -19,11 +19,11 @@ import trio
 from ports import held_port  # in tests/support
 
 from luxrelay import AsyncSubscriber, DeadLetter, Group, Subscriber, connect
-from luxrelay._api.http import group_frames, sessions
-from luxrelay._api.http.multiplex import stream_table
-from luxrelay._relay.groups import saver
-from luxrelay._relay.groups.file import GroupFile
-from luxrelay._relay.groups.values import GroupStatus
+from luxrelay._relay.api.http import group_frames, sessions
+from luxrelay._relay.api.http.multiplex import stream_table
+from luxrelay._relay.core.groups import saver
+from luxrelay._relay.core.groups.file import GroupFile
+from luxrelay._relay.core.groups.values import GroupStatus
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.client import Event, Gap, LaneSigner, Outgoing, TopicMessage

@@ -7,8 +7,8 @@ import pytest
 from forked import run_command
 
 from luxrelay import Client, Group
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.groups import access
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.groups import access
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.errors import ClientRefusedError
 from luxrelay.keyfile import create_key_file

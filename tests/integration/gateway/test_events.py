@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from luxrelay._api.http.schemas import SCHEMAS
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.api.http.schemas import SCHEMAS
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
 

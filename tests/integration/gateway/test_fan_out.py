@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._api.http.paid_reads import PaidReads
-from luxrelay._relay.limits.cpu_account import CpuAccount
-from luxrelay._relay.subscriptions import live_runs
+from luxrelay._relay.api.http.paid_reads import PaidReads
+from luxrelay._relay.core.limits.cpu_account import CpuAccount
+from luxrelay._relay.core.subscriptions import live_runs
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import (
     NO_RETRY,

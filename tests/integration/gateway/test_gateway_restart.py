@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, SigningKey, topic_namespace
 from luxrelay.client import (
     Gap,

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 from wsproto.events import BytesMessage, TextMessage
 
-from luxrelay._api.http.sinks import WebSocketSink
+from luxrelay._relay.api.http.sinks import WebSocketSink
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import (
     LATEST,

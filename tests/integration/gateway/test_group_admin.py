@@ -16,8 +16,8 @@ import pytest
 from ports import held_port  # in tests/support
 
 from luxrelay import DeadLetter, Publisher, connect
-from luxrelay._relay.groups import dispatch, oldest, runner
-from luxrelay._relay.groups.recent import REUSE_FACTOR, RecentStatuses
+from luxrelay._relay.core.groups import dispatch, oldest, runner
+from luxrelay._relay.core.groups.recent import REUSE_FACTOR, RecentStatuses
 from luxrelay.bus import SigningKey
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.cli.main import main

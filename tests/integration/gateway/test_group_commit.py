@@ -8,18 +8,18 @@ from dataclasses import replace
 import pytest
 import trio
 
-from luxrelay._api.grpc.sync_port import SyncPortPublisher
-from luxrelay._api.http.problem import status_of
-from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.metering import PAYER, SharedMeter
-from luxrelay._mesh.gossip.announce import LoopSpread
-from luxrelay._relay.access.auth import Caller, Scope
-from luxrelay._relay.access.topic_limit import TopicLimit
-from luxrelay._relay.commit.batch import Batch
-from luxrelay._relay.commit.queue import REQUEST_BYTES_MAX, CommitQueue
-from luxrelay._relay.commit.scheduler import USER_BYTES
-from luxrelay._relay.limits.client_rates import payer_of
-from luxrelay._relay.limits.threads import OwnThread
+from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.metering import PAYER, SharedMeter
+from luxrelay._relay.api.grpc.sync_port import SyncPortPublisher
+from luxrelay._relay.api.http.problem import status_of
+from luxrelay._relay.core.access.auth import Caller, Scope
+from luxrelay._relay.core.access.topic_limit import TopicLimit
+from luxrelay._relay.core.commit.batch import Batch
+from luxrelay._relay.core.commit.queue import REQUEST_BYTES_MAX, CommitQueue
+from luxrelay._relay.core.commit.scheduler import USER_BYTES
+from luxrelay._relay.core.limits.client_rates import payer_of
+from luxrelay._relay.core.limits.threads import OwnThread
+from luxrelay._relay.mesh.gossip.announce import LoopSpread
 from luxrelay.bus import Code, MsgHeader, SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError, GossipArgumentError

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay._relay.groups import census, reading
-from luxrelay._relay.groups.exchange import LaneOffer
-from luxrelay._relay.groups.values import FinishedMessage
-from luxrelay._relay.groups.waiting import jobs as waiting
+from luxrelay._relay.core.groups import census, reading
+from luxrelay._relay.core.groups.exchange import LaneOffer
+from luxrelay._relay.core.groups.values import FinishedMessage
+from luxrelay._relay.core.groups.waiting import jobs as waiting
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.node._health.groups import UNATTENDED_MS, group_problems

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.groups import runner, saver
-from luxrelay._relay.groups.exchange import LaneOffer
-from luxrelay._relay.groups.expiry import Expiry
-from luxrelay._relay.groups.file import read_group
-from luxrelay._relay.groups.values import FinishedMessage, SavedLane
+from luxrelay._relay.core.groups import runner, saver
+from luxrelay._relay.core.groups.exchange import LaneOffer
+from luxrelay._relay.core.groups.expiry import Expiry
+from luxrelay._relay.core.groups.file import read_group
+from luxrelay._relay.core.groups.values import FinishedMessage, SavedLane
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey
 from luxrelay.client import Gap, LaneSigner, Outgoing
 from luxrelay.store import RelayStoreConfig

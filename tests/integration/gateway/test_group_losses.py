@@ -11,11 +11,11 @@ from contextlib import closing
 import pytest
 import trio
 
-from luxrelay._relay.groups import exchange, state
-from luxrelay._relay.groups.absence import ASKING_S, Absence
-from luxrelay._relay.groups.exchange import Frame
-from luxrelay._relay.groups.runner import GroupRunner
-from luxrelay._relay.subscriptions import horizon
+from luxrelay._relay.core.groups import exchange, state
+from luxrelay._relay.core.groups.absence import ASKING_S, Absence
+from luxrelay._relay.core.groups.exchange import Frame
+from luxrelay._relay.core.groups.runner import GroupRunner
+from luxrelay._relay.core.subscriptions import horizon
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.client import Live, Message, Missed, Place, RelayClient, Subscribe, subscribe
 

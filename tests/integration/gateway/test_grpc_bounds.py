@@ -14,13 +14,13 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from luxrelay._proto import relay_gateway_pb2 as pb
-from luxrelay._proto import relay_node_pb2 as node_pb
-from luxrelay._proto import relay_sync_pb2 as sync_pb
-from luxrelay._proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
-from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.access.tokens import RELOAD_S
+from luxrelay._base.proto import relay_gateway_pb2 as pb
+from luxrelay._base.proto import relay_node_pb2 as node_pb
+from luxrelay._base.proto import relay_sync_pb2 as sync_pb
+from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
+from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.core.access.tokens import RELOAD_S
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError

@@ -9,8 +9,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from luxrelay._model.history import cursor_of
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus._model.history import cursor_of
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner, Last, Live, Subscriber, SubscriberConfig, connect
 from luxrelay.client._io.http_relay import HttpRelay

@@ -4,10 +4,10 @@ from contextlib import closing
 
 import pytest
 
-from luxrelay._model.fitness import Service
-from luxrelay._relay.fitness import monitor
-from luxrelay._relay.fitness.assessment import Problem
+from luxrelay._relay.core.fitness import monitor
+from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay.bus import Code
+from luxrelay.bus._model.fitness import Service
 from luxrelay.client import Subscriber, connect
 from luxrelay.store.rocks import Database
 from luxrelay.sync import PublishItem, WireMessage

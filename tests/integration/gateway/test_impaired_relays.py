@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Last, connect
-from luxrelay._relay.fitness.assessment import Problem
-from luxrelay._relay.fitness.rules import READERS, RULES, Effect, Rule
+from luxrelay._relay.core.fitness.assessment import Problem
+from luxrelay._relay.core.fitness.rules import READERS, RULES, Effect, Rule
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Subscribe, subscribe
 

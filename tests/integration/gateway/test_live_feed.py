@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._api.http import sinks
-from luxrelay._api.http.event_ids import EventIds
-from luxrelay._api.http.paid_reads import PaidReads
-from luxrelay._relay.subscriptions.subscriber import SubscriptionDriver
+from luxrelay._relay.api.http import sinks
+from luxrelay._relay.api.http.event_ids import EventIds
+from luxrelay._relay.api.http.paid_reads import PaidReads
+from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Subscribe, subscribe
 from luxrelay.errors import ClientRefusedError
@@ -131,7 +131,7 @@ def test_many_senders_cost_a_subscription_neither_memory_nor_reads(
     stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether it replayed them, received them live or came later."""
-    monkeypatch.setattr("luxrelay._relay.subscriptions.lane_table.CURRENT_S", 3_600.0)
+    monkeypatch.setattr("luxrelay._relay.core.subscriptions.lane_table.CURRENT_S", 3_600.0)
     senders = new_senders(60)
     stand.publish([each.sign(b"x", now_ms()) for each in senders[:30]])
     with ExitStack() as stack:
@@ -246,9 +246,9 @@ def test_tokens_get_more_subscriptions_than_callers_without(
     stand_with: Maker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With default settings they count neither as anonymous nor as connections."""
-    monkeypatch.setattr("luxrelay._relay.limits.capacity.CONNECTIONS", 4)
-    monkeypatch.setattr("luxrelay._relay.limits.capacity.ANONYMOUS_SUBSCRIBERS", 2)
-    monkeypatch.setattr("luxrelay._relay.limits.capacity.descriptors_max", lambda: 2_048 + 8)
+    monkeypatch.setattr("luxrelay._relay.core.limits.capacity.CONNECTIONS", 4)
+    monkeypatch.setattr("luxrelay._relay.core.limits.capacity.ANONYMOUS_SUBSCRIBERS", 2)
+    monkeypatch.setattr("luxrelay._relay.core.limits.capacity.descriptors_max", lambda: 2_048 + 8)
     stand = stand_with()
     with ExitStack() as stack:
         for _ in range(2):

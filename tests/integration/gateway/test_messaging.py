@@ -10,7 +10,7 @@ import anyio.to_thread
 import pytest
 import trio
 
-from luxrelay._relay.feed import CommitNotice
+from luxrelay._relay.core.feed import CommitNotice
 from luxrelay.bus import SigningKey, lane, sha3_commitment
 from luxrelay.bus.policy import default_policy
 from luxrelay.channel import (

@@ -5,7 +5,7 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from luxrelay._api.service import GatewayService
+from luxrelay._relay.api.service import GatewayService
 from luxrelay.node import load_config
 from luxrelay.node._health.problems import Problem
 from luxrelay.node.node import Node

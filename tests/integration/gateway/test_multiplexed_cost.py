@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 import trio
 
-from luxrelay._api.http.paid_reads import PaidReads
-from luxrelay._api.http.websocket import PARSED_BYTES
-from luxrelay._limits.cost import Price
-from luxrelay._relay.limits.cpu_account import OperatorAccount
+from luxrelay._base.limits.cost import Price
+from luxrelay._relay.api.http.paid_reads import PaidReads
+from luxrelay._relay.api.http.websocket import PARSED_BYTES
+from luxrelay._relay.core.limits.cpu_account import OperatorAccount
 from luxrelay.bus import SigningKey
 
 from .test_group_commit import held, spy, thread_hops

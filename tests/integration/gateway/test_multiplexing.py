@@ -17,11 +17,11 @@ import pytest
 import trio
 from wsproto.events import BytesMessage, CloseConnection, Message, Ping
 
-from luxrelay._api.http import connection, sinks
-from luxrelay._api.http.group_frames import JoinMessage, ReportMessage
-from luxrelay._api.http.multiplex.frames import FRAMES
-from luxrelay._api.http.subscribe_request import SubscribeMessage
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.api.http import connection, sinks
+from luxrelay._relay.api.http.group_frames import JoinMessage, ReportMessage
+from luxrelay._relay.api.http.multiplex.frames import FRAMES
+from luxrelay._relay.api.http.subscribe_request import SubscribeMessage
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, tally
 from luxrelay.client import LaneSigner

@@ -12,9 +12,9 @@ from itertools import islice
 import pytest
 import trio
 
-from luxrelay._api.http.server import DELAYED_PER_ADDRESS_MAX
-from luxrelay._limits.cost import CostConfig, Payer
-from luxrelay._limits.metering import SharedMeter
+from luxrelay._base.limits.cost import CostConfig, Payer
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._relay.api.http.server import DELAYED_PER_ADDRESS_MAX
 from luxrelay.bus import SigningKey
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import (
@@ -112,7 +112,7 @@ def test_an_address_in_debt_keeps_out_no_token_and_the_others_hear_why(
     stand_with, meter, logged, monkeypatch, eventually
 ):
     """Beyond the connections that may wait, only a valid token gets in."""
-    monkeypatch.setattr("luxrelay._api.http.server.HELD_S", 600.0)
+    monkeypatch.setattr("luxrelay._relay.api.http.server.HELD_S", 600.0)
     stand = stand_with(meter, accepts_per_s=10_000)
     token = stand.token("read")
     meter.settle(ADDRESS, 1e9)

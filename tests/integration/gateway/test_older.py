@@ -15,9 +15,9 @@ import grpc
 import pytest
 from archives import archive_of
 
-from luxrelay._api.grpc.search_service import SearchRpcServer
-from luxrelay._proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay._relay.api.grpc.search_service import SearchRpcServer
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import (
     MsgHeader,

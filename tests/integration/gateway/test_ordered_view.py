@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from luxrelay._api.grpc import node_service as calls
+from luxrelay._relay.api.grpc import node_service as calls
 from luxrelay.bus import Code, NamespaceId, SigningKey
 from luxrelay.cli.main import main
 from luxrelay.client import (

@@ -5,11 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from luxrelay._relay.commit.scheduler import LARGE_AT_ONCE, LARGE_BYTES
+from luxrelay._relay.core.commit.scheduler import LARGE_AT_ONCE, LARGE_BYTES
+from luxrelay._relay.net import NetConfig, RelayHost
 from luxrelay.bus import SigningKey
 from luxrelay.bus._storage_receipt import TIMEOUT_MAX_MS
 from luxrelay.errors import ClientRefusedError, GatewayError
-from luxrelay.net import NetConfig, RelayHost
 
 from .test_group_commit import Call, end_user, held, item, operator
 from .test_multiplexing import dial, signed  # noqa: F401  a fixture

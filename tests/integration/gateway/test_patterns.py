@@ -8,16 +8,16 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._api.http.event_ids import Move
-from luxrelay._api.http.stream_journal import Journals
-from luxrelay._model.requests import SubscribeRequest
-from luxrelay._relay.subscriptions import budget
-from luxrelay._relay.subscriptions.lane_set import LaneSet
-from luxrelay._relay.subscriptions.patterns.subscriber import PatternSubscriber
-from luxrelay._relay.subscriptions.start import CLOCK_MARGIN_MS
-from luxrelay._relay.topics.carried_patterns import require_carried
-from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay._relay.api.http.event_ids import Move
+from luxrelay._relay.api.http.stream_journal import Journals
+from luxrelay._relay.core.subscriptions import budget
+from luxrelay._relay.core.subscriptions.lane_set import LaneSet
+from luxrelay._relay.core.subscriptions.patterns.subscriber import PatternSubscriber
+from luxrelay._relay.core.subscriptions.start import CLOCK_MARGIN_MS
+from luxrelay._relay.core.topics.carried_patterns import require_carried
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus._model.requests import SubscribeRequest
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError
@@ -376,7 +376,7 @@ def test_an_id_does_not_skip_what_is_behind_the_positions_of_a_request(fleet_wit
 
 
 def test_a_journal_that_cannot_go_back_or_was_dropped_gives_no_positions(monkeypatch):
-    monkeypatch.setattr("luxrelay._api.http.stream_journal.ENDED_MAX", 10)
+    monkeypatch.setattr("luxrelay._relay.api.http.stream_journal.ENDED_MAX", 10)
     journals, empty, lanes = Journals(), SubscribeRequest(namespaces=[]), [b"a" * 20, b"b" * 20]
 
     def marks(count):

@@ -15,9 +15,9 @@ import trio
 from wsproto.events import BytesMessage
 
 import luxrelay
-from luxrelay._api.http.paid_reads import PaidReads
-from luxrelay._limits.metering import SharedMeter
-from luxrelay._relay.commit.rates import NodeRates
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._relay.api.http.paid_reads import PaidReads
+from luxrelay._relay.core.commit.rates import NodeRates
 from luxrelay.bus import SigningKey
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.client import LaneSigner

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from luxrelay._relay.groups import exchange
-from luxrelay._relay.groups.exchange import Frame, GroupOffer
-from luxrelay._relay.groups.replication import Replication
-from luxrelay._relay.groups.waiting.finished_slots import KEEP_MS
+from luxrelay._relay.core.groups import exchange
+from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
+from luxrelay._relay.core.groups.replication import Replication
+from luxrelay._relay.core.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
 from luxrelay.sync import WireMessage
 

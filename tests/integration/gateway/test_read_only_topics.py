@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Group
-from luxrelay._relay.access.tokens import TOKENS_FILE
+from luxrelay._relay.core.access.tokens import TOKENS_FILE
 from luxrelay.errors import ClientRefusedError, GatewayError, PublishError
 
 from .conftest import GENEROUS, TOPIC, RunningGateway

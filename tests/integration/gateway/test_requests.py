@@ -25,7 +25,7 @@ from luxrelay import (
     request,
     request_async,
 )
-from luxrelay._api.http.subscribe_request import SubscribeMessage
+from luxrelay._relay.api.http.subscribe_request import SubscribeMessage
 from luxrelay.client import (
     Connection,
     Message,

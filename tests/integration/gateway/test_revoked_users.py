@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 import trio
 
-from luxrelay._relay.access import revocations
-from luxrelay._relay.access.revocations import user_id
+from luxrelay._relay.core.access import revocations
+from luxrelay._relay.core.access.revocations import user_id
 from luxrelay.client import RelayClient
 from luxrelay.errors import ClientRefusedError
 

@@ -11,8 +11,8 @@ import pytest
 from mixed_traffic import Pack, busy_senders, signed
 from planned_stream import PlannedStream
 
-from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.metering import SharedMeter
+from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.metering import SharedMeter
 from luxrelay.archive import _tokens
 from luxrelay.archive.source import LuxRelaySource, _outage
 from luxrelay.archive.source._relays.survey import Surveyor

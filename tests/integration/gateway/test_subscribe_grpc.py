@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from luxrelay._api.grpc import subscriptions as subscribers
-from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.subscriptions import gaps as reported_gaps
+from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay._relay.api.grpc import subscriptions as subscribers
+from luxrelay._relay.core.subscriptions import gaps as reported_gaps
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, verify_header
 from luxrelay.bus.seq_ranges import ToldGaps
 from luxrelay.client import LaneSigner

@@ -22,7 +22,7 @@ import grpc
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from luxrelay._proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
+from luxrelay._base.proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
 from luxrelay.bus import (
     CiphertextType,
     Code,

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Group
-from luxrelay._relay.access import lane_file
-from luxrelay._relay.access.budgets import UserBudgets
-from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
-from luxrelay._relay.commit.batch import Batch, Origin
+from luxrelay._relay.core.access import lane_file
+from luxrelay._relay.core.access.budgets import UserBudgets
+from luxrelay._relay.core.access.lane_file import LANES_FILE, UserLaneFile
+from luxrelay._relay.core.commit.batch import Batch, Origin
 from luxrelay.bus import Code, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import PublishError

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import trio
 
-from luxrelay._relay.groups import registry
+from luxrelay._relay.core.groups import registry
 from luxrelay.node._health.groups import group_problems
 from luxrelay.node._metrics.groups import group_metrics
 

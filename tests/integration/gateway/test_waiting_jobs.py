@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.groups import open_jobs
-from luxrelay._relay.groups.exchange import GroupOffer, LaneOffer
-from luxrelay._relay.groups.reading import heads_of
-from luxrelay._relay.groups.values import FinishedMessage, Totals
-from luxrelay._relay.groups.waiting import jobs as waiting
-from luxrelay._relay.groups.waiting.table import WaitingTable
+from luxrelay._relay.core.groups import open_jobs
+from luxrelay._relay.core.groups.exchange import GroupOffer, LaneOffer
+from luxrelay._relay.core.groups.reading import heads_of
+from luxrelay._relay.core.groups.values import FinishedMessage, Totals
+from luxrelay._relay.core.groups.waiting import jobs as waiting
+from luxrelay._relay.core.groups.waiting.table import WaitingTable
 from luxrelay.bus import ContentId, MsgHeader, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.seq_ranges import of_seqs

@@ -9,7 +9,7 @@ import pytest
 from relay_pages import PARENT, fill, flip, is_ready, largest, messages, now_ms, problems, whole
 
 from luxrelay import Publisher, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import LuxRelayError

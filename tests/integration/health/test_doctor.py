@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, lane, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main

@@ -21,7 +21,7 @@ import pytest
 from relay_pages import is_ready
 
 from luxrelay import Client, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.node.folder import RuntimeInfo

@@ -10,7 +10,7 @@ from bare_relay import bare_relay
 from mixed_traffic import busy_senders, signed
 from planned_stream import PlannedStream
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy

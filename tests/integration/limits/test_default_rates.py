@@ -10,7 +10,7 @@ import urllib.request
 import pytest
 
 from luxrelay import LaneSigner, RelayClient, SigningKey
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,8 @@ import pytest
 import trio
 from libp2p.exceptions import BaseLibp2pError
 
-from luxrelay._proto.rpc_pb2 import RPC
+from luxrelay._base.proto.rpc_pb2 import RPC
+from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,
@@ -26,7 +27,6 @@ from luxrelay.bus import (
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
-from luxrelay.net.raw_peer import raw_pubsub_peer
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,

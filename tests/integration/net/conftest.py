@@ -23,6 +23,10 @@ from libp2p.peer.id import ID
 from libp2p.security.noise.transport import Transport as NoiseTransport
 from unloaded_clock import UnloadedClock
 
+from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost, Validator, raw_pubsub_peer
+from luxrelay._relay.net._libp2p.negotiation import NoiseYamuxUpgrader
+from luxrelay._relay.net._libp2p.transport import RelayTcpStream, SocketRegistry
+from luxrelay._relay.net.bans import BanList, steady_ms
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     DiversityParams,
@@ -35,10 +39,6 @@ from luxrelay.gossip import (
     topic_for_namespace,
 )
 from luxrelay.gossip._resign import EnvelopeSigner
-from luxrelay.net import GossipDriver, NetConfig, RelayHost, Validator, raw_pubsub_peer
-from luxrelay.net._libp2p.negotiation import NoiseYamuxUpgrader
-from luxrelay.net._libp2p.transport import RelayTcpStream, SocketRegistry
-from luxrelay.net.bans import BanList, steady_ms
 
 DEADLINE_S = float(os.environ.get("LUXRELAY_NET_DEADLINE_S", "120"))
 """Seconds a test may take before it has failed; hours in long runs."""

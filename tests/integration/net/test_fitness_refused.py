@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from luxrelay._cluster.peer_fitness import FITNESS, PeerFitness
+from luxrelay._relay.cluster.peer_fitness import FITNESS, PeerFitness
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay.net._libp2p import transport
+from luxrelay._relay.net._libp2p import transport
 
 pytestmark = pytest.mark.slow
 

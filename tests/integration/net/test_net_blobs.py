@@ -10,16 +10,22 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.metering import SharedMeter
+from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._relay.net._blobs.response import BlobAnswerStream
+from luxrelay._relay.net._blobs.wire import (
+    BLOB_RANGES,
+    BLOBS,
+    BlobRequest,
+    BlobStatus,
+    CommitmentKind,
+)
+from luxrelay._relay.net.blobs import BlobExchange
+from luxrelay._relay.net.config import BlobConfig
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import FrameError, StoreError
-from luxrelay.net._blobs.response import BlobAnswerStream
-from luxrelay.net._blobs.wire import BLOB_RANGES, BLOBS, BlobRequest, BlobStatus, CommitmentKind
-from luxrelay.net.blobs import BlobExchange
-from luxrelay.net.config import BlobConfig
-from luxrelay.net.host import RelayHost
-from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.sync.rpc.uplink import LATER_MAX_S, LATER_MIN_S, BlobUplink
 
 pytestmark = pytest.mark.slow

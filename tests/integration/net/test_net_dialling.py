@@ -16,11 +16,11 @@ from libp2p.network.exceptions import SwarmException
 from libp2p.peer.id import ID
 from ports import held_port  # in tests/support
 
+from luxrelay._relay.net import RelayHost, RelayStream
+from luxrelay._relay.net.addresses import parse_peer_address
+from luxrelay._relay.net.config import MESHSUB
+from luxrelay._relay.net.hello import HELLO
 from luxrelay.errors import AddressError, NetError
-from luxrelay.net import RelayHost, RelayStream
-from luxrelay.net.addresses import parse_peer_address
-from luxrelay.net.config import MESHSUB
-from luxrelay.net.hello import HELLO
 
 pytestmark = pytest.mark.regression
 ABSENT = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"

@@ -10,15 +10,15 @@ import pytest
 import trio
 from ports import held_port  # in tests/support
 
-from luxrelay._proto.rpc_pb2 import RPC, Message
+from luxrelay._base.proto.rpc_pb2 import RPC, Message
+from luxrelay._relay.net import RelayHost, raw_pubsub_peer
+from luxrelay._relay.net.streams import encode_frame
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.errors import AddressError, NetError, TopicError
 from luxrelay.gossip import Disconnect, GossipParams, RelayMessage, Validate
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.gossip.rpc import decode_rpc
-from luxrelay.net import RelayHost, raw_pubsub_peer
-from luxrelay.net.streams import encode_frame
 from luxrelay.testing.messages import signing_key
 
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._proto.rpc_pb2 import RPC, ControlIHave, ControlMessage, Message
-from luxrelay._relay.clock import wall_ms
+from luxrelay._base.proto.rpc_pb2 import RPC, ControlIHave, ControlMessage, Message
+from luxrelay._relay.core.clock import wall_ms
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner

@@ -15,10 +15,13 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from luxrelay._proto.rpc_pb2 import RPC, Message
-from luxrelay._relay.clock import wall_ms
-from luxrelay._relay.commit.tracing import Traces
-from luxrelay._relay.rounds import Rounds
+from luxrelay._base.proto.rpc_pb2 import RPC, Message
+from luxrelay._relay.core.clock import wall_ms
+from luxrelay._relay.core.commit.tracing import Traces
+from luxrelay._relay.core.rounds import Rounds
+from luxrelay._relay.net._blobs.server import BlobServer
+from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.guarded import Faults
 from luxrelay.bus import SignatureScheme, SigningKey, _ed25519, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
@@ -36,9 +39,6 @@ from luxrelay.gossip import (
 )
 from luxrelay.gossip.announcements import ANNOUNCE_TAG
 from luxrelay.gossip.envelope import SIGNATURE_TAG
-from luxrelay.net._blobs.server import BlobServer
-from luxrelay.net.addresses import peer_text
-from luxrelay.net.guarded import Faults
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.assembly import Parts, assemble
 from luxrelay.node.config import NodeConfig, parse_config

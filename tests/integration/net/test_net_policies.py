@@ -5,13 +5,13 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from luxrelay._cluster.policies import PEER_STREAMS_MAX, PolicyStreams
-from luxrelay._limits.peer_meter import PeerMeter
-from luxrelay._parsing.wire import varint
-from luxrelay._relay.topics.policy_store import PolicyStore
+from luxrelay._base.limits.peer_meter import PeerMeter
+from luxrelay._base.parsing.wire import varint
+from luxrelay._relay.cluster.policies import PEER_STREAMS_MAX, PolicyStreams
+from luxrelay._relay.core.topics.policy_store import PolicyStore
+from luxrelay._relay.net import NetConfig, RelayHost
+from luxrelay._relay.net.streams import encode_frame, read_frame
 from luxrelay.errors import FrameError, NetError
-from luxrelay.net import NetConfig, RelayHost
-from luxrelay.net.streams import encode_frame, read_frame
 from luxrelay.sync._policy_exchange import FRAME_BYTES_MAX, POLICIES, encode
 
 EMPTY = encode_frame(encode(()))

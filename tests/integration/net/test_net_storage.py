@@ -14,12 +14,14 @@ import pytest
 import trio
 import trio.testing
 
-from luxrelay._cluster.replicas import replicas as collecting
-from luxrelay._cluster.replicas import storage_signer as signing
-from luxrelay._cluster.replicas.links import StorageLinks
-from luxrelay._cluster.replicas.replicas import ReplicaCollector
-from luxrelay._cluster.replicas.storage_signer import CopyIntake, StorageSigner
-from luxrelay._cluster.replicas.wire import (
+from luxrelay._base.limits.cost import UNKNOWN, CostConfig, Payer
+from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
+from luxrelay._relay.cluster.replicas import replicas as collecting
+from luxrelay._relay.cluster.replicas import storage_signer as signing
+from luxrelay._relay.cluster.replicas.links import StorageLinks
+from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
+from luxrelay._relay.cluster.replicas.storage_signer import CopyIntake, StorageSigner
+from luxrelay._relay.cluster.replicas.wire import (
     ANSWER_BYTES_MAX,
     ASK_BYTES_MAX,
     STORAGE,
@@ -29,11 +31,11 @@ from luxrelay._cluster.replicas.wire import (
     FrameSource,
     Holding,
 )
-from luxrelay._limits.cost import UNKNOWN, CostConfig, Payer
-from luxrelay._limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._relay.commit.batch import Batch, Commit, Origin
-from luxrelay._relay.commit.request import PublishRequest, await_answer
-from luxrelay._relay.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.commit.batch import Batch, Commit, Origin
+from luxrelay._relay.core.commit.request import PublishRequest, await_answer
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.streams import RelayStream, encode_frame
 from luxrelay.bus import (
     ACCEPTED,
     CiphertextType,
@@ -47,8 +49,6 @@ from luxrelay.bus import (
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError, NetError
-from luxrelay.net.host import RelayHost
-from luxrelay.net.streams import RelayStream, encode_frame
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.store.config import Durability
 from luxrelay.sync import PublishItem, WireMessage

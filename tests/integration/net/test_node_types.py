@@ -14,9 +14,9 @@ from tests.integration.node.test_blocks import metric
 from tests.interop.test_old_node import source_of
 
 from luxrelay import Client
-from luxrelay._mesh.only_copies.keeper import DELAY_MAX_S
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.blobs.missing import SENDER_MAX
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.blobs.missing import SENDER_MAX
+from luxrelay._relay.mesh.only_copies.keeper import DELAY_MAX_S
 from luxrelay.cli.main import main
 from luxrelay.node.folder import DataFolder
 

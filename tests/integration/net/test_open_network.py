@@ -6,7 +6,7 @@ import time
 import pytest
 from relay_pages import get
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner

@@ -14,10 +14,10 @@ from tests.integration.manual.test_docs_commands import blocks
 from tests.integration.node.test_blocks import Relay, mesh, metric, refusal
 
 from luxrelay import Publisher, connect
+from luxrelay._relay.net.streams import encode_frame, read_frame
 from luxrelay.bus import sha3_commitment
 from luxrelay.client import RelayClient
 from luxrelay.errors import FrameError
-from luxrelay.net.streams import encode_frame, read_frame
 from luxrelay.node.config import load_config
 
 pytestmark = pytest.mark.slow
@@ -95,7 +95,7 @@ async def test_a_provider_is_no_outbound_peer_and_needs_a_record(
     world: Any, monkeypatch: Any
 ) -> None:
     """An id that no peer has a record for is not dialled, nor a banned peer."""
-    monkeypatch.setattr("luxrelay.net._temporary.LOOKUP_PAUSE_S", 0)
+    monkeypatch.setattr("luxrelay._relay.net._temporary.LOOKUP_PAUSE_S", 0)
     async with trio.open_nursery() as nursery:
         provider, unknown = [await world.relay(nursery, x) for x in ("provider", "unknown")]
         hub = await world.relay(nursery, "hub", outbound_target=0, exchange=False)

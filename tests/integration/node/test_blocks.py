@@ -17,8 +17,8 @@ from forked import run_command  # in tests/support
 from tests.integration.manual.test_docs_commands import Terminal, blocks, typed
 
 from luxrelay import connect
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.clock import wall_ms
 from luxrelay.bus import SigningKey
 from luxrelay.client import (
     NO_RETRY,

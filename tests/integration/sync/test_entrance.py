@@ -16,14 +16,14 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._api.grpc.server import RelaySyncServer
-from luxrelay._limits.acceptor import GrpcAcceptor, name_of, place_of
-from luxrelay._limits.connection_table import ConnectionTableConfig
-from luxrelay._limits.cost import CostConfig, Price
-from luxrelay._limits.listening import AcceptPace
-from luxrelay._limits.metering import SharedMeter
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.limits.acceptor import GrpcAcceptor, name_of, place_of
+from luxrelay._base.limits.connection_table import ConnectionTableConfig
+from luxrelay._base.limits.cost import CostConfig, Price
+from luxrelay._base.limits.listening import AcceptPace
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.sync import SyncServerConfig
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"

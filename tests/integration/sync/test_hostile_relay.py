@@ -19,8 +19,8 @@ from typing import Any, Final
 import pytest
 from google.protobuf.descriptor import FieldDescriptor as Field
 
-from luxrelay._api.grpc.server import RelaySyncServer
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import LuxRelayError, SyncUnreachableError

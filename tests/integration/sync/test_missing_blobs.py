@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from luxrelay._mesh.blobs.fetching import CALLERS_MAX, MissingBlobs
-from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.mesh.blobs.fetching import CALLERS_MAX, MissingBlobs
 from luxrelay.bus import ACCEPTED, Code, NamespaceId, Verdict, sha3_commitment
 from luxrelay.bus.verdict import ignore
 from luxrelay.store import IncomingMessage, RelayStore

@@ -13,11 +13,11 @@ import pytest
 import trio
 from unloaded_clock import UnloadedClock
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._relay.net import NetConfig, RelayHost, RelayStream
+from luxrelay._relay.net.reconcile import RECONCILE, ReconcileStreamConfig, ReconcileStreams
+from luxrelay._relay.net.streams import FrameDecoder, encode_frame
 from luxrelay.errors import NetError, SyncRemoteError, SyncUnreachableError
-from luxrelay.net import NetConfig, RelayHost, RelayStream
-from luxrelay.net.reconcile import RECONCILE, ReconcileStreamConfig, ReconcileStreams
-from luxrelay.net.streams import FrameDecoder, encode_frame
 from luxrelay.store import RelayStore
 from luxrelay.sync import run_catchup
 from luxrelay.sync.rpc.reconcile_driver import ReconcileReport, reconcile_with

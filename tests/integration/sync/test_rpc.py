@@ -20,10 +20,10 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._proto import relay_node_pb2 as node_pb
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_node_pb2 as node_pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import message_id
 from luxrelay.errors import (
     StoreError,

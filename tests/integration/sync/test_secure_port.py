@@ -13,7 +13,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 
-from luxrelay._limits.callers import key_fingerprint
+from luxrelay._base.limits.callers import key_fingerprint
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import (
     ClientTls,

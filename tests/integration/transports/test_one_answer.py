@@ -22,13 +22,13 @@ import pytest
 from archives import archive_of
 from deltalake import write_deltalake
 
-from luxrelay._api.grpc.search_service import SearchRpcServer
-from luxrelay._proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._proto import relay_node_pb2 as node_pb
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay._base.proto import relay_node_pb2 as node_pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.api.grpc.search_service import SearchRpcServer
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.archive.query.store_query import StoreQueryServer, StoreQueryService
 from luxrelay.archive.rows.schema import ERASED, MAX_I64, PASSED, RETIRED

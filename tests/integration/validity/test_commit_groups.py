@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.sync import RelaySyncClient

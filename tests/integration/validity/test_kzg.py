@@ -19,9 +19,9 @@ from tests.conftest import NodeProcess, eventually
 from tests.interop.test_old_node import meshed
 
 from luxrelay import Publisher, Subscriber, connect
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, MsgHeader, SigningKey, lane, topic_namespace
 from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus.answers import Gap

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, lane, message_id, topic_namespace
 from luxrelay.bus.vouching import TLS_PROOF_MAX
 from luxrelay.cli.main import main

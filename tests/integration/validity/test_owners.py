@@ -9,7 +9,7 @@ from planned_stream import PlannedStream, rows
 from ports import held_port
 
 from luxrelay import Client, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main

@@ -14,11 +14,11 @@ from archives import archive_of
 from ports import held_port
 
 from luxrelay import Publisher, connect
-from luxrelay._proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._proto import relay_node_pb2 as node_pb
-from luxrelay._proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay._base.proto import relay_node_pb2 as node_pb
+from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.rules import ArchiveRules

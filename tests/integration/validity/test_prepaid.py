@@ -18,7 +18,7 @@ import pytest
 import trio
 from forked import run_command
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.fee import FeeProof
 from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from forked import run_command
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane, topic_namespace
 from luxrelay.bus.namespace import (
     Intent,

@@ -17,7 +17,7 @@ import pytest
 from forked import run_command
 
 from luxrelay import Publisher, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.rows.rules import GOOD, ArchiveRules
 from luxrelay.bus import (
     Code,

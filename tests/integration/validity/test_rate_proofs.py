@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from luxrelay import AsyncChannel, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.channel import Counting, MessageReceived, RateLimitConfig, create_reliable_channel
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.channel.wire import HistoryEntry, SdsMessage

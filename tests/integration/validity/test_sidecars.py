@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 
-from luxrelay._proto.rpc_pb2 import RPC, Message
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._base.proto.rpc_pb2 import RPC, Message
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.net import raw_pubsub_peer
 from luxrelay.bus import (
     CiphertextType,
     Code,
@@ -54,7 +55,6 @@ from luxrelay.gossip import (
     encode_header_with_blob,
     topic_for_namespace,
 )
-from luxrelay.net import raw_pubsub_peer
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 

@@ -12,7 +12,7 @@ from archives import archive_of
 from forked import run_command
 
 from luxrelay import Client, Group, Subscriber, connect
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.rules import ArchiveRules

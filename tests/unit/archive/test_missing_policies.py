@@ -7,8 +7,8 @@ import grpc
 import pyarrow as pa
 import pytest
 
-from luxrelay._proto import relay_node_pb2 as pb
-from luxrelay._relay.topics.policy_store import PolicyStore
+from luxrelay._base.proto import relay_node_pb2 as pb
+from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.rows.rules import ArchiveRules

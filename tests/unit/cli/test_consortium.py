@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._cluster.consortium.roster import read_roster
+from luxrelay._relay.cluster.consortium.roster import read_roster
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.cli.main import main
 from luxrelay.errors import ConfigError

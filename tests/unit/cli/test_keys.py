@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay.bus import SigningKey, VerifyKey, sender_address, sha3_commitment
+from luxrelay.bus._files.keystore import COST_MIN
 from luxrelay.cli.keys import SCHEMES
 from luxrelay.cli.main import main
 from luxrelay.errors import KeyFileError
@@ -16,7 +17,6 @@ from luxrelay.keyfile import (
     read_key_file,
     read_shared_key,
 )
-from luxrelay.keystore import COST_MIN
 
 Capture = pytest.CaptureFixture[str]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from luxrelay.bus import SigningKey
+from luxrelay.bus._files.keystore import COST_MIN, PASSPHRASE_BYTES_MAX
 from luxrelay.cli.passphrase import ask_new_passphrase, open_key, read_passphrase
 from luxrelay.errors import InputError, KeyFileError, UsageError
 from luxrelay.keyfile import create_key_file
-from luxrelay.keystore import COST_MIN, PASSPHRASE_BYTES_MAX
 
 Typed = Callable[..., None]
 

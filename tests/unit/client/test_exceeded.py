@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._api.http.problem import problem
-from luxrelay._model.rates import Exceeded
-from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.limits.client_rates import Rates
+from luxrelay._relay.api.http.problem import problem
+from luxrelay._relay.core.access.auth import Caller
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.limits.client_rates import Rates
+from luxrelay.bus._model.rates import Exceeded
 from luxrelay.client._core.relay_choice import is_over_budget
 from luxrelay.client._wire.refusals import exceeded
 from luxrelay.client.calls import GatewayResponse, refused

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._relay.membership import Firm, PeerMembership
-from luxrelay._relay.reports import firm_report
+from luxrelay._relay.core.membership import Firm, PeerMembership
+from luxrelay._relay.core.reports import firm_report
 from luxrelay.client._core.firms import FRESH_S, ListedFirms
 from luxrelay.client._io.no_loop import result_of
 from luxrelay.client._state.known_relays import KnownRelays

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 import pytest
 import trio
 
-from luxrelay._model.events import Progress
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus._model.events import Progress
 from luxrelay.client import Beyond, Gap, Head, LaneSigner, Live, Message, Missed, Place
 from luxrelay.client._core.event_log import LINES_MAX, EventLog
 from luxrelay.client._core.patterns import Patterns

@@ -7,8 +7,8 @@ from itertools import groupby
 import pytest
 import trio
 
-from luxrelay._model.fitness import Service
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus._model.fitness import Service
 from luxrelay.client import LaneSigner, Message
 from luxrelay.client._core.history import read_history
 from luxrelay.client._wire.fitness import impairments_of

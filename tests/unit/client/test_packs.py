@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from luxrelay._api.http.dashboard.state import preview_json
-from luxrelay._relay.feed import Preview
+from luxrelay._relay.api.http.dashboard.state import preview_json
+from luxrelay._relay.core.feed import Preview
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, topic_namespace
 from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack
 from luxrelay.bus.verdict import Receipt

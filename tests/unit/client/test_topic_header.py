@@ -1,6 +1,6 @@
 """The header in which a client names its topics."""
 
-from luxrelay._relay.access.topic_limit import topics_in
+from luxrelay._relay.core.access.topic_limit import topics_in
 from luxrelay.client import RelayClient
 
 

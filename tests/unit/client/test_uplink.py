@@ -2,7 +2,7 @@
 
 import asyncio
 
-from luxrelay._model.pacing import FIRST_BYTES, LEAST_BYTES, FairOrder, SendWindow
+from luxrelay.bus._model.pacing import FIRST_BYTES, LEAST_BYTES, FairOrder, SendWindow
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._io.runtime import AnyioRuntime
 

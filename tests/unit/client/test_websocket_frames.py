@@ -6,8 +6,8 @@ import pytest
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, TextMessage
 
-from luxrelay._api.http.event_json import json_text, subscribed_json
-from luxrelay._model.requests import PATTERN_LANES_MAX
+from luxrelay._relay.api.http.event_json import json_text, subscribed_json
+from luxrelay.bus._model.requests import PATTERN_LANES_MAX
 from luxrelay.client._wire.websocket import MESSAGE_BYTES_MAX, WebSocketFrames
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError
 

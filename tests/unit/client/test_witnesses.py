@@ -13,11 +13,11 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from luxrelay._model.events import Progress, Waiting
-from luxrelay._model.fitness import Service
-from luxrelay._model.tokens import REVOKED_USER
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus._model.events import Progress, Waiting
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.tokens import REVOKED_USER
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.client import LaneSigner, Message, SubscriberConfig, Withheld
 from luxrelay.client._core.history import read_history

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 import trio
 import trio.testing
 
-from luxrelay._model.events import Live
-from luxrelay._model.history import cursor_of
-from luxrelay._model.topics import ChangedLanes, ReportedHead
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
+from luxrelay.bus._model.events import Live
+from luxrelay.bus._model.history import cursor_of
+from luxrelay.bus._model.topics import ChangedLanes, ReportedHead
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from luxrelay._proto.rpc_pb2 import (
+from luxrelay._base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIDontWant,

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._proto.rpc_pb2 import RPC, Message
+from luxrelay._base.proto.rpc_pb2 import RPC, Message
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     PeerId,

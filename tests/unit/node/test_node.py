@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from luxrelay.net import NetConfig
+from luxrelay._relay.net import NetConfig
 from luxrelay.node._parts.peering import diversity_of, gossip_params_of, net_config_of
 from luxrelay.node.config import parse_config
 

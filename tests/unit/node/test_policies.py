@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay.bus import (
     Identity,
     IdentityType,

@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from luxrelay._model.dead_letter import DeadLetter
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus._model.dead_letter import DeadLetter
 from luxrelay.bus._retry import originals_after
 from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceQuery, PutOutcome, layout

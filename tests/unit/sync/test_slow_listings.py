@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._limits.cost import CostConfig, Payer
-from luxrelay._limits.metering import SharedMeter
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.limits.cost import CostConfig, Payer
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.sync.rpc._listing_answers import ListingAnswers
 from luxrelay.sync.rpc._listing_frames import listing_entries
 from luxrelay.sync.rpc.calls import ServedCall

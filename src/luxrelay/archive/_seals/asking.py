@@ -12,7 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from luxrelay._parsing.text import clean
+from luxrelay._base.parsing.text import clean
 from luxrelay.archive._seals.kept import KeptSeal, SealContent
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive.source.options import SourceOptions

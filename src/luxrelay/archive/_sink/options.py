@@ -12,7 +12,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Any, Final
 
-from luxrelay._parsing.text import is_text, parse_json
+from luxrelay._base.parsing.text import is_text, parse_json
 from luxrelay.archive.source.options import OUTAGE_MAX_MS, PATH_CHARS_MAX
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.namespace import MAX_PATH_BYTES

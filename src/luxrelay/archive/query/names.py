@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
-from luxrelay._parsing.text import is_text
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.text import is_text
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.archive.query import _envelope_sql
 from luxrelay.archive.rows.schema import PEOPLE, TABLES, TOPICS, Row, Table
 from luxrelay.archive.tables.commits import read_table

@@ -14,9 +14,9 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from luxrelay._os.files import write_whole
-from luxrelay._os.installation import install_command
-from luxrelay._parsing.text import clean
+from luxrelay._base.os.files import write_whole
+from luxrelay._base.os.installation import install_command
+from luxrelay._base.parsing.text import clean
 from luxrelay.archive._times import period_text
 from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
 from luxrelay.bus import Code

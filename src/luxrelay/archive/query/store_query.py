@@ -24,8 +24,8 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from luxrelay._http.pages import Page
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.http.pages import Page
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.archive.query.answers import PLACE_BYTES, ArchivedMessage, ArchivePage
 from luxrelay.archive.query.reader import ArchiveReader

@@ -17,9 +17,9 @@ from datetime import date, timedelta
 from itertools import groupby
 from typing import Final
 
-from luxrelay._model.resolution import PossibleLoss
-from luxrelay._model.verdict import PeriodVerdict
 from luxrelay.archive.rows.schema import MAX_TIMESTAMP_MS, MS_PER_DAY, Row
+from luxrelay.bus._model.resolution import PossibleLoss
+from luxrelay.bus._model.verdict import PeriodVerdict
 
 LOSSES_MAX: Final = 100
 """Losses that are kept for a day; beyond that, those of each source and reason are merged."""

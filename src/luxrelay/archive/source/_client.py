@@ -14,8 +14,8 @@ from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote
 
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.archive._tokens import TokenFileReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace

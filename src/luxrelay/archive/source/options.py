@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final, Literal
 from uuid import uuid4
 
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.archive._secret_forms import without_secret_forms
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source.offsets import Offsets, parse_offsets

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from luxrelay._base.gate import is_loopback
 from luxrelay.archive._tokens import token_file, variable_token
 from luxrelay.archive.source._client import SourceClient
 from luxrelay.archive.source.options import SourceOptions, file_for, value_for
 from luxrelay.bus import constants as c
-from luxrelay.gate import is_loopback
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import MESSAGE_BYTES_MAX, SyncClientConfig

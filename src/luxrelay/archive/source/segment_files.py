@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
-from luxrelay._os.formats import check_version
+from luxrelay._base.os.formats import check_version
 from luxrelay.archive.rows.schema import ADDED_COLUMNS, RAW
 from luxrelay.archive.tables.root import require_local
 from luxrelay.errors import ArchiveArgumentError, ArchiveError

@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.formats import check_version
+from luxrelay._base.os.formats import check_version
 from luxrelay.archive.rows.schema import Table
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source.offsets import Offsets

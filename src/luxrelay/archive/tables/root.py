@@ -20,7 +20,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from luxrelay._os import files
+from luxrelay._base.os import files
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.tables import _aws
 from luxrelay.errors import ArchiveArgumentError, ArchiveError

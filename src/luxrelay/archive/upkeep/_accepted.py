@@ -14,12 +14,12 @@ from typing import Final
 
 import pyarrow.compute as pc
 
-from luxrelay._model.resolution import PossibleLoss
 from luxrelay.archive.rows.schema import RUNS
 from luxrelay.archive.source.offsets import Span, beside
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.bus._model.resolution import PossibleLoss
 
 KIND: Final = "accept-loss"
 

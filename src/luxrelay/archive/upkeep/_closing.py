@@ -10,7 +10,6 @@ from dataclasses import replace
 from datetime import date, timedelta
 from typing import Final, NamedTuple
 
-from luxrelay._model.verdict import PeriodVerdict
 from luxrelay.archive.rows._days import (
     RECORDED_DAYS,
     day_of,
@@ -31,6 +30,7 @@ from luxrelay.archive.tables.commits import Run, change_rows
 from luxrelay.archive.tables.delta import all_rows, erased
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.verdict import PeriodVerdict
 from luxrelay.errors import LuxRelayError, SyncUnreachableError
 
 _PATIENCE_MS: Final = 3_600_000

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
-from luxrelay._model.resolution import PeriodState, PossibleLoss
 from luxrelay.archive._seals.audit import SealAudit
 from luxrelay.archive.rows._days import day_of, days_between
 from luxrelay.archive.rows.gaps import GapRow
@@ -21,6 +20,7 @@ from luxrelay.archive.tables._account import gap_rows, restarts_of
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.delta import file_counts, rows_of
 from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.bus._model.resolution import PeriodState, PossibleLoss
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._parsing.textfile import read_utf8
+from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay.archive.rows.decode import is_erased
 from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED, Table
 from luxrelay.archive.tables.delta import among

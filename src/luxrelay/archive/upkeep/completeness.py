@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow.compute as pc
 
-from luxrelay._model.resolution import PossibleLoss
 from luxrelay.archive._own_session import own_session
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive._seals.audit import KnownLosses, audit_seals
@@ -68,6 +67,7 @@ from luxrelay.archive.upkeep._closing import saved_days
 from luxrelay.archive.upkeep._contested import unarchived
 from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts, with_seals
 from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_topics
+from luxrelay.bus._model.resolution import PossibleLoss
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.errors import ArchiveArgumentError, ArchiveError

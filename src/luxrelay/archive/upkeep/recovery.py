@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from luxrelay._settings.units import YEAR_MS
+from luxrelay._base.settings.units import YEAR_MS
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage
 from luxrelay.archive.query.reader import ArchiveReader

@@ -29,7 +29,6 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay._statement_file import StatementFile
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import (
     CONTENTION,
@@ -47,6 +46,7 @@ from luxrelay.archive.tables.commits import Run, on_days, read_table, running
 from luxrelay.archive.tables.delta import all_rows, is_in, table_rows
 from luxrelay.archive.tables.derived import refresh, settle_contention, skipped_by_refresh
 from luxrelay.archive.tables.root import Root
+from luxrelay.bus._files.statements import StatementFile
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement, StatementOracle
 from luxrelay.errors import ArchiveArgumentError, FinalityError
 

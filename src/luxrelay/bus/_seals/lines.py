@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 from datetime import date, timedelta
 from typing import Any, Final, NamedTuple
 
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import clean, parse_json
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import clean, parse_json
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus._seals.seal import DAY_MS, TIME_MAX_MS, Seal, SealPeriod, read_seal
 from luxrelay.bus.header import MsgHeader

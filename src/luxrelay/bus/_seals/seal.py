@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from hashlib import sha3_256, sha256
 from typing import Final, Literal, NamedTuple, cast
 
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import clean
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import clean
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import is_signed, peer_key, peer_text
 from luxrelay.bus.keys import SigningKey

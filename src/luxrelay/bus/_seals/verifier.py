@@ -23,7 +23,7 @@ from itertools import compress, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from luxrelay._parsing.text import clean
+from luxrelay._base.parsing.text import clean
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._seals.lines import ExportReader, time_text

@@ -23,7 +23,7 @@ import anyio.lowlevel
 import anyio.to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
-from luxrelay._foreign import describe, describe_at
+from luxrelay._base.foreign import describe, describe_at
 from luxrelay.channel.actions import Fetch
 from luxrelay.channel.announcing import Announce
 from luxrelay.channel.events import ChannelEvent, ReliableSendId, SenderClash

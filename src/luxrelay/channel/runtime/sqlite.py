@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import uri_fault
+from luxrelay._base.os.files import uri_fault
 from luxrelay.channel.state import ChannelScope, Row, RowStore, StateTable
 from luxrelay.errors import ChannelArgumentError, ChannelError
 

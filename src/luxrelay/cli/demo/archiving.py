@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._os.installation import install_command
+from luxrelay._base.os.installation import install_command
 from luxrelay.cli.demo.outcome import ArchiveOutcome
 from luxrelay.cli.output import ProgressDisplay
 

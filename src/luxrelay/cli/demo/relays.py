@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.demo.patience import DemoPatience
 from luxrelay.errors import DemoError
 from luxrelay.node.folder import DataFolder, RuntimeInfo, read_runtime

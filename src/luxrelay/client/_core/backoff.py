@@ -6,9 +6,9 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
+from luxrelay._base.pause import doubled, jittered
 from luxrelay.client._core.ports import BasicRuntime, Job, Result
 from luxrelay.errors import ClientRefusedError
-from luxrelay.pause import doubled, jittered
 
 WAIT_S: Final = 60.0
 """Seconds that a caller waits for a relay which takes nothing."""

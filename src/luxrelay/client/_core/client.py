@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from weakref import WeakSet
 
-from luxrelay._model.fitness import Service
+from luxrelay.bus._model.fitness import Service
 from luxrelay.bus._topic_warning import carried_summary, carry_hint
 from luxrelay.client._core.activity import LOG, Activity, FairSemaphore, Signal
 from luxrelay.client._core.backoff import RETRY, WAIT_S

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
-from luxrelay._model.events import (
+from luxrelay.bus._model.events import (
     Beyond,
     Displaced,
     Dropped,
@@ -17,7 +17,7 @@ from luxrelay._model.events import (
     Waiting,
     Withheld,
 )
-from luxrelay._model.groups import Blocked
+from luxrelay.bus._model.groups import Blocked
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.ports import Runtime

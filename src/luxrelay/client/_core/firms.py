@@ -23,8 +23,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from luxrelay._model.resolution import pattern_of
-from luxrelay._parsing.text import clean, parse_json
+from luxrelay._base.parsing.text import clean, parse_json
+from luxrelay.bus._model.resolution import pattern_of
 from luxrelay.bus._patterns import PatternIndex, TopicPattern
 from luxrelay.client._core.relay_choice import FAULTS
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError

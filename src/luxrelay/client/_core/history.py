@@ -15,11 +15,11 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from luxrelay._model.events import Refused
-from luxrelay._model.fitness import Service
-from luxrelay._model.history import CURSOR_BYTES, cursor_of
-from luxrelay._model.requests import LAST_MAX
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._model.events import Refused
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.history import CURSOR_BYTES, cursor_of
+from luxrelay.bus._model.requests import LAST_MAX
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.message import TopicMessage

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from luxrelay._model.history import cursor_of
-from luxrelay._model.record import Record, records_of
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import unwrap
+from luxrelay.bus._model.history import cursor_of
+from luxrelay.bus._model.record import Record, records_of
 from luxrelay.bus._pack import layout, unpack
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.proof_file import ProofParts

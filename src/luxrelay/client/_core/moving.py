@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from luxrelay._model.fitness import Service
+from luxrelay.bus._model.fitness import Service
 from luxrelay.client._core.ports import Flag, Runtime, Task
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
 

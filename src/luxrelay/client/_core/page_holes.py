@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
-from luxrelay._model.history import cursor_of
 from luxrelay.bus import NamespaceId, lane
+from luxrelay.bus._model.history import cursor_of
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union, within
 from luxrelay.client._core.ports import ReadRelay, Runtime

@@ -13,9 +13,9 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from hashlib import sha3_256
 
-from luxrelay._model.requests import PATTERN_LANES_MAX
-from luxrelay._parsing.text import is_text
+from luxrelay._base.parsing.text import is_text
 from luxrelay.bus import NamespaceId, lane, topic_namespace
+from luxrelay.bus._model.requests import PATTERN_LANES_MAX
 from luxrelay.bus._patterns import PATTERNS_MAX
 from luxrelay.bus._topic_warning import pattern_warning
 from luxrelay.bus.constants import NAMESPACE_BYTES

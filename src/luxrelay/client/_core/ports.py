@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, Self, TypeVar, runtime_checkable
 
-from luxrelay._model.topics import ChangedLanes
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.topics import ChangedLanes
 from luxrelay.bus._policy_pages import PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt

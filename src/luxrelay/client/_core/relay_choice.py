@@ -25,13 +25,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from luxrelay._model.fitness import Service
-from luxrelay._model.rates import Exceeded
-from luxrelay._model.tokens import REVOKED_USER, has_lapsed
+from luxrelay._base.pause import doubled
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.rates import Exceeded
+from luxrelay.bus._model.tokens import REVOKED_USER, has_lapsed
 from luxrelay.client._wire.refusals import exceeded
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
-from luxrelay.pause import doubled
 
 if TYPE_CHECKING:
     from luxrelay.bus import NamespaceId

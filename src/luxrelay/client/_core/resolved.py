@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import Final
 from urllib.parse import urlencode
 
-from luxrelay._model.resolution import OLDER_RELAY, Resolution, topic_or_pattern
-from luxrelay._model.verdict import PeriodQuestion, judge
-from luxrelay._parsing.text import is_text
+from luxrelay._base.parsing.text import is_text
+from luxrelay.bus._model.resolution import OLDER_RELAY, Resolution, topic_or_pattern
+from luxrelay.bus._model.verdict import PeriodQuestion, judge
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.client._core.ports import BasicRuntime
 from luxrelay.client._core.subscriptions.start import unix_ms

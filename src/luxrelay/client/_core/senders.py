@@ -10,9 +10,9 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from luxrelay._model.events import Refused
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId, lane
+from luxrelay.bus._model.events import Refused
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.client.values import Event, Message
 from luxrelay.errors import ClientArgumentError

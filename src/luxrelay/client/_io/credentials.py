@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 import anyio
 
-from luxrelay._foreign import describe_at
-from luxrelay._model.tokens import REVOKED_USER, is_token
+from luxrelay._base.foreign import describe_at
+from luxrelay.bus._model.tokens import REVOKED_USER, is_token
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.topics import NAMES_CHARS_MAX
 from luxrelay.client._io.transport import in_background

@@ -7,8 +7,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Seque
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
-from luxrelay._model.fitness import Service
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus._model.fitness import Service
 from luxrelay.bus._patterns import is_name
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt

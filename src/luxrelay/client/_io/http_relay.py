@@ -13,8 +13,8 @@ from typing import Any, Final, Self
 
 import anyio
 
-from luxrelay._model.fitness import Service
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.fitness import Service
 from luxrelay.bus._policy_pages import PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt

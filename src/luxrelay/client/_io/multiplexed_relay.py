@@ -14,6 +14,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, TypeGuard
 
+from luxrelay._base.pause import doubled
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.activity import Signal
@@ -41,7 +42,6 @@ from luxrelay.errors import (
     LuxRelayError,
     ReplicationError,
 )
-from luxrelay.pause import doubled
 
 _OLDER_RELAY_S: Final = 300.0
 """Seconds after which a relay without the subprotocol is asked again; it may be upgraded."""

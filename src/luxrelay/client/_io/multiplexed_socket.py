@@ -20,8 +20,8 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from luxrelay._model.fitness import Service
-from luxrelay._model.pacing import LEAST_BYTES, MIN_BYTES_PER_S
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.pacing import LEAST_BYTES, MIN_BYTES_PER_S
 from luxrelay.client._core.activity import FairSemaphore, Signal
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.ports import Flag, Limits, Runtime, Task

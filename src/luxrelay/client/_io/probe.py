@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from luxrelay._model.topics import ChangedLanes
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.topics import ChangedLanes
 from luxrelay.bus.answers import Head
 from luxrelay.client import calls
 from luxrelay.client._core.moving import leave_if_impaired

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from luxrelay._model.rates import Exceeded
+from luxrelay.bus._model.rates import Exceeded
 from luxrelay.bus._storage_receipt import copies_text
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.activity import FairSemaphore

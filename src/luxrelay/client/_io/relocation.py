@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from luxrelay._model.fitness import Service
+from luxrelay.bus._model.fitness import Service
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import Retry
 from luxrelay.client._core.ports import Limits, Runtime, Task

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
 
-from luxrelay._parsing.textfile import read_text
+from luxrelay._base.parsing.textfile import read_text
 from luxrelay.client._io.dial import dial, dial_async
 from luxrelay.client._io.forks import keep_from_children
 from luxrelay.client._io.tasks import running_loop

@@ -26,7 +26,7 @@ from functools import cache
 from ipaddress import ip_address
 from typing import Any, Final
 
-from luxrelay._model.pacing import MIN_BYTES_PER_S
+from luxrelay.bus._model.pacing import MIN_BYTES_PER_S
 from luxrelay.errors import ClientUnreachableError
 
 BYTES_PER_S: Final = MIN_BYTES_PER_S

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._os.files import DISK, move_whole, read_bounded
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.os.files import DISK, move_whole, read_bounded
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus._pack import Row, rows_of
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.saved import decode_state, encode_state

@@ -11,10 +11,10 @@ from hashlib import sha3_256
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import read_bounded
-from luxrelay._os.formats import check_version
-from luxrelay._os.system import open_file, sync
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.os.files import read_bounded
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.os.system import open_file, sync
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.client.connection import file_errors
 from luxrelay.client.exchange import Endpoint
 from luxrelay.errors import ClientFileError

@@ -15,8 +15,8 @@ from typing import Final
 
 import anyio
 
-from luxrelay._os.files import read_bounded
-from luxrelay._os.system import HAS_FLOCK, FileLock, open_file
+from luxrelay._base.os.files import read_bounded
+from luxrelay._base.os.system import HAS_FLOCK, FileLock, open_file
 from luxrelay.client._logs.location import spools_folder
 from luxrelay.client._logs.spool import try_lock, write_private
 

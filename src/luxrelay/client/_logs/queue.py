@@ -22,7 +22,7 @@ from typing import Final
 
 import anyio
 
-from luxrelay._os.system import FileLock
+from luxrelay._base.os.system import FileLock
 from luxrelay.bus._pack import Row
 from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._blocking.threads import ThreadWakeup

@@ -31,7 +31,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from luxrelay._os.system import open_file
+from luxrelay._base.os.system import open_file
 from luxrelay.bus._pack import Row
 from luxrelay.client._logs.records import TEXT_BYTES_MAX
 

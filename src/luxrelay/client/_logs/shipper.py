@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, cast
 
-from luxrelay._os.system import FileLock
+from luxrelay._base.os.system import FileLock
 from luxrelay.bus import Code, SigningKey
 from luxrelay.bus._pack import Row, rows_of
 from luxrelay.client._config import PublisherConfig

@@ -31,7 +31,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from luxrelay._os.system import FileLock, is_locked, open_file, open_to_others
+from luxrelay._base.os.system import FileLock, is_locked, open_file, open_to_others
 from luxrelay.bus._pack import Row
 from luxrelay.client._logs.destination import DESCRIPTION, LogDestination
 from luxrelay.client._logs.location import empty_marker

@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.system import open_file
+from luxrelay._base.os.system import open_file
 from luxrelay.client._blocking.threads import start_beside
 from luxrelay.client._logs.destination import LogDestination
 from luxrelay.client._logs.location import empty_marker, other_state_folders, spools_folder

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from luxrelay._os.system import FileLock
+from luxrelay._base.os.system import FileLock
 from luxrelay.bus._pack import Row
 from luxrelay.client._core.lanes.queued import row_bytes
 from luxrelay.client._logs.batch import saved_end

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
-from luxrelay._os.files import write_whole
+from luxrelay._base.os.files import write_whole
 from luxrelay.client._state.lane_mark import state_folder
 
 FILES_MAX: Final = 1_024

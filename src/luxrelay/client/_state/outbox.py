@@ -27,9 +27,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._os.files import make_folder, read_bounded, write_whole
-from luxrelay._os.system import FileLock, open_file, sync
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.os.files import make_folder, read_bounded, write_whole
+from luxrelay._base.os.system import FileLock, open_file, sync
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import NamespaceId
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._state.lane_mark import state_folder

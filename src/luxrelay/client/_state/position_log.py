@@ -25,11 +25,11 @@ from typing import Any, Final
 
 import anyio
 
-from luxrelay._os.files import DISK
-from luxrelay._os.formats import log_lines, log_records, log_seed
-from luxrelay._os.system import open_file
-from luxrelay._parsing.text import parse_json
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.files import DISK
+from luxrelay._base.os.formats import log_lines, log_records, log_seed
+from luxrelay._base.os.system import open_file
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.client._state.state_file import StateFile, in_thread
 

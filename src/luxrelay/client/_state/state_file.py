@@ -11,9 +11,9 @@ from typing import Any, Final
 import anyio
 import anyio.to_thread
 
-from luxrelay._os.files import locked, read_bounded, write_whole
-from luxrelay._os.formats import check_version
-from luxrelay._parsing.text import parse_json
+from luxrelay._base.os.files import locked, read_bounded, write_whole
+from luxrelay._base.os.formats import check_version
+from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import NamespaceId
 from luxrelay.client.connection import file_errors
 from luxrelay.errors import ClientFileError

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
-from luxrelay._model.topics import ChangedLanes, TopicInfo
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus._model.topics import ChangedLanes, TopicInfo
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.answers import Head
 from luxrelay.client import calls

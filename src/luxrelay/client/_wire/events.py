@@ -7,7 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from luxrelay._model.events import (
+from luxrelay._base.parsing.text import clean
+from luxrelay._base.parsing.wire import from_hex
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import constants as c
+from luxrelay.bus._model.events import (
     Beyond,
     Displaced,
     Dropped,
@@ -19,11 +23,7 @@ from luxrelay._model.events import (
     Refused,
     Waiting,
 )
-from luxrelay._model.topics import ReportedHead
-from luxrelay._parsing.text import clean
-from luxrelay._parsing.wire import from_hex
-from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus import constants as c
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import GatewayResponse, refused

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from luxrelay._model.fitness import Service
+from luxrelay.bus._model.fitness import Service
 
 Impairments = Mapping[Service, str]
 """Why each is; empty for a healthy relay, and for one of an earlier release."""

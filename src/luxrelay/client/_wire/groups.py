@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from luxrelay._model.groups import Blocked, JoinRequest, MemberReport
-from luxrelay._parsing.text import clean
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.text import clean
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus._model.groups import Blocked, JoinRequest, MemberReport
 from luxrelay.client._wire.events import EventDecoder, GroupEvent, StreamEvent
 from luxrelay.client._wire.patterns import PatternDecoder
 from luxrelay.client.values import Checks, Message

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_pages import DOCUMENTS_MAX, PolicyPage
 from luxrelay.bus.answers import Head, SeqRange

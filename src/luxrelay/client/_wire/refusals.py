@@ -5,7 +5,7 @@ An error's text is for people. Only this file reads it, for what earlier release
 
 from __future__ import annotations
 
-from luxrelay._model.rates import Exceeded
+from luxrelay.bus._model.rates import Exceeded
 from luxrelay.errors import ClientRefusedError
 
 

@@ -17,10 +17,10 @@ from typing import Final, TypeVar, cast
 
 import trio
 
-from luxrelay._api.tls import GatewayTls, gateway_tls_of
-from luxrelay._metrics import gauge
-from luxrelay._parsing.textfile import read_utf8
-from luxrelay._relay.rounds import abandoned_on_cancel
+from luxrelay._base.metrics import gauge
+from luxrelay._base.parsing.textfile import read_utf8
+from luxrelay._relay.api.tls import GatewayTls, gateway_tls_of
+from luxrelay._relay.core.rounds import abandoned_on_cancel
 from luxrelay.errors import LuxRelayError
 from luxrelay.node._certificates.validity import CertificateContents, ValidityPeriod, unfitness
 from luxrelay.node._config.node import NodeConfig

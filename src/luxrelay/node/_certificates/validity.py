@@ -21,8 +21,8 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from luxrelay._limits.certificates import key_fingerprint
-from luxrelay.gate import is_loopback
+from luxrelay._base.gate import is_loopback
+from luxrelay._base.limits.certificates import key_fingerprint
 
 DAY_MS: Final = 86_400_000
 WARNING_DAYS: Final = 28

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from luxrelay._settings.checks import Check, match
-from luxrelay.net.names import host_port_objection, multiaddress
+from luxrelay._base.settings.checks import Check, match
+from luxrelay._relay.net.names import host_port_objection, multiaddress
 
 ANY_PORT: Final = range(65_536)
 _HOST_PORT_TEXT: Final = re.compile(

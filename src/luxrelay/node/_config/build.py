@@ -7,17 +7,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from luxrelay._limits.fairness import LIMITS
-from luxrelay._parsing.wire import from_hex
-from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.provider.config import ProviderConfig
-from luxrelay._settings.field import arguments_for, settings_of
-from luxrelay._settings.load import Document
+from luxrelay._base.limits.fairness import LIMITS
+from luxrelay._base.parsing.wire import from_hex
+from luxrelay._base.settings.field import arguments_for, settings_of
+from luxrelay._base.settings.load import Document
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.provider.config import ProviderConfig
+from luxrelay._relay.net.config import NetConfig
 from luxrelay.bus import VerifyKey
 from luxrelay.channel.params import RateLimitConfig, SdsConfig, SegmentationConfig
 from luxrelay.errors import ConfigError, GossipArgumentError, KeyFormatError
 from luxrelay.gossip import TopicKind, global_topic
-from luxrelay.net.config import NetConfig
 from luxrelay.node._config.channel import ChannelSection
 from luxrelay.node._config.consortium import ConsortiumSection, check_consortium
 from luxrelay.node._config.gossip import Following, Peering, Tuning

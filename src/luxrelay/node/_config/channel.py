@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._settings.field import setting
-from luxrelay._settings.paths import path_text
+from luxrelay._base.settings.field import setting
+from luxrelay._base.settings.paths import path_text
 from luxrelay.channel.params import RateLimitConfig, SdsConfig, SegmentationConfig
 
 if TYPE_CHECKING:

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from luxrelay._cluster.consortium.roster import SHARED_MAX
-from luxrelay._settings.checks import list_of
-from luxrelay._settings.field import setting
-from luxrelay._settings.load import Document
-from luxrelay._settings.paths import path_text
+from luxrelay._base.gate import is_loopback
+from luxrelay._base.settings.checks import list_of
+from luxrelay._base.settings.field import setting
+from luxrelay._base.settings.load import Document
+from luxrelay._base.settings.paths import path_text
+from luxrelay._relay.cluster.consortium.roster import SHARED_MAX
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import BusArgumentError, ConfigError
-from luxrelay.gate import is_loopback
 
 
 def _name_or_pattern(value: Any) -> str | None:

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from luxrelay._settings.checks import list_of, match, one_of
-from luxrelay._settings.field import setting, setting_of
-from luxrelay._settings.paths import path_text
+from luxrelay._base.settings.checks import list_of, match, one_of
+from luxrelay._base.settings.field import setting, setting_of
+from luxrelay._base.settings.paths import path_text
+from luxrelay._relay.net.config import BlobConfig, NetConfig
+from luxrelay._relay.net.names import PEER_ADDRESS
 from luxrelay.gossip import DiversityParams
-from luxrelay.net.config import BlobConfig, NetConfig
-from luxrelay.net.names import PEER_ADDRESS
 from luxrelay.node._config.addresses import ANNOUNCED_ADDRESS, KEY_FIELD, PEER_ID
 
 OPERATORS_MAX: Final = 32

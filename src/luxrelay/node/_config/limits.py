@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._relay.commit.rates import rate_of
-from luxrelay._settings.field import setting
+from luxrelay._base.settings.field import setting
+from luxrelay._relay.core.commit.rates import rate_of
 from luxrelay.bus.limits import Layer, LimitConfig
 
 _LIBRARY: Final = LimitConfig()

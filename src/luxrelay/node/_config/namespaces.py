@@ -7,14 +7,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from luxrelay._model.groups import GROUP_NAME, GROUP_NAME_RULE
-from luxrelay._parsing.wire import from_hex
-from luxrelay._settings.checks import list_of, match, text
-from luxrelay._settings.field import arguments_for, setting
-from luxrelay._settings.load import Document
-from luxrelay._settings.paths import path_text
-from luxrelay._settings.units import YEAR_MS
+from luxrelay._base.parsing.wire import from_hex
+from luxrelay._base.settings.checks import list_of, match, text
+from luxrelay._base.settings.field import arguments_for, setting
+from luxrelay._base.settings.load import Document
+from luxrelay._base.settings.paths import path_text
+from luxrelay._base.settings.units import YEAR_MS
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus._model.groups import GROUP_NAME, GROUP_NAME_RULE
 from luxrelay.bus._patterns import NAME_BYTES_MAX, TopicPattern, looks_like_pattern
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import BusArgumentError, ConfigError

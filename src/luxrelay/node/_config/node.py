@@ -7,17 +7,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from luxrelay._relay.config import HOST_NAME, GatewayConfig
-from luxrelay._relay.provider.config import ProviderConfig
-from luxrelay._settings.checks import list_of, match, one_of
-from luxrelay._settings.field import REQUIRED, setting, setting_of, settings_of
-from luxrelay._settings.paths import path_text
-from luxrelay._settings.units import DAY_MS, MINUTE_MS
+from luxrelay._base.settings.checks import list_of, match, one_of
+from luxrelay._base.settings.field import REQUIRED, setting, setting_of, settings_of
+from luxrelay._base.settings.paths import path_text
+from luxrelay._base.settings.units import DAY_MS, MINUTE_MS
+from luxrelay._relay.core.config import HOST_NAME, GatewayConfig
+from luxrelay._relay.core.provider.config import ProviderConfig
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.names import PEER_ADDRESS
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.limits import LimitConfig
 from luxrelay.gossip import GossipParams
-from luxrelay.net.config import NetConfig
-from luxrelay.net.names import PEER_ADDRESS
 from luxrelay.node._config.addresses import (
     ANY_PORT,
     KEY_FIELD,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._settings.units import DAY_MS, MIB, duration_text, size_text
+from luxrelay._base.settings.units import DAY_MS, MIB, duration_text, size_text
 from luxrelay.errors import StoreError
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from luxrelay._settings.field import setting_of
+from luxrelay._base.settings.field import setting_of
 from luxrelay.store.config import RelayStoreConfig
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.fairness import LIMITS, FairnessConfig
-from luxrelay._settings.checks import list_of, match
-from luxrelay._settings.field import setting, setting_of
-from luxrelay._settings.paths import path_text
-from luxrelay._settings.units import DAY_MS, MINUTE_MS
+from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.fairness import LIMITS, FairnessConfig
+from luxrelay._base.settings.checks import list_of, match
+from luxrelay._base.settings.field import setting, setting_of
+from luxrelay._base.settings.paths import path_text
+from luxrelay._base.settings.units import DAY_MS, MINUTE_MS
 from luxrelay.node._config.addresses import KEY_FIELD
 from luxrelay.sync.handover import HandoverConfig
 from luxrelay.sync.postponed import DECLINED_MS

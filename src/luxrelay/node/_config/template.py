@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from luxrelay._settings.load import REPEATED
-from luxrelay._settings.template import commented_tables, toml_value
+from luxrelay._base.settings.load import REPEATED
+from luxrelay._base.settings.template import commented_tables, toml_value
 from luxrelay.node.settings import KEYS, PROFILES
 
 

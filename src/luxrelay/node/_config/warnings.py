@@ -12,10 +12,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.limits.capacity import Capacity
-from luxrelay._settings.load import Document
-from luxrelay._settings.units import duration_text
+from luxrelay._base.settings.load import Document
+from luxrelay._base.settings.units import duration_text
+from luxrelay._relay.core.limits.capacity import Capacity
+from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.bus._topic_warning import topic_warning
 from luxrelay.node._config.consortium import is_public
 from luxrelay.node._config.namespaces import NamespaceEntry

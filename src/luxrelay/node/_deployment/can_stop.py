@@ -16,18 +16,18 @@ from functools import partial
 from itertools import combinations
 from typing import Final
 
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.clock import wall_ms
-from luxrelay._relay.resolved.outlook import STALE_MS
-from luxrelay._relay.resolved.service import saved_table
-from luxrelay._relay.resolved.values import MarkSource, ResolvedTable
-from luxrelay._relay.subscriptions.reading import all_heads
-from luxrelay._relay.topics.policy_store import read_histories
+from luxrelay._relay.core.clock import wall_ms
+from luxrelay._relay.core.resolved.outlook import STALE_MS
+from luxrelay._relay.core.resolved.service import saved_table
+from luxrelay._relay.core.resolved.values import MarkSource, ResolvedTable
+from luxrelay._relay.core.subscriptions.reading import all_heads
+from luxrelay._relay.core.topics.policy_store import read_histories
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._validity import PolicyHistory, judge
 from luxrelay.bus.seq_ranges import minus, named, union
 from luxrelay.errors import LuxRelayError, StoreError
-from luxrelay.net.addresses import peer_text
 from luxrelay.node._parts.certificates import client_tls_of
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig

@@ -20,8 +20,8 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from luxrelay._os.files import make_folder, write_whole
-from luxrelay._parsing.textfile import read_utf8
+from luxrelay._base.os.files import make_folder, write_whole
+from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay.errors import UsageError
 from luxrelay.node._certificates.validity import (
     AUTHORITY_WARNING_DAYS,

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._relay.access.tokens import TOKENS_FILE
+from luxrelay._relay.core.access.tokens import TOKENS_FILE
 from luxrelay.node._deployment.plan import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import tomlkit
 
-from luxrelay._os.files import make_folder, sync_folder, write_whole
-from luxrelay._parsing.textfile import read_text
-from luxrelay._relay.access.tokens import TOKENS_FILE
+from luxrelay._base.os.files import make_folder, sync_folder, write_whole
+from luxrelay._base.parsing.textfile import read_text
+from luxrelay._relay.core.access.tokens import TOKENS_FILE
 from luxrelay.errors import UsageError
 from luxrelay.keyfile import read_key_file, read_or_create
 from luxrelay.node._deployment.certificates import CertificateHolder, issue, saved_authority

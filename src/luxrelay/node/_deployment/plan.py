@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any, Final
 
-from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._settings.template import toml_value
+from luxrelay._base.settings.template import toml_value
+from luxrelay._relay.net.names import host_port_objection
+from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.errors import UsageError
-from luxrelay.net.names import host_port_objection
 from luxrelay.node._config.retention import A_DAY
 
 LOOPBACK: Final = "127.0.0.1"

@@ -6,16 +6,16 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-from luxrelay._cluster.peer_fitness import PeerFitness, topics_digest
-from luxrelay._cluster.refill import StartupRefill
-from luxrelay._cluster.retention import retention_of
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.fitness.assessment import Problem
-from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.groups.file import GROUPS_FOLDER
-from luxrelay.net import GossipDriver
+from luxrelay._relay.cluster.peer_fitness import PeerFitness, topics_digest
+from luxrelay._relay.cluster.refill import StartupRefill
+from luxrelay._relay.cluster.retention import retention_of
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
+from luxrelay._relay.core.fitness.assessment import Problem
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.groups.file import GROUPS_FOLDER
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.net import GossipDriver
 from luxrelay.node._health.damage import damage_problems
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.network import NetworkHealth, NetworkSources

@@ -8,8 +8,8 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.log import field_log
-from luxrelay._relay.rounds import abandoned_on_cancel
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.rounds import abandoned_on_cancel
 from luxrelay.errors import StoreError
 from luxrelay.node._health.problems import Problem
 from luxrelay.store import RelayStore

@@ -29,11 +29,11 @@ from typing import IO, Final
 
 import trio
 
-from luxrelay._metrics import gauge
-from luxrelay._os.files import DISK
-from luxrelay._relay.fitness.assessment import Problem
-from luxrelay._relay.fitness.rules import DISK_FULL
-from luxrelay._relay.log import field_log
+from luxrelay._base.metrics import gauge
+from luxrelay._base.os.files import DISK
+from luxrelay._relay.core.fitness.assessment import Problem
+from luxrelay._relay.core.fitness.rules import DISK_FULL
+from luxrelay._relay.core.log import field_log
 from luxrelay.errors import StoreError
 from luxrelay.store import RelayStore
 

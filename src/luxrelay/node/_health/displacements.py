@@ -8,8 +8,8 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.log import field_log
-from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay.bus._topic_names import TopicNames
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.node._health.network import LOOK_S

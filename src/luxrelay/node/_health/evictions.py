@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay.node._health.problems import Problem
 from luxrelay.store import Lack, RelayStore
 

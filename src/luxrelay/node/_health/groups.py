@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from luxrelay._relay.groups.registry import Groups
-from luxrelay._relay.groups.runner import GroupRunner
-from luxrelay._relay.groups.values import is_visitor
+from luxrelay._relay.core.groups.registry import Groups
+from luxrelay._relay.core.groups.runner import GroupRunner
+from luxrelay._relay.core.groups.values import is_visitor
 from luxrelay.node._health.problems import Problem
 
 UNATTENDED_MS: Final = 30_000

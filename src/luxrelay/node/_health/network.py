@@ -1,7 +1,8 @@
 """Health checks that are based on what peers send: clock offset, silence and refused messages.
 
-It does no I/O. It is given the peers' clocks (`luxrelay.net`), the time since their last byte, and
-the cumulative counts of verdicts, which it samples every few seconds at no cost per message.
+It does no I/O. It is given the peers' clocks (`luxrelay._relay.net`), the time since their last
+byte, and the cumulative counts of verdicts, which it samples every few seconds at no cost per
+message.
 
 *Clock.* An offset of more than `clock_warn_ms` from the configured peers is a warning, and so is a
 jump that no peer confirms. `net/peer_clocks.py` decides whether the clock is wrong.
@@ -30,13 +31,13 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from luxrelay._parsing.text import clean
-from luxrelay._relay.fitness.assessment import Problem
-from luxrelay._relay.log import field_log
+from luxrelay._base.parsing.text import clean
+from luxrelay._relay.core.fitness.assessment import Problem
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.net.clashes import IdentityClash
+from luxrelay._relay.net.peer_clocks import ClockOffset
 from luxrelay.bus import Code, VerdictKind
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-from luxrelay.net.clashes import IdentityClash
-from luxrelay.net.peer_clocks import ClockOffset
 
 log = field_log(logging.getLogger("luxrelay.node.network_health"))
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay.gate import is_loopback
+from luxrelay._base.gate import is_loopback
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.node.config import NodeConfig
 
 

@@ -1,4 +1,4 @@
-"""`Health`: the checks of a relay. `luxrelay._relay.fitness` decides what follows from them."""
+"""`Health`: the checks of a relay. `luxrelay._relay.core.fitness` acts on them."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import trio
 
-from luxrelay._relay.fitness.assessment import Problem as Problem  # noqa: PLC0414  checks use it
-from luxrelay._relay.log import field_log
+from luxrelay._relay.core.fitness.assessment import Problem as Problem  # noqa: PLC0414  checks use it
+from luxrelay._relay.core.log import field_log
 from luxrelay.node._health.network import LOOK_S, LogThrottle
 
 log = field_log(logging.getLogger("luxrelay.node._health"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from luxrelay._relay.provider.checks import ProviderChecks
+from luxrelay._relay.core.provider.checks import ProviderChecks
 from luxrelay.node._health.problems import Problem
 from luxrelay.node._metrics.families import Families, counter_family, gauge_family
 

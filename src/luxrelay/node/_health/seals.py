@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.node._health.problems import Problem

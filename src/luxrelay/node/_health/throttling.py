@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Container
 from typing import Final
 
-from luxrelay._limits.peer_meter import MeteredPeer
-from luxrelay.net.addresses import peer_text
+from luxrelay._base.limits.peer_meter import MeteredPeer
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.node._health.problems import Problem
 
 LASTING_S: Final = 15.0

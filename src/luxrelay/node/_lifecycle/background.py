@@ -13,19 +13,19 @@ from typing import Final
 
 import trio
 
-from luxrelay._cluster.refill import Attempt
-from luxrelay._mesh.blobs.hint_renewal import BLOBS_MAX, ROWS_MAX, renew_hints
-from luxrelay._mesh.blobs.providers import ProviderFetcher
-from luxrelay._relay.access.tokens import RELOAD_S, TokenFile
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.groups.registry import Groups
-from luxrelay._relay.log import field_log
-from luxrelay._relay.provider.lookups import RETRY_S
-from luxrelay._relay.rounds import Rounds, abandoned_on_cancel
-from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay._relay.cluster.refill import Attempt
+from luxrelay._relay.core.access.tokens import RELOAD_S, TokenFile
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.groups.registry import Groups
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.provider.lookups import RETRY_S
+from luxrelay._relay.core.rounds import Rounds, abandoned_on_cancel
+from luxrelay._relay.core.wakeup import LoopWakeup
+from luxrelay._relay.mesh.blobs.hint_renewal import BLOBS_MAX, ROWS_MAX, renew_hints
+from luxrelay._relay.mesh.blobs.providers import ProviderFetcher
+from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
+from luxrelay._relay.net.scopes import ReadyReport
 from luxrelay.gossip import PeerId, TopicKind, global_topic
-from luxrelay.net.addresses import peer_id_from_text, peer_text
-from luxrelay.net.scopes import ReadyReport
 from luxrelay.node._lifecycle.first_catch_up import configured_peers
 from luxrelay.node._lifecycle.process import trim_heap
 from luxrelay.node.assembly import Parts

@@ -15,21 +15,21 @@ from typing import Final
 
 import trio
 
-from luxrelay._mesh.catch_up.driver import PAUSE_FIRST_S
-from luxrelay._mesh.catch_up.peer_heads import PeerHeads
-from luxrelay._mesh.catch_up.reconciler import RECONCILE_TRIES
-from luxrelay._mesh.catch_up.state import CatchUpState
-from luxrelay._mesh.catch_up.sync_peers import SyncPeers
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.fitness.assessment import Problem
-from luxrelay._relay.log import field_log
-from luxrelay._relay.rounds import abandoned_on_cancel
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.fitness.assessment import Problem
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.rounds import abandoned_on_cancel
+from luxrelay._relay.mesh.catch_up.driver import PAUSE_FIRST_S
+from luxrelay._relay.mesh.catch_up.peer_heads import PeerHeads
+from luxrelay._relay.mesh.catch_up.reconciler import RECONCILE_TRIES
+from luxrelay._relay.mesh.catch_up.state import CatchUpState
+from luxrelay._relay.mesh.catch_up.sync_peers import SyncPeers
+from luxrelay._relay.net import RelayHost
+from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.book import AddressBook
+from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError
-from luxrelay.net import RelayHost
-from luxrelay.net.addresses import peer_text
-from luxrelay.net.book import AddressBook
-from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node.config import NodeConfig
 from luxrelay.sync import RelaySyncClient

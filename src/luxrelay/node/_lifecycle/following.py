@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import trio
 
-from luxrelay._relay.log import field_log
-from luxrelay._relay.topics.hosted import HostedNamespace
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.topics.hosted import HostedNamespace
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node.assembly import Parts
 from luxrelay.node.config import NodeConfig

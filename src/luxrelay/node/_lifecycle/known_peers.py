@@ -8,14 +8,14 @@ from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._os.files import read_bounded, write_whole
-from luxrelay._parsing.text import parse_json
-from luxrelay._relay.log import field_log
+from luxrelay._base.os.files import read_bounded, write_whole
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.net.addresses import parse_peer_address, peer_id_from_text, peer_text
+from luxrelay._relay.net.book import REMEMBERED_MAX, SavedPeer
+from luxrelay._relay.net.records import HOSTS_MAX
 from luxrelay.errors import AddressError
 from luxrelay.gossip import PeerId
-from luxrelay.net.addresses import parse_peer_address, peer_id_from_text, peer_text
-from luxrelay.net.book import REMEMBERED_MAX, SavedPeer
-from luxrelay.net.records import HOSTS_MAX
 from luxrelay.node.folder import PEERS_FILE
 
 log = field_log(logging.getLogger("luxrelay.node._known_peers"))

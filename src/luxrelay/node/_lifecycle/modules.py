@@ -23,11 +23,11 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from luxrelay._foreign import describe
-from luxrelay._relay.log import field_log
+from luxrelay._base.foreign import describe
+from luxrelay._base.pause import doubled
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.net.scopes import ReadyReport
 from luxrelay.errors import NodeError
-from luxrelay.net.scopes import ReadyReport
-from luxrelay.pause import doubled
 
 log = field_log(logging.getLogger("luxrelay.node.modules"))
 

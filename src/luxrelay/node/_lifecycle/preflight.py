@@ -11,31 +11,31 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
-from luxrelay._cluster.consortium.files import RosterFiles
-from luxrelay._cluster.consortium.problems import roster_problems
-from luxrelay._relay.access.revocations import Revocations
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.groups.file import (
+from luxrelay._base.gate import is_loopback
+from luxrelay._relay.cluster.consortium.files import RosterFiles
+from luxrelay._relay.cluster.consortium.problems import roster_problems
+from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.groups.file import (
     DELETED_FILE,
     GROUPS_FOLDER,
     SUFFIX,
     read_deleted,
     read_group,
 )
-from luxrelay._relay.topics.hosted import FOLLOWED_FILE
-from luxrelay._relay.topics.policy_store import read_chains
-from luxrelay.bus._saved_chain import CHAINS_FOLDER
-from luxrelay.errors import ConfigError, LuxRelayError, StoreError
-from luxrelay.gate import is_loopback
-from luxrelay.gossip import PeerId
-from luxrelay.keyfile import read_key_file
-from luxrelay.net.addresses import (
+from luxrelay._relay.core.topics.hosted import FOLLOWED_FILE
+from luxrelay._relay.core.topics.policy_store import read_chains
+from luxrelay._relay.net.addresses import (
     parse_listen_address,
     parse_peer_address,
     peer_id_from_text,
     peer_text,
 )
-from luxrelay.net.bans import BanList
+from luxrelay._relay.net.bans import BanList
+from luxrelay.bus._saved_chain import CHAINS_FOLDER
+from luxrelay.errors import ConfigError, LuxRelayError, StoreError
+from luxrelay.gossip import PeerId
+from luxrelay.keyfile import read_key_file
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
 from luxrelay.node._lifecycle.shared_past import shared_past
 from luxrelay.node._lifecycle.wider_share import require_no_eviction

@@ -16,9 +16,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import read_bounded, write_whole
-from luxrelay._parsing.text import parse_json
-from luxrelay._relay.log import field_log
+from luxrelay._base.os.files import read_bounded, write_whole
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._relay.core.log import field_log
 from luxrelay.errors import StoreError
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from luxrelay._cluster.consortium.branches import RosterBranches
-from luxrelay._cluster.consortium.files import RosterFiles
-from luxrelay._cluster.consortium.versions import put_in_force
-from luxrelay._relay.membership import PeerMembership
+from luxrelay._relay.cluster.consortium.branches import RosterBranches
+from luxrelay._relay.cluster.consortium.files import RosterFiles
+from luxrelay._relay.cluster.consortium.versions import put_in_force
+from luxrelay._relay.core.membership import PeerMembership
 
 _SHOWN_MAX: Final = 20
 

@@ -18,8 +18,8 @@ from typing import Final
 
 import trio
 
-from luxrelay._os.signals import HEARD
-from luxrelay._relay.log import field_log
+from luxrelay._base.os.signals import HEARD
+from luxrelay._relay.core.log import field_log
 
 log = field_log(logging.getLogger("luxrelay.node.node"))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from luxrelay._cluster.consortium.files import RosterFiles
+from luxrelay._relay.cluster.consortium.files import RosterFiles
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import ConfigError, StoreError
 from luxrelay.node._parts.store import store_config_of

@@ -1,7 +1,7 @@
 """Collect a relay's Prometheus metrics.
 
-Most are declared on the field that counts them (`luxrelay._metrics`). Here are the snapshots to
-read, and the metrics that are computed from several values. Labels come from bounded sets.
+Most are declared on the field that counts them (`luxrelay._base.metrics`). Here are the snapshots
+to read, and the metrics that are computed from several values. Labels come from bounded sets.
 
 Source: LP-6420 §9, LP-6421 §8, LP-6491; decisions G30, P45.
 """
@@ -16,17 +16,17 @@ from typing import Any
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.registry import Collector
 
-from luxrelay._api.service import GatewayStats
-from luxrelay._cluster.replicas.replicas import ReplicaCounters
-from luxrelay._cluster.replicas.storage_signer import SignerCounters
-from luxrelay._mesh.catch_up.state import CatchUpTotals
-from luxrelay._metrics import counter, gauge
-from luxrelay._relay.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.latency import LatencyHistogram
-from luxrelay._relay.provider.checks import ProviderChecks
+from luxrelay._base.metrics import counter, gauge
+from luxrelay._relay.api.service import GatewayStats
+from luxrelay._relay.cluster.replicas.replicas import ReplicaCounters
+from luxrelay._relay.cluster.replicas.storage_signer import SignerCounters
+from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
+from luxrelay._relay.core.latency import LatencyHistogram
+from luxrelay._relay.core.provider.checks import ProviderChecks
+from luxrelay._relay.mesh.catch_up.state import CatchUpTotals
+from luxrelay._relay.net import NetStats
+from luxrelay._relay.net.reconcile import ReconcileStreamCounters
 from luxrelay.bus import Code, NamespaceId, VerdictKind
-from luxrelay.net import NetStats
-from luxrelay.net.reconcile import ReconcileStreamCounters
 from luxrelay.node._certificates.in_use import CertificateStats
 from luxrelay.node._health.disk import DiskStats
 from luxrelay.node._health.network import MostRefused

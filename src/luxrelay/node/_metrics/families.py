@@ -14,7 +14,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from luxrelay._metrics import Declaration, metrics_of
+from luxrelay._base.metrics import Declaration, metrics_of
 
 Families = Iterator[Metric]
 Buckets = list[tuple[str, float]]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._api.http.connection import ServerCounters
-from luxrelay._api.service import GatewayStats
+from luxrelay._relay.api.http.connection import ServerCounters
+from luxrelay._relay.api.service import GatewayStats
 from luxrelay.node._metrics.families import (
     Families,
     counter_family,

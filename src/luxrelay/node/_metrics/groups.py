@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from luxrelay._relay.groups.values import GroupStatus, is_visitor
+from luxrelay._relay.core.groups.values import GroupStatus, is_visitor
 from luxrelay.node._metrics.families import Families, counter_family, gauge_family
 
 _METRICS: Final = (

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from luxrelay._cluster.consortium.table import ConsortiumMetrics
-from luxrelay._cluster.link.parts import StreamMetrics
-from luxrelay._relay.latency import LatencyHistogram
-from luxrelay._relay.resolved.report import ResolvedMetrics
-from luxrelay._relay.topics.policy_store import PolicyMetrics
-from luxrelay.net._stats import BlobCounters
+from luxrelay._relay.cluster.consortium.table import ConsortiumMetrics
+from luxrelay._relay.cluster.link.parts import StreamMetrics
+from luxrelay._relay.core.latency import LatencyHistogram
+from luxrelay._relay.core.resolved.report import ResolvedMetrics
+from luxrelay._relay.core.topics.policy_store import PolicyMetrics
+from luxrelay._relay.net._stats import BlobCounters
 from luxrelay.node._metrics.families import (
     Families,
     counter_family,

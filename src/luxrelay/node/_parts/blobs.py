@@ -14,18 +14,18 @@ from typing import Final
 
 import trio
 
-from luxrelay._mesh.blobs.fetching import FETCHING
-from luxrelay._mesh.blobs.peers import BlobPeers
-from luxrelay._mesh.gossip.global_topics import GlobalTopics
-from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.topics.hosted import HostedNamespaces
-from luxrelay._relay.wakeup import LoopWakeup
-from luxrelay._settings.field import arguments_for, values_in
+from luxrelay._base.settings.field import arguments_for, values_in
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.wakeup import LoopWakeup
+from luxrelay._relay.mesh.blobs.fetching import FETCHING
+from luxrelay._relay.mesh.blobs.peers import BlobPeers
+from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
+from luxrelay._relay.net.addresses import peer_id_from_text
+from luxrelay._relay.net.blobs import BlobExchange
+from luxrelay._relay.net.config import BlobConfig
 from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.gossip import NodeRole
-from luxrelay.net.addresses import peer_id_from_text
-from luxrelay.net.blobs import BlobExchange
-from luxrelay.net.config import BlobConfig
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.proposers import Proposers
 from luxrelay.node._parts.subscription_config import announced_topics_of, headers_only_of

@@ -6,23 +6,23 @@ import threading
 from functools import partial
 from typing import Final
 
-from luxrelay._cluster.policies import PolicyStreams, exchange_over_grpc
-from luxrelay._mesh.catch_up.blobs import BlobCatchUp
-from luxrelay._mesh.catch_up.context import CatchUpContext, heads_max_of
-from luxrelay._mesh.catch_up.displaced import DisplacedSync
-from luxrelay._mesh.catch_up.driver import CatchUpLoop
-from luxrelay._mesh.catch_up.gossip_blame import GossipBlame
-from luxrelay._mesh.catch_up.linked_peers import LinkedPeers
-from luxrelay._mesh.catch_up.reconciler import Reconciler
-from luxrelay._mesh.catch_up.side import CatchUpSide
-from luxrelay._mesh.catch_up.sink import StoreSink
-from luxrelay._mesh.catch_up.state import CatchUpState
-from luxrelay._mesh.catch_up.sync_peers import SyncPeers
-from luxrelay._mesh.gossip.announce import Spread
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.startup import StartupBarrier
-from luxrelay._relay.feed import CommitFeed
-from luxrelay.net.bans import steady_ms
+from luxrelay._relay.cluster.policies import PolicyStreams, exchange_over_grpc
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.core.feed import CommitFeed
+from luxrelay._relay.mesh.catch_up.blobs import BlobCatchUp
+from luxrelay._relay.mesh.catch_up.context import CatchUpContext, heads_max_of
+from luxrelay._relay.mesh.catch_up.displaced import DisplacedSync
+from luxrelay._relay.mesh.catch_up.driver import CatchUpLoop
+from luxrelay._relay.mesh.catch_up.gossip_blame import GossipBlame
+from luxrelay._relay.mesh.catch_up.linked_peers import LinkedPeers
+from luxrelay._relay.mesh.catch_up.reconciler import Reconciler
+from luxrelay._relay.mesh.catch_up.side import CatchUpSide
+from luxrelay._relay.mesh.catch_up.sink import StoreSink
+from luxrelay._relay.mesh.catch_up.state import CatchUpState
+from luxrelay._relay.mesh.catch_up.sync_peers import SyncPeers
+from luxrelay._relay.mesh.gossip.announce import Spread
+from luxrelay._relay.net.bans import steady_ms
 from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp
 from luxrelay.node._parts.blobs import BlobSide
 from luxrelay.node._parts.foundation import BaseParts

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from luxrelay._api.tls import gateway_tls_of, naming_files
-from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.api.tls import gateway_tls_of, naming_files
+from luxrelay._relay.core.config import GatewayConfig
 from luxrelay.errors import ConfigError, LuxRelayError
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._config.sync import SyncLimits
@@ -51,7 +51,7 @@ def key_file_doubts(gateway: GatewayConfig) -> list[str]:
     """Return a line for each entry of a usable JWT key file that is not used."""
     if not (gateway.listen and gateway.jwt_issuer):
         return []
-    from luxrelay._relay.access.jwt_key_file import NO_KEYS, read_keys  # noqa: PLC0415  needs PyJWT
+    from luxrelay._relay.core.access.jwt_key_file import NO_KEYS, read_keys  # noqa: PLC0415  needs PyJWT
 
     found = read_keys(Path(gateway.jwt_key_file), gateway.jwt_algorithm)
     skipped = [f"{gateway.jwt_key_file}: {each}, and is skipped" for each in found.skipped]
@@ -68,7 +68,7 @@ def certificate_problems(config: NodeConfig) -> list[ConfigError]:
     if gateway.listen and gateway.tls_certificate:
         begins.append(("[gateway] tls_certificate, tls_key", lambda: gateway_tls_of(gateway)))
     if gateway.listen and gateway.jwt_issuer:
-        from luxrelay._relay.access.jwt_key_file import read_keys  # noqa: PLC0415  needs PyJWT
+        from luxrelay._relay.core.access.jwt_key_file import read_keys  # noqa: PLC0415  needs PyJWT
 
         path = Path(gateway.jwt_key_file)
         begins.append(("[gateway] jwt_key_file", lambda: read_keys(path, gateway.jwt_algorithm)))

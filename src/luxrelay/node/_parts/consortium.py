@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from luxrelay._cluster.consortium.table import MemberTable
-from luxrelay._cluster.link.links import PeerLinks
+from luxrelay._relay.cluster.consortium.table import MemberTable
+from luxrelay._relay.cluster.link.links import PeerLinks
 from luxrelay.node._parts.foundation import BaseParts
 
 

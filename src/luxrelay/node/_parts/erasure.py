@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from luxrelay._cluster.erasure.book import OrderAuthority, OrderBook
-from luxrelay._cluster.erasure.eraser import Eraser
-from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
-from luxrelay._cluster.erasure.streams import ErasureStreams
-from luxrelay._cluster.refill import StartupRefill
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.feed import CommitFeed
+from luxrelay._relay.cluster.erasure.book import OrderAuthority, OrderBook
+from luxrelay._relay.cluster.erasure.eraser import Eraser
+from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay._relay.cluster.erasure.streams import ErasureStreams
+from luxrelay._relay.cluster.refill import StartupRefill
+from luxrelay._relay.core.feed import CommitFeed
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
 from luxrelay.bus import SignatureScheme
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node.folder import STORE_FOLDER

@@ -8,29 +8,29 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._cluster.consortium.files import RosterFiles
-from luxrelay._cluster.consortium.versions import DRAIN_S, RosterVersions, put_in_force
-from luxrelay._cluster.link.table import LinkTable
-from luxrelay._limits.metering import SharedMeter
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._mesh.repair.state import RepairState
-from luxrelay._relay.clock import RelayClock
-from luxrelay._relay.groups.reading import store_id
-from luxrelay._relay.limits.meters import Meters
-from luxrelay._relay.log import field_log
-from luxrelay._relay.membership import PeerMembership
-from luxrelay._relay.resolved.notices import LossNotices
-from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.hosted import HostedNamespaces
-from luxrelay._relay.topics.name_table import NameTable
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._relay.cluster.consortium.files import RosterFiles
+from luxrelay._relay.cluster.consortium.versions import DRAIN_S, RosterVersions, put_in_force
+from luxrelay._relay.cluster.link.table import LinkTable
+from luxrelay._relay.core.clock import RelayClock
+from luxrelay._relay.core.groups.reading import store_id
+from luxrelay._relay.core.limits.meters import Meters
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.membership import PeerMembership
+from luxrelay._relay.core.resolved.notices import LossNotices
+from luxrelay._relay.core.resolved.service import ResolvedTime
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.topics.name_table import NameTable
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.mesh.repair.state import RepairState
+from luxrelay._relay.net import NetConfig, RelayHost
+from luxrelay._relay.net._gossip_state import GossipState
+from luxrelay._relay.net.bans import BanList, steady_ms
+from luxrelay._relay.net.peer_clocks import PeerClocks
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip import GossipRouter, PeerId, peer_id_of, topic_for_namespace
 from luxrelay.gossip._resign import EnvelopeSigner
-from luxrelay.net import NetConfig, RelayHost
-from luxrelay.net._gossip_state import GossipState
-from luxrelay.net.bans import BanList, steady_ms
-from luxrelay.net.peer_clocks import PeerClocks
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node._lifecycle.repair import names_peers

@@ -6,16 +6,16 @@ from functools import partial
 
 import trio
 
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._mesh.catch_up.state import CatchUpState
-from luxrelay._mesh.gossip.envelopes import GossipIngest
-from luxrelay._mesh.gossip.global_topics import GlobalTopics
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.receipts import ReceiptIssuer
-from luxrelay._relay.limits.threads import in_thread
-from luxrelay._relay.wakeup import LoopWakeup
-from luxrelay.net import GossipDriver
-from luxrelay.net.bans import steady_ms
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.limits.threads import in_thread
+from luxrelay._relay.core.wakeup import LoopWakeup
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.mesh.catch_up.state import CatchUpState
+from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
+from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
+from luxrelay._relay.net import GossipDriver
+from luxrelay._relay.net.bans import steady_ms
 from luxrelay.node._parts.catch_up import may_replace_gossip
 from luxrelay.node._parts.foundation import BaseParts
 

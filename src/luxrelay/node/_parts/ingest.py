@@ -6,29 +6,29 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from luxrelay._cluster.link.links import PeerLinks
-from luxrelay._mesh.catch_up.listed_peers import is_unlisted, listed_peers
-from luxrelay._mesh.catch_up.state import CatchUpState
-from luxrelay._mesh.gossip.announce import MeshAnnouncer, Spread
-from luxrelay._mesh.gossip.backlog import AnnouncementBacklog
-from luxrelay._mesh.gossip.global_topics import GlobalTopics
-from luxrelay._mesh.repair.notices import RepairNotices
-from luxrelay._relay.access.budgets import UserBudgets
-from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
-from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.commit.audience import Audience, OnlyCopyGuard
-from luxrelay._relay.commit.batch import Batch
-from luxrelay._relay.commit.clients import AdmissionRule, ClientIngest
-from luxrelay._relay.commit.delay_limit import within_half_the_ttl
-from luxrelay._relay.commit.lane_reserve import within_reserve
-from luxrelay._relay.commit.payload_limit import PayloadLimit
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.rates import NodeRates
-from luxrelay._relay.commit.receipts import ReceiptIssuer
-from luxrelay._relay.commit.startup import POLICIES_UNKNOWN, StartupBarrier
-from luxrelay._relay.commit.tracing import Traces
-from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
-from luxrelay._relay.fitness.monitor import FitnessMonitor
+from luxrelay._relay.cluster.link.links import PeerLinks
+from luxrelay._relay.core.access.budgets import UserBudgets
+from luxrelay._relay.core.access.lane_file import LANES_FILE, UserLaneFile
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.core.commit.audience import Audience, OnlyCopyGuard
+from luxrelay._relay.core.commit.batch import Batch
+from luxrelay._relay.core.commit.clients import AdmissionRule, ClientIngest
+from luxrelay._relay.core.commit.delay_limit import within_half_the_ttl
+from luxrelay._relay.core.commit.lane_reserve import within_reserve
+from luxrelay._relay.core.commit.payload_limit import PayloadLimit
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.rates import NodeRates
+from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.commit.startup import POLICIES_UNKNOWN, StartupBarrier
+from luxrelay._relay.core.commit.tracing import Traces
+from luxrelay._relay.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.mesh.catch_up.listed_peers import is_unlisted, listed_peers
+from luxrelay._relay.mesh.catch_up.state import CatchUpState
+from luxrelay._relay.mesh.gossip.announce import MeshAnnouncer, Spread
+from luxrelay._relay.mesh.gossip.backlog import AnnouncementBacklog
+from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
+from luxrelay._relay.mesh.repair.notices import RepairNotices
 from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.kzg import load_kzg_setup

@@ -5,24 +5,24 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
-from luxrelay._cluster.link.declined import Declined
-from luxrelay._cluster.link.links import PeerLinks
-from luxrelay._cluster.link.onward import OnwardGossip
-from luxrelay._cluster.link.outbound import LinkServer
-from luxrelay._cluster.link.partner_links import PartnerLinks
-from luxrelay._cluster.link.parts import OwnSelection, StreamParts
-from luxrelay._cluster.link.terms import OwnTerms, Settings
-from luxrelay._cluster.link.terms_exchange import TermsExchange
-from luxrelay._cluster.replicas.storage_signer import StorageSigner
-from luxrelay._mesh.gossip.envelopes import GossipIngest
-from luxrelay._relay.commit.batch import Batch
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.commit.receipts import ReceiptIssuer
-from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay._relay.cluster.link.declined import Declined
+from luxrelay._relay.cluster.link.links import PeerLinks
+from luxrelay._relay.cluster.link.onward import OnwardGossip
+from luxrelay._relay.cluster.link.outbound import LinkServer
+from luxrelay._relay.cluster.link.partner_links import PartnerLinks
+from luxrelay._relay.cluster.link.parts import OwnSelection, StreamParts
+from luxrelay._relay.cluster.link.terms import OwnTerms, Settings
+from luxrelay._relay.cluster.link.terms_exchange import TermsExchange
+from luxrelay._relay.cluster.replicas.storage_signer import StorageSigner
+from luxrelay._relay.core.commit.batch import Batch
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.commit.startup import StartupBarrier
+from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
+from luxrelay._relay.net import GossipDriver
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.gossip import NodeRole, PeerId
-from luxrelay.net import GossipDriver
 from luxrelay.node._lifecycle.repair import names_peers
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of

@@ -6,11 +6,11 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from luxrelay._relay.commit.fees import FeeCollector
-from luxrelay._relay.commit.rates import NodeRates
-from luxrelay._relay.limits.meters import Meters
-from luxrelay._relay.provider.checks import ProviderChecks
-from luxrelay._relay.provider.verifiers import verifiers_of
+from luxrelay._relay.core.commit.fees import FeeCollector
+from luxrelay._relay.core.commit.rates import NodeRates
+from luxrelay._relay.core.limits.meters import Meters
+from luxrelay._relay.core.provider.checks import ProviderChecks
+from luxrelay._relay.core.provider.verifiers import verifiers_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.finality import FinalityFile
 from luxrelay.store import RelayStore

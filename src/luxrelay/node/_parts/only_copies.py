@@ -7,17 +7,17 @@ from functools import partial
 
 import trio
 
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._mesh.only_copies.confirmations import DerivedConfirmations, PeerConfirmations
-from luxrelay._mesh.only_copies.keeper import NodeStanding, OnlyCopyKeeper
-from luxrelay._mesh.only_copies.peers import Confirmers
-from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.mesh.only_copies.confirmations import DerivedConfirmations, PeerConfirmations
+from luxrelay._relay.mesh.only_copies.keeper import NodeStanding, OnlyCopyKeeper
+from luxrelay._relay.mesh.only_copies.peers import Confirmers
+from luxrelay._relay.net import GossipDriver
+from luxrelay._relay.net._blobs.wire import CONFIRMATIONS
+from luxrelay._relay.net.addresses import parse_peer_address
+from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import NodeRole, PeerId, topic_for_namespace
-from luxrelay.net import GossipDriver
-from luxrelay.net._blobs.wire import CONFIRMATIONS
-from luxrelay.net.addresses import parse_peer_address
-from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._health.network import ALONE_S
 from luxrelay.node._parts.blobs import BlobSide
 from luxrelay.node._parts.foundation import BaseParts

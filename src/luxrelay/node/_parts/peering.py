@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from luxrelay import __version__
-from luxrelay._cluster.consortium.roster import ADDRESSES_MAX
-from luxrelay._settings.field import arguments_for, values_in
+from luxrelay._base.settings.field import arguments_for, values_in
+from luxrelay._relay.cluster.consortium.roster import ADDRESSES_MAX
+from luxrelay._relay.net import NetConfig
 from luxrelay.bus import kzg_available
 from luxrelay.gossip import INLINE_BLOB_MAX, DiversityParams, GossipParams, NodeRole, ScoreParams
-from luxrelay.net import NetConfig
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._parts.tuning import tuned_mesh, tuned_scores
 

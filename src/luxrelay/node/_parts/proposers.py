@@ -6,11 +6,11 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final
 
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.net.addresses import peer_id_from_text
+from luxrelay._relay.net.hello import Hello
 from luxrelay.gossip import PeerId, peer_id_of
 from luxrelay.gossip.roles import proves_validator
-from luxrelay.net.addresses import peer_id_from_text
-from luxrelay.net.hello import Hello
 from luxrelay.node.config import NodeConfig
 
 _PROOFS_MAX: Final = 256

@@ -9,13 +9,13 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast
 
-from luxrelay._foreign import describe_at
-from luxrelay._parsing.text import clean
-from luxrelay._relay.provider.config import ProviderConfig
+from luxrelay._base.foreign import describe_at
+from luxrelay._base.parsing.text import clean
+from luxrelay._relay.core.provider.config import ProviderConfig
 from luxrelay.errors import ConfigError
 
 if TYPE_CHECKING:
-    from luxrelay._relay.provider.checks import ProviderChecks
+    from luxrelay._relay.core.provider.checks import ProviderChecks
     from luxrelay.bus import Provider
 
 GROUP: Final = "luxrelay.providers"
@@ -58,7 +58,7 @@ def load_provider(
 
 
 def _load(config: ProviderConfig) -> ProviderChecks:
-    from luxrelay._relay.provider.checks import METHODS, ProviderChecks  # noqa: PLC0415 - gRPC
+    from luxrelay._relay.core.provider.checks import METHODS, ProviderChecks  # noqa: PLC0415 - gRPC
 
     options = dict(each.split("=", 1) for each in config.options)
     factory = _factory(config.entry_point)

@@ -9,24 +9,24 @@ from typing import Final
 
 import trio
 
-from luxrelay._cluster.link.links import PeerLinks
-from luxrelay._cluster.policies import PolicyStreams
-from luxrelay._cluster.refill import StartupRefill
-from luxrelay._cluster.refill_steps import (
+from luxrelay._relay.cluster.link.links import PeerLinks
+from luxrelay._relay.cluster.policies import PolicyStreams
+from luxrelay._relay.cluster.refill import StartupRefill
+from luxrelay._relay.cluster.refill_steps import (
     ContentsStep,
     FirstRepair,
     Payloads,
     Sequences,
     newest_timestamp,
 )
-from luxrelay._mesh.catch_up.side import CatchUpSide
-from luxrelay._mesh.catch_up.state import PAUSE_MIN_S
-from luxrelay._mesh.repair.driver import Repairer
-from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.rounds import Rounds
-from luxrelay._relay.wakeup import LoopWakeup
-from luxrelay.net.addresses import peer_text
-from luxrelay.net.reconcile import ReconcileStreams
+from luxrelay._relay.core.blobs.missing import WantedBlobs
+from luxrelay._relay.core.rounds import Rounds
+from luxrelay._relay.core.wakeup import LoopWakeup
+from luxrelay._relay.mesh.catch_up.side import CatchUpSide
+from luxrelay._relay.mesh.catch_up.state import PAUSE_MIN_S
+from luxrelay._relay.mesh.repair.driver import Repairer
+from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp, configured_peers
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.sync import RelaySyncClient

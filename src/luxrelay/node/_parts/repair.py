@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from itertools import filterfalse
 
-from luxrelay._cluster.policies import PolicyStreams
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._mesh.catch_up.side import CatchUpSide
-from luxrelay._mesh.gossip.envelopes import GossipIngest
-from luxrelay._mesh.repair.driver import Repairer
-from luxrelay._mesh.repair.notices import RepairNotices
-from luxrelay._relay.commit.batch import Commit, Origin
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay._relay.cluster.policies import PolicyStreams
+from luxrelay._relay.core.commit.batch import Commit, Origin
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.wakeup import LoopWakeup
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.mesh.catch_up.side import CatchUpSide
+from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
+from luxrelay._relay.mesh.repair.driver import Repairer
+from luxrelay._relay.mesh.repair.notices import RepairNotices
+from luxrelay._relay.net.addresses import parse_peer_address
+from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.gossip import PeerId
-from luxrelay.net.addresses import parse_peer_address
-from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._parts.foundation import BaseParts
 
 

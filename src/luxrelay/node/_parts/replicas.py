@@ -5,16 +5,16 @@ from __future__ import annotations
 import secrets
 from contextlib import suppress
 
-from luxrelay._cluster.replicas.links import StorageLinks
-from luxrelay._cluster.replicas.replicas import ReplicaCollector
-from luxrelay._cluster.replicas.storage_signer import CopyIntake, StorageSigner
-from luxrelay._cluster.replicas.wire import STORAGE
-from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.cluster.replicas.links import StorageLinks
+from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
+from luxrelay._relay.cluster.replicas.storage_signer import CopyIntake, StorageSigner
+from luxrelay._relay.cluster.replicas.wire import STORAGE
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.net.addresses import parse_peer_address
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.errors import GatewayError
 from luxrelay.gossip import peer_id_of
-from luxrelay.net.addresses import parse_peer_address
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from luxrelay._relay.membership import PeerMembership
-from luxrelay._relay.resolved.service import ResolvedTime
-from luxrelay._relay.resolved.values import ANY, TopicCover
-from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.membership import PeerMembership
+from luxrelay._relay.core.resolved.service import ResolvedTime
+from luxrelay._relay.core.resolved.values import ANY, TopicCover
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.net import RelayHost
 from luxrelay.gossip import NodeRole
-from luxrelay.net import RelayHost
 from luxrelay.node._parts.subscription_config import headers_only_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.store import RelayStore

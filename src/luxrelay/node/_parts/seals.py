@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from luxrelay._cluster.seals import SealStreams
-from luxrelay._relay.resolved.values import AHEAD_MS
-from luxrelay._relay.seals.service import SealService
-from luxrelay._relay.seals.signer import SealSigner
+from luxrelay._relay.cluster.seals import SealStreams
+from luxrelay._relay.core.resolved.values import AHEAD_MS
+from luxrelay._relay.core.seals.service import SealService
+from luxrelay._relay.core.seals.signer import SealSigner
 from luxrelay.node._parts.foundation import BaseParts
 
 

@@ -6,12 +6,12 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.metering import SharedMeter, pace_here
-from luxrelay._limits.peer_meter import PeerMeter
-from luxrelay._relay.limits.meters import Meters
-from luxrelay._relay.membership import PeerMembership
-from luxrelay._settings.field import arguments_for, values_in
+from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.metering import SharedMeter, pace_here
+from luxrelay._base.limits.peer_meter import PeerMeter
+from luxrelay._base.settings.field import arguments_for, values_in
+from luxrelay._relay.core.limits.meters import Meters
+from luxrelay._relay.core.membership import PeerMembership
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.observe import ObserverConfig

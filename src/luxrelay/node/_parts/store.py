@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from luxrelay._settings.field import arguments_for, values_in
+from luxrelay._base.settings.field import arguments_for, values_in
 from luxrelay.bus import verify_headers
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.policy import RetentionClass

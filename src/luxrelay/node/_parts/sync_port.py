@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._api.grpc.server import RelaySyncServer
-from luxrelay._api.grpc.subscriptions import GrpcSubscriptions
-from luxrelay._api.grpc.sync_port import SyncPortPublisher
-from luxrelay._cluster.replicas.replicas import ReplicaCollector
-from luxrelay._model.fitness import Service
-from luxrelay._model.requests import SubscribeRequest
-from luxrelay._relay.commit.clients import ClientIngest
-from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.feed import CommitFeed
-from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.subscriptions.sink import Sink
-from luxrelay._relay.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
-from luxrelay._relay.subscriptions.topic import TopicSubscriptions
+from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay._relay.api.grpc.subscriptions import GrpcSubscriptions
+from luxrelay._relay.api.grpc.sync_port import SyncPortPublisher
+from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
+from luxrelay._relay.core.commit.clients import ClientIngest
+from luxrelay._relay.core.commit.pipeline import Ingest
+from luxrelay._relay.core.feed import CommitFeed
+from luxrelay._relay.core.limits.work import WorkerPool
+from luxrelay._relay.core.subscriptions.sink import Sink
+from luxrelay._relay.core.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
+from luxrelay._relay.core.subscriptions.topic import TopicSubscriptions
+from luxrelay._relay.net.reconcile import ReconcileStreams
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.requests import SubscribeRequest
 from luxrelay.bus._policy_pages import PolicySource
-from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.serving import serving_of
 from luxrelay.sync.rpc._seal_calls import Sealer

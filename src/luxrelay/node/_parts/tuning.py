@@ -8,7 +8,7 @@ from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from luxrelay._parsing.textfile import read_text
+from luxrelay._base.parsing.textfile import read_text
 from luxrelay.errors import ConfigError, GossipArgumentError
 from luxrelay.gossip import GossipParams, PeerLocation, PlaceTable, ScoreParams
 

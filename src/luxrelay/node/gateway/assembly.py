@@ -11,26 +11,26 @@ from functools import partial
 from typing import Any, Final
 
 from luxrelay import __version__
-from luxrelay._api.http.dashboard.live import Dashboard
-from luxrelay._api.http.dashboard.state import DashboardSources
-from luxrelay._api.service import GatewayService
-from luxrelay._mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.access.tokens import TokenFile
-from luxrelay._relay.blocks.calls import BlockCalls
-from luxrelay._relay.blocks.finalized_file import FINALIZED_FILE
-from luxrelay._relay.feed import RECENT_MAX
-from luxrelay._relay.groups.file import GROUPS_FOLDER
-from luxrelay._relay.history.archive_fallback import OlderMessages
-from luxrelay._relay.parts import BannedPeer, GroupPeers, PeerControl, RelayParts
-from luxrelay._relay.relay import Relay
-from luxrelay._relay.resolved.outlook import PartnerOutlook
-from luxrelay._relay.topics.hosted import HostedNamespace
+from luxrelay._relay.api.http.dashboard.live import Dashboard
+from luxrelay._relay.api.http.dashboard.state import DashboardSources
+from luxrelay._relay.api.service import GatewayService
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.blocks.calls import BlockCalls
+from luxrelay._relay.core.blocks.finalized_file import FINALIZED_FILE
+from luxrelay._relay.core.feed import RECENT_MAX
+from luxrelay._relay.core.groups.file import GROUPS_FOLDER
+from luxrelay._relay.core.history.archive_fallback import OlderMessages
+from luxrelay._relay.core.parts import BannedPeer, GroupPeers, PeerControl, RelayParts
+from luxrelay._relay.core.relay import Relay
+from luxrelay._relay.core.resolved.outlook import PartnerOutlook
+from luxrelay._relay.core.topics.hosted import HostedNamespace
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.net import GossipDriver
+from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Erasures
 from luxrelay.errors import AddressError
 from luxrelay.gossip import NodeRole, PeerId
-from luxrelay.net import GossipDriver
-from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._health.groups import group_problems
 from luxrelay.node._health.problems import Problem

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import read_bounded, write_whole
+from luxrelay._base.os.files import read_bounded, write_whole
 from luxrelay.errors import StoreError
 
 DAMAGE: Final = "luxrelay-damage"

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay._observers import Observers
+from luxrelay._base.observers import Observers
 from luxrelay.errors import StoreError
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.rocks import Database

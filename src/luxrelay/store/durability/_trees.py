@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from luxrelay._os.files import read_bounded, sync_folder, write_whole
+from luxrelay._base.os.files import read_bounded, sync_folder, write_whole
 from luxrelay.bus._merkle import TABLE_BYTES, MerkleTree
 from luxrelay.errors import StoreError
 from luxrelay.store.rocks import Database

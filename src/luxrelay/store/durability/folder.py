@@ -16,7 +16,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import holder, make_folder, read_bounded, sync_folder, uri_fault
+from luxrelay._base.os.files import holder, make_folder, read_bounded, sync_folder, uri_fault
 from luxrelay.errors import StoreArgumentError, StoreError
 
 MARKER: Final = "luxrelay-store"

@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from luxrelay._os.files import read_bounded, write_whole
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.os.files import read_bounded, write_whole
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError
 from luxrelay.store.ledger import Ledger

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from luxrelay._settings.units import duration_text, size_text
+from luxrelay._base.settings.units import duration_text, size_text
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
 from luxrelay.store._quotas import QuotaAccounts

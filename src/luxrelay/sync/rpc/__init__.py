@@ -19,7 +19,7 @@ from luxrelay.sync.rpc.stats import SyncServerStats
 from luxrelay.sync.rpc.tls import ClientTls, ServerTls
 
 if TYPE_CHECKING:
-    from luxrelay._api.grpc.server import RelaySyncServer
+    from luxrelay._relay.api.grpc.server import RelaySyncServer
 
 __all__ = [
     "CallScope",
@@ -39,7 +39,7 @@ __all__ = [
 
 def __getattr__(name: str) -> type:
     if name == "RelaySyncServer":
-        from luxrelay._api.grpc.server import RelaySyncServer  # noqa: PLC0415 - see above
+        from luxrelay._relay.api.grpc.server import RelaySyncServer  # noqa: PLC0415 - see above
 
         return RelaySyncServer
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

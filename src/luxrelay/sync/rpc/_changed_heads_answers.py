@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.sync.rpc._horizon_answers import RequestedTopics
 from luxrelay.sync.rpc._topic_answers import Directory
 from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE

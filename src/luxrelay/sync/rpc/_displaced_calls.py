@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.header import ContentId, NamespaceId

@@ -4,7 +4,7 @@ The caller gets only a number, which also appears in the log, because an excepti
 contain another caller's data. A kind is the method and the exception's class. Each kind is logged
 once a minute, with its count since the last line.
 
-*Bounds*: those of `luxrelay.failures`.
+*Bounds*: those of `luxrelay._base.failures`.
 
 Source: decisions J10; architecture, rule 9.
 """
@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay.failures import EVERY_S, FailureLog
+from luxrelay._base.failures import EVERY_S, FailureLog
 
 _NUMBER_BYTES: Final = 4
 _LOG: Final = logging.getLogger("luxrelay.sync")

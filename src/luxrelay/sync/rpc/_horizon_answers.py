@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._horizon import horizon_lag_ms
 from luxrelay.bus._patterns import PATTERNS_MAX

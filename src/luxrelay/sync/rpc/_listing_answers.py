@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.rpc._listing_frames import listing_frames

@@ -7,7 +7,7 @@ from typing import Final
 
 import grpc
 
-from luxrelay._parsing.wire import varint
+from luxrelay._base.parsing.wire import varint
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 READY: Final = "luxrelay.ready"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import is_name
 from luxrelay.sync.rpc._changed_heads_calls import (

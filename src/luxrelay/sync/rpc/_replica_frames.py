@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from luxrelay._proto import relay_node_pb2 as pb
+from luxrelay._base.proto import relay_node_pb2 as pb
 from luxrelay.bus._storage_receipt import (
     NONCE_BYTES,
     TIMEOUT_MS,

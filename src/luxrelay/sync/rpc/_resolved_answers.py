@@ -6,9 +6,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, replace
 from typing import Final, Protocol
 
-from luxrelay._model.resolution import DENIED, Resolution, topic_or_pattern
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.resolution import DENIED, Resolution, topic_or_pattern
 from luxrelay.bus._patterns import EVERY_NAME, PATTERNS_MAX, TopicPattern, looks_like_pattern
 from luxrelay.errors import BusArgumentError, SyncArgumentError
 from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from luxrelay._model.resolution import (
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.bus._model.resolution import (
     OLDER_RELAY,
     Holder,
     MemberShare,
@@ -12,8 +14,6 @@ from luxrelay._model.resolution import (
     Resolution,
     state_of,
 )
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.errors import SyncRemoteError
 from luxrelay.sync.rpc.connection import RelayConnection
 

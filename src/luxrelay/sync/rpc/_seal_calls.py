@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus._patterns import is_name
 from luxrelay.bus._seals.collect import FETCH_S, SealAnswer, SealRequest
 from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, SealPeriod

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final, Protocol
 
-from luxrelay._model.topics import TopicInfo
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.bus._patterns import PATTERNS_MAX, TopicPattern
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import BusArgumentError, SyncArgumentError

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from luxrelay._model.topics import TopicInfo, TopicPage
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.bus._model.topics import TopicInfo, TopicPage
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.sync.rpc.connection import RelayConnection

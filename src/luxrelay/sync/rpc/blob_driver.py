@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from luxrelay._metrics import counter, gauge
+from luxrelay._base.metrics import counter, gauge
 from luxrelay.bus import sha3_commitment
 from luxrelay.errors import LuxRelayError, SyncProtocolError, SyncUnreachableError
 from luxrelay.sync.blob_parts import BlobParts

@@ -17,13 +17,13 @@ from typing import Final, Never, TypeVar
 
 import grpc
 
-from luxrelay._limits.callers import CallerIdentity, caller_of
-from luxrelay._limits.cost import Payer, Price, price_of_bytes
-from luxrelay._limits.fair_queue import FairScheduler, ScheduledCall
-from luxrelay._limits.fairness import PEER_RATES
-from luxrelay._limits.metering import PAYER, SharedMeter
-from luxrelay._limits.peer_meter import PeerMeter
-from luxrelay._limits.stream_limit import StreamLimiter, StreamOwner
+from luxrelay._base.limits.callers import CallerIdentity, caller_of
+from luxrelay._base.limits.cost import Payer, Price, price_of_bytes
+from luxrelay._base.limits.fair_queue import FairScheduler, ScheduledCall
+from luxrelay._base.limits.fairness import PEER_RATES
+from luxrelay._base.limits.metering import PAYER, SharedMeter
+from luxrelay._base.limits.peer_meter import PeerMeter
+from luxrelay._base.limits.stream_limit import StreamLimiter, StreamOwner
 from luxrelay.errors import (
     GatewayError,
     LocalError,

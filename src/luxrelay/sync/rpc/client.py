@@ -19,10 +19,10 @@ from typing import Final
 
 import grpc
 
-from luxrelay._proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import MessageId, MsgHeader, NamespaceId, message_id
 from luxrelay.bus.seq_ranges import ToldGaps

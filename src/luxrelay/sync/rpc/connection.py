@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 import grpc
 
-from luxrelay._limits.certificates import PROOF_METADATA
+from luxrelay._base.gate import is_address, is_loopback
+from luxrelay._base.limits.certificates import PROOF_METADATA
 from luxrelay.errors import (
     LuxRelayError,
     SyncArgumentError,
@@ -23,7 +24,6 @@ from luxrelay.errors import (
     SyncRemoteError,
     SyncUnreachableError,
 )
-from luxrelay.gate import is_address, is_loopback
 from luxrelay.sync.rpc._deadlines import DeadlineChannel, MinimumRate
 from luxrelay.sync.rpc._identity_proof import IDENTITY_METADATA
 from luxrelay.sync.rpc.config import SyncClientConfig

@@ -10,8 +10,8 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
 import grpc
 
-from luxrelay._proto import relay_node_pb2 as node_pb
-from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay._base.proto import relay_node_pb2 as node_pb
+from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import TIMEOUT_MS, ReplicaRequest, replica_request
 from luxrelay.errors import ReplicationError, SyncArgumentError, SyncRemoteError

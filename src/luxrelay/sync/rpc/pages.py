@@ -21,8 +21,8 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import Final, Protocol
 
-from luxrelay._parsing.wire import varint
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.parsing.wire import varint
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin, union

@@ -12,10 +12,10 @@ from typing import Final
 
 import grpc
 
-from luxrelay._limits.callers import CallerIdentity, ProvenValidators
-from luxrelay._limits.fairness import is_recent
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncServicer
+from luxrelay._base.limits.callers import CallerIdentity, ProvenValidators
+from luxrelay._base.limits.fairness import is_recent
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncServicer
 from luxrelay.bus import constants as c
 from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus._policy_pages import PolicySource, page_of

@@ -14,8 +14,8 @@ from typing import Final
 import grpc
 import numpy as np
 
-from luxrelay._limits.cost import Price, price_of_bytes
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.limits.cost import Price, price_of_bytes
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.seq_ranges import SeqRanges, union

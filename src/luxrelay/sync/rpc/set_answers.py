@@ -9,7 +9,7 @@ from hashlib import sha3_256
 from itertools import filterfalse
 from typing import Final
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import SyncArgumentError

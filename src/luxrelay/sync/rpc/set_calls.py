@@ -15,8 +15,8 @@ from typing import Final
 
 import grpc
 
-from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import ReconcileError, SyncRemoteError, SyncUnreachableError

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from luxrelay._metrics import counter, gauge
+from luxrelay._base.metrics import counter, gauge
 from luxrelay.sync.rpc._error_counter import ErrorCounter
 
 LATENCY_BOUNDS_MS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000)

@@ -18,7 +18,7 @@ from typing import Any, Never
 import grpc
 from google.protobuf.message import DecodeError
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.reading import SyncServicer
 from luxrelay.sync.rpc.stream_kinds import END, NAMES, PART, REQUESTS, StreamKind, refusal
 

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from luxrelay._limits.certificates import key_fingerprint
-from luxrelay._parsing.textfile import read_utf8
+from luxrelay._base.limits.certificates import key_fingerprint
+from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay.bus.vouching import TAG_TLS, TLS_PROOF_MAX, vouches, who_vouches
 from luxrelay.errors import SyncArgumentError
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._parsing.wire import to_hex
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay.errors import EnvelopeError
 from luxrelay.gossip import MessageType, RelayMessage, TopicKind, global_topic, topic_for_namespace
 from luxrelay.gossip._batch import ENTRIES_MAX, Entry, HeaderBatch, sign_batch

@@ -7,7 +7,7 @@ from typing import Final
 
 from nacl.bindings import crypto_aead_xchacha20poly1305_ietf_encrypt as seal
 
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.channel.bloom import RollingBloom
 from luxrelay.channel.encryption import SharedKeyEncryption
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision

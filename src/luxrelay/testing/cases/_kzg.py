@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cache
 
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus._kzg_blob import claimed, proves
 from luxrelay.bus.kzg import POLYNOMIAL_PAYLOAD_BYTES, kzg_available, kzg_commit
 from luxrelay.testing.cases.case import Case, Json

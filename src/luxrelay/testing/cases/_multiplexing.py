@@ -6,11 +6,11 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from luxrelay._api.http.exchange import parsed_json
-from luxrelay._api.http.json_types import NUMBER_MAX
-from luxrelay._api.http.messages import batch_of_bytes
-from luxrelay._api.http.multiplex import frames
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay._relay.api.http.exchange import parsed_json
+from luxrelay._relay.api.http.json_types import NUMBER_MAX
+from luxrelay._relay.api.http.messages import batch_of_bytes
+from luxrelay._relay.api.http.multiplex import frames
 from luxrelay.client import Outgoing
 from luxrelay.errors import GatewayError
 from luxrelay.testing.cases.case import Case, Json

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from luxrelay._parsing.wire import from_hex, to_hex
-from luxrelay._relay.topics.policy_store import PolicyStore
+from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_chain import Version
 from luxrelay.bus.policy import EncryptionMode, Identity, IdentityType, NamespacePolicy

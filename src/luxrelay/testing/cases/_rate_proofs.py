@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.channel._proof_frame import MARKER, detach_proof
 from luxrelay.testing.cases.case import Case, Json
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._cluster.replicas.wire import Answer, Ask, Copy, decode
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay._relay.cluster.replicas.wire import Answer, Ask, Copy, decode
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._storage_proof import ProofTree
 from luxrelay.bus._storage_receipt import (

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import Code, MsgHeader, NamespaceId, lane, sha3_commitment, verify_header
 from luxrelay.bus._closure import Closure, ClosurePart
 from luxrelay.bus._policy_chain import PolicyChain, Version, decode_document

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, sha3_commitment
 from luxrelay.bus.fee import (
     FeeBody,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay._api.grpc.search_service import SearchRpcServer
+from luxrelay._relay.api.grpc.search_service import SearchRpcServer
 from luxrelay.archive.query.serving import SEARCH_BYTES_MAX, SEARCH_MAX, ArchiveStore
 from luxrelay.bus import MsgHeader, NamespaceId, message_id, sender_address, sha3_commitment
 from luxrelay.errors import SyncArgumentError

@@ -6,7 +6,6 @@ from datetime import timedelta
 
 import pytest
 
-from luxrelay._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY, NAMESPACES
 from luxrelay.archive.source._checkpoint.position import Position
@@ -21,6 +20,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.archive.upkeep._closing import DayCloser, erase_names, saved_days
 from luxrelay.archive.upkeep._day_audit import audit_days
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.errors import SyncUnreachableError
 
 pytestmark = pytest.mark.slow

@@ -10,9 +10,9 @@ from itertools import zip_longest
 import trio
 from tests.unit.client.virtual import ROUND_TRIP_S, true_ms
 
-from luxrelay._model.events import Beyond, Dropped, Live, Progress, Waiting
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus._model.events import Beyond, Dropped, Live, Progress, Waiting
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus._policy_pages import page_of
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.keys import SignatureScheme

@@ -10,7 +10,7 @@ from tests.unit.client.test_witnesses import PERIOD_S, TURN_S, Padding, Sender, 
 from tests.unit.client.virtual import MemoryRelay, opened, true_ms
 
 from luxrelay import SigningKey
-from luxrelay._model.events import Progress
+from luxrelay.bus._model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
 from luxrelay.client._core.reader import handled, saved
 from luxrelay.client._core.subscriptions.position import SubscriberPosition

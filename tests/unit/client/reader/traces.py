@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from tests.unit.client.virtual import EPOCH_MS
 
-from luxrelay._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, Withheld
+from luxrelay.bus._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, Withheld
 from luxrelay.client import Gap, Message
 from luxrelay.client._core.reader import saved
 from luxrelay.client._core.reader.actions import (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._settings.load import PROBLEMS_MAX, REPEATED, variable
+from luxrelay._base.settings.load import PROBLEMS_MAX, REPEATED, variable
 from luxrelay.errors import ConfigError
 from luxrelay.node._config.template import commented_file
 from luxrelay.node._parts.subscription_config import followed_topics

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import luxrelay
-from luxrelay._settings.field import settings_of
-from luxrelay._settings.load import REPEATED
-from luxrelay._settings.template import toml_value
+from luxrelay._base.settings.field import settings_of
+from luxrelay._base.settings.load import REPEATED
+from luxrelay._base.settings.template import toml_value
 from luxrelay.errors import ConfigError
 from luxrelay.node import parse_config
 from luxrelay.node._lifecycle.reload import changes_between
@@ -54,7 +54,7 @@ def test_every_key_is_declared_once_and_can_be_set():
     declared = Counter(
         key
         for path in Path(luxrelay.__file__).parent.rglob("*.py")
-        if path.parent.name != "_settings"
+        if path.parent.name != "settings"
         for key in re.findall(r'\bkey="(\w+\.\w+)"', path.read_text("utf-8"))
     )
 

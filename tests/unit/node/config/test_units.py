@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._settings.load import REPEATED, Document, variable
+from luxrelay._base.settings.load import REPEATED, Document, variable
 from luxrelay.errors import ConfigError
 from luxrelay.node.config import parse_config
 from luxrelay.node.settings import KEYS

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from relay_pages import PARENT, messages, now_ms
 
-from luxrelay._os.files import DISK
+from luxrelay._base.os.files import DISK
 from luxrelay.node._health import disk
 from luxrelay.node._health.disk import RESERVE_BYTES, WRITE_S, DiskWatch
 from luxrelay.store import RelayStore, RelayStoreConfig

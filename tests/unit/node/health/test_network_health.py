@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from luxrelay._relay.net.peer_clocks import ClockOffset
 from luxrelay.bus import Code, VerdictKind
-from luxrelay.net.peer_clocks import ClockOffset
 from luxrelay.node._health.network import (
     LOG_MIN_S,
     LOG_REPEAT_S,

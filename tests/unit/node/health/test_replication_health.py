@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._mesh.catch_up.behind import ReplicationLag
-from luxrelay._relay.commit.rates import NodeRates
+from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
+from luxrelay._relay.core.commit.rates import NodeRates
+from luxrelay._relay.mesh.catch_up.behind import ReplicationLag
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus.limits import LimitConfig, Rate
-from luxrelay.net.addresses import peer_text
 from luxrelay.node._health.throttling import Throttling
 from luxrelay.sync.messages import SeqRange
 from luxrelay.sync.report import CatchUpProgress, CatchUpReport, PeerReport

@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from luxrelay._relay.net.links import GossipLink
 from luxrelay.gossip import NodeRole
-from luxrelay.net.links import GossipLink
 from luxrelay.node._health.roles import dialling_problems
 
 PUBLIC, PRIVATE = 0, 1
-"""Values of `luxrelay.net.records.nearness`."""
+"""Values of `luxrelay._relay.net.records.nearness`."""
 
 
 @pytest.mark.parametrize(

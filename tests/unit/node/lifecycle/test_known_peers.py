@@ -4,10 +4,10 @@ import json
 
 import pytest
 
+from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.book import SavedPeer
 from luxrelay.bus import SigningKey
 from luxrelay.gossip import peer_id_of
-from luxrelay.net.addresses import peer_text
-from luxrelay.net.book import SavedPeer
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 
 ONE, OTHER = (peer_id_of(SigningKey.generate().public_field[1:]) for _ in range(2))

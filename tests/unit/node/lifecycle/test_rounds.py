@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 import trio
 
-from luxrelay._relay import rounds as module
-from luxrelay._relay.rounds import Rounds
-from luxrelay.net.guarded import Faults
+from luxrelay._relay.core import rounds as module
+from luxrelay._relay.core.rounds import Rounds
+from luxrelay._relay.net.guarded import Faults
 
 
 @pytest.fixture

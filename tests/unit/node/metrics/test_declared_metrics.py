@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from luxrelay._metrics import counter, gauge
+from luxrelay._base.metrics import counter, gauge
 from luxrelay.node._metrics.families import Families, declared, declared_by
 from luxrelay.store._quotas import Lack
 

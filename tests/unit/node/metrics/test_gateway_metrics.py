@@ -7,10 +7,10 @@ from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
-from luxrelay._api.http.connection import ServerCounters
-from luxrelay._api.http.stream_counters import StreamCounters
-from luxrelay._api.service import GatewayStats
-from luxrelay._relay.history.store_and_archive import OlderStats
+from luxrelay._relay.api.http.connection import ServerCounters
+from luxrelay._relay.api.http.stream_counters import StreamCounters
+from luxrelay._relay.api.service import GatewayStats
+from luxrelay._relay.core.history.store_and_archive import OlderStats
 from luxrelay.node._metrics.gateway import gateway_metrics
 
 

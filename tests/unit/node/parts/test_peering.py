@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._settings.field import settings_of
+from luxrelay._base.settings.field import settings_of
+from luxrelay._relay.net import NetConfig
 from luxrelay.errors import ConfigError
-from luxrelay.net import NetConfig
 from luxrelay.node._parts.peering import (
     diversity_of,
     gossip_params_of,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from luxrelay._limits.cost import Payer
+from luxrelay._base.limits.cost import Payer
 from luxrelay.node._parts.serving import known_hosts, meter_of, serving_of
 from luxrelay.node.config import parse_config
 

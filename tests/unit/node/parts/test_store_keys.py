@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._settings.field import settings_of
+from luxrelay._base.settings.field import settings_of
 from luxrelay.bus import Identity, IdentityType, NamespacePolicy, SignedPolicy, SigningKey
 from luxrelay.bus import topic_namespace as topic
 from luxrelay.bus.policy import RetentionClass

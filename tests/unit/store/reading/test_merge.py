@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from luxrelay._relay.subscriptions.backlog import UnreadLanes
+from luxrelay._relay.core.subscriptions.backlog import UnreadLanes
 from luxrelay.store import NamespaceQuery
 from luxrelay.store.reading.merge import LaneFrom
 from luxrelay.store.rocks import RocksTable

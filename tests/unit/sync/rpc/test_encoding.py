@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from luxrelay._parsing.wire import varint
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.parsing.wire import varint
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.store import StoredMessage
 from luxrelay.sync.messages import SyncStatus
 from luxrelay.sync.rpc.frames import from_status

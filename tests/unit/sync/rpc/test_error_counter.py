@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from luxrelay.failures import KINDS_MAX
+from luxrelay._base.failures import KINDS_MAX
 from luxrelay.sync.rpc._error_counter import ErrorCounter
 
 

@@ -6,16 +6,16 @@ from dataclasses import asdict
 
 from google.protobuf.json_format import ParseDict
 
-from luxrelay._proto import relay_gateway_pb2 as pb
-from luxrelay._relay.reports import peer_rows
+from luxrelay._base.proto import relay_gateway_pb2 as pb
+from luxrelay._relay.core.reports import peer_rows
+from luxrelay._relay.net import NetStats
+from luxrelay._relay.net._libp2p.swarm import SwarmCounters
+from luxrelay._relay.net._libp2p.yamux import MuxCounters
+from luxrelay._relay.net._stats import DriverCounters, LinkCounters
+from luxrelay._relay.net.host import HostStats
 from luxrelay.gossip import PeerId
 from luxrelay.gossip.score import ScoreTerms, TopicTerms
 from luxrelay.gossip.stats import GossipStats, PeerStats
-from luxrelay.net import NetStats
-from luxrelay.net._libp2p.swarm import SwarmCounters
-from luxrelay.net._libp2p.yamux import MuxCounters
-from luxrelay.net._stats import DriverCounters, LinkCounters
-from luxrelay.net.host import HostStats
 
 PEER = PeerId(b"\x00\x24\x08\x01\x12\x20" + bytes(range(32)))
 

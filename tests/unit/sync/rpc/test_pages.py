@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, StoredMessage

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._limits.cost import CostConfig, Payer, price_of_delivery
-from luxrelay._limits.peer_meter import PeerMeter, peer_payer
+from luxrelay._base.limits.cost import CostConfig, Payer, price_of_delivery
+from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.net.config import NetConfig
-from luxrelay.net.host import RelayHost
 from luxrelay.sync.rpc._identity_proof import IDENTITY_METADATA, identity_proof, proven_peer
 
 PUBLIC, PRIVATE = "11.1.0.1", "10.0.0.1"

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.errors import (
     LuxRelayError,
     SyncProtocolError,

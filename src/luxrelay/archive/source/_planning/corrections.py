@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from luxrelay._os.files import write_whole
+from luxrelay._base.os.files import write_whole
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source.offsets import Offsets, beside, described
 from luxrelay.client._state.lane_mark import state_folder

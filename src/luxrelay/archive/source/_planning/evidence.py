@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from itertools import chain
 
-from luxrelay._proto.relay_sync_pb2 import ForgottenLane
+from luxrelay._base.proto.relay_sync_pb2 import ForgottenLane
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind, RelayFacts

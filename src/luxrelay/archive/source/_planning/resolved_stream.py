@@ -10,7 +10,6 @@ import logging
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from luxrelay._model.resolution import PossibleLoss
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.facts import SKEW_MS
@@ -28,6 +27,7 @@ from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import Offsets
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import due_ms
+from luxrelay.bus._model.resolution import PossibleLoss
 from luxrelay.errors import ArchiveError
 
 _ASK_EVERY_MS: Final = 1_000

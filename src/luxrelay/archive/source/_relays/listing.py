@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from luxrelay._model.topics import TopicInfo
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._client import SourceClient, warn_of_fault
 from luxrelay.archive.source._relays.kept_connection import KeptConnection
@@ -13,6 +12,7 @@ from luxrelay.archive.source.offsets import (
     NAMESPACES_MAX,
 )
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import (
     LuxRelayError,

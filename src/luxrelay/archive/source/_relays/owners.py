@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.archive.rows.rules import lane_of
 from luxrelay.archive.source._client import SourceClient
 from luxrelay.archive.source._clock import Clock

@@ -10,13 +10,13 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from luxrelay._model.resolution import DENIED, PossibleLoss, Resolution
-from luxrelay._model.verdict import Answers, PeriodQuestion, PeriodVerdict, judge
 from luxrelay.archive._times import period_text
 from luxrelay.archive.source._relays.asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._relays.spellings import sync_addresses
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.resolution import DENIED, PossibleLoss, Resolution
+from luxrelay.bus._model.verdict import Answers, PeriodQuestion, PeriodVerdict, judge
 from luxrelay.bus._patterns import EVERY_NAME, is_name, looks_like_pattern
 from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError

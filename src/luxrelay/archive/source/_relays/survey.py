@@ -10,7 +10,6 @@ from itertools import chain
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from luxrelay._model.tokens import has_lapsed
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._client import is_busy, last_fault
@@ -31,6 +30,7 @@ from luxrelay.archive.source.offsets import Reach, Span, head_seq, union_reach
 from luxrelay.archive.source.options import SourceOptions, file_for
 from luxrelay.archive.source.relays import SURVEY_THREADS
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.tokens import has_lapsed
 from luxrelay.errors import (
     ArchiveArgumentError,
     LuxRelayError,

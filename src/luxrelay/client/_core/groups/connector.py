@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from luxrelay._model.fitness import Service
-from luxrelay._model.groups import JoinRequest
 from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.groups import JoinRequest
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import opening_s, patiently
 from luxrelay.client._core.client import ClientCore

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from luxrelay._model.groups import JoinRequest
+from luxrelay.bus._model.groups import JoinRequest
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.firms import RelayMemory
 from luxrelay.client._wire.groups import Joined

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from luxrelay._model.groups import ERROR_CHARS_MAX
-from luxrelay._parsing.text import clean
+from luxrelay._base.parsing.text import clean
 from luxrelay.bus import ContentId
+from luxrelay.bus._model.groups import ERROR_CHARS_MAX
 from luxrelay.client._core.activity import Receiving
 from luxrelay.client._core.message import DONE, BoundMessage
 from luxrelay.client._wire.groups import JobDelivered

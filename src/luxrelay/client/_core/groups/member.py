@@ -31,11 +31,11 @@ from functools import partial
 from typing import Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
-from luxrelay._model.dead_letter import REFUSED_JOB
-from luxrelay._model.events import Missed
-from luxrelay._model.groups import WINDOW_MAX, JoinRequest, member_name
 from luxrelay.bus import ContentId
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._model.dead_letter import REFUSED_JOB
+from luxrelay.bus._model.events import Missed
+from luxrelay.bus._model.groups import WINDOW_MAX, JoinRequest, member_name
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import (
     LOG,

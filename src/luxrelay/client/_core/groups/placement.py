@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
-from luxrelay._model.topics import ReportedHead
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.client._core.activity import Signal
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.moving import impairment

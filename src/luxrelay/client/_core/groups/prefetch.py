@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay._model.groups import WINDOW_MAX
+from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.client._core.groups import state
 
 AHEAD_S: Final = 0.05

@@ -15,8 +15,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from luxrelay._model.groups import REPORTED_MAX, WINDOW_MAX, MemberReport
 from luxrelay.bus import ContentId
+from luxrelay.bus._model.groups import REPORTED_MAX, WINDOW_MAX, MemberReport
 from luxrelay.client._wire.groups import report_frame
 
 _Item = TypeVar("_Item")

@@ -33,8 +33,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from luxrelay._model.fitness import Service
 from luxrelay.bus import Code, MsgHeader, NamespaceId
+from luxrelay.bus._model.fitness import Service
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt

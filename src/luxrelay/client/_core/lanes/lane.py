@@ -15,9 +15,9 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final, cast
 
-from luxrelay._model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
 from luxrelay.bus._kzg_blob import attach_proofs
+from luxrelay.bus._model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus._pack import Row, pack
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.sidecar import TFHESidecar

@@ -19,7 +19,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, cast
 
-from luxrelay._model.rates import Exceeded
+from luxrelay.bus._model.rates import Exceeded
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import PublishBacklog, too_large

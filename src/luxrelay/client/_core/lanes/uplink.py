@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._model.pacing import MOST_BYTES, SAMPLE_PART, FairOrder, SendWindow
+from luxrelay.bus._model.pacing import MOST_BYTES, SAMPLE_PART, FairOrder, SendWindow
 from luxrelay.client._core.ports import Flag, Runtime
 
 _SMALL_PART: Final = 8

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from luxrelay._model.events import Refused
 from luxrelay.bus import Code, NamespaceId, lane
+from luxrelay.bus._model.events import Refused
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client._core.owners.watch import PolicyWatch, SavedPolicies
 from luxrelay.client._core.relay_choice import FAULTS, may_retry

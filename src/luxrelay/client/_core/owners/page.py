@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from luxrelay._model.events import Refused
-from luxrelay._model.history import cursor_of
+from luxrelay.bus._model.events import Refused
+from luxrelay.bus._model.history import cursor_of
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import EventLog
 from luxrelay.client._core.owners.check import ABSENT_RELAY, OwnerCheck

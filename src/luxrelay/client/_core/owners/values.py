@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_chain import Version
 from luxrelay.bus._topic_warning import topic_warning

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from luxrelay._model.events import Progress
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.events import Progress
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client.values import Event, Message

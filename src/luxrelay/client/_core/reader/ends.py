@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
-from luxrelay._model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.reader.actions import FetchRanges, Lacks, Leave, Prove, Steps
 from luxrelay.client._core.reader.search import Fetched, GapSearch

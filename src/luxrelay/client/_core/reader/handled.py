@@ -16,8 +16,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final
 
-from luxrelay._model.requests import HANDLED_BYTES, HANDLED_MAX
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._model.requests import HANDLED_BYTES, HANDLED_MAX
 
 RECENT_MIN: Final = 16_384
 """Ids in one generation; the one before the current is kept."""

@@ -23,10 +23,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from luxrelay._model.events import Beyond
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._model.events import Beyond
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within
 from luxrelay.client._core.reader.actions import Item, Passed

@@ -19,8 +19,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from luxrelay._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, unheard
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, unheard
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import minus, union, within

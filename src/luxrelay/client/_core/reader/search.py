@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from luxrelay._model.events import Beyond, Withheld
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.events import Beyond, Withheld
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within

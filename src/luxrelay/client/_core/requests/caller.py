@@ -14,7 +14,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._parsing.text import clean
+from luxrelay._base.parsing.text import clean
 from luxrelay.bus._envelope import MARKER
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.client._core.activity import Activity, not_open

@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from luxrelay._model.groups import REQUEST_LINE
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import unwrap
+from luxrelay.bus._model.groups import REQUEST_LINE
 
 ID_BYTES: Final = 16
 _REPLY: Final = re.compile(rb"([0-9a-f]{32}) (ok|error)\n")

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
-from luxrelay._model.events import Live
+from luxrelay.bus._model.events import Live
 from luxrelay.client._core.backoff import RETRY, WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import EventLog

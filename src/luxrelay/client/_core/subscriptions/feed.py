@@ -15,8 +15,8 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn, Protocol
 
-from luxrelay._model.events import Dropped, Live, Progress, Withheld
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.events import Dropped, Live, Progress, Withheld
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import Disconnection, Signal
 from luxrelay.client._core.backoff import RETRY

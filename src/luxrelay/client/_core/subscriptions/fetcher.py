@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.ports import ReadRelay, Runtime

@@ -20,9 +20,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Generic
 
-from luxrelay._model.events import Dropped, Live, Missed, Progress, unheard
-from luxrelay._model.fitness import Service
-from luxrelay._model.requests import PATTERN_LANES_MAX
+from luxrelay.bus._model.events import Dropped, Live, Missed, Progress, unheard
+from luxrelay.bus._model.fitness import Service
+from luxrelay.bus._model.requests import PATTERN_LANES_MAX
 from luxrelay.bus.seq_ranges import NAMED_MAX, inside
 from luxrelay.client._core.backoff import Retry, opening_s, patiently
 from luxrelay.client._core.moving import leave_if_impaired

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from luxrelay._model.events import Live
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.events import Live
 from luxrelay.bus.answers import Gap
 from luxrelay.client._wire.events import Began, StreamEvent
 from luxrelay.client.session import Place, Subscribe

@@ -29,10 +29,10 @@ from dataclasses import astuple, dataclass
 from itertools import islice
 from typing import Any, Final
 
-from luxrelay._model.events import Progress
-from luxrelay._model.requests import HANDLED_BYTES
-from luxrelay._parsing.wire import from_hex
+from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus._model.events import Progress
+from luxrelay.bus._model.requests import HANDLED_BYTES
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, without
 from luxrelay.client._core.owners.values import saved_of_json, saved_to_json

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.ports import ReadRelay, Runtime

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple
 
-from luxrelay._model.requests import LAST_MAX
+from luxrelay.bus._model.requests import LAST_MAX
 from luxrelay.errors import ClientArgumentError
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -30,8 +30,8 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeGuard, cast
 from weakref import WeakValueDictionary
 
-from luxrelay._model.events import Beyond, Live, Missed
-from luxrelay._model.topics import WATCHED_TOPICS_MAX
+from luxrelay.bus._model.events import Beyond, Live, Missed
+from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX
 from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.client._core.ports import Probe
 
 TURN_PERIODS: Final = 12

@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import islice
 from typing import Any, Final
 
-from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import lane
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.client._core.ports import BasicRuntime, ReadRelay
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
 from luxrelay.client._core.witnesses.claims import LOOKUPS_MAX, TURN_PERIODS, HeadClaims

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from luxrelay._model.topics import CHANGED_TOPICS_MAX, ReportedHead
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.topics import CHANGED_TOPICS_MAX, ReportedHead
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.ports import Probe
 from luxrelay.client._core.witnesses.claims import HeadClaims

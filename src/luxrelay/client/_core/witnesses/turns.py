@@ -22,15 +22,15 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from luxrelay._model.topics import WATCHED_TOPICS_MAX, ReportedHead
+from luxrelay._base.pause import doubled
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX, ReportedHead
 from luxrelay.client._core.ports import BasicRuntime, Probe, Stream
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._core.witnesses.claims import TURN_PERIODS, HeadClaims
 from luxrelay.client._core.witnesses.polling import WitnessPoll
 from luxrelay.client._wire.events import HeadsReported
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, LuxRelayError
-from luxrelay.pause import doubled
 
 _POLL_PERIODS: Final = 3
 """Between two polls: as long as the 30 s for a relay that is behind allow by default."""

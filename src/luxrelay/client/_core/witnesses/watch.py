@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
-from luxrelay._model.topics import ReportedHead
+from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.moving import impairment, leave_if_impaired
 from luxrelay.client._core.ports import BasicRuntime, ReadRelay, Stream

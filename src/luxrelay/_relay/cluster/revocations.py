@@ -1,0 +1,160 @@
+"""`RevocationStreams`: sends the revoked end users to the configured peers, and takes theirs.
+
+A relay that starts asks each peer for its list, and admits end users once they have answered.
+It does not wait long for a peer that is down, or one lost relay would lock every user out.
+
+A relay that knows a revocation keeps one stream to each peer. It sends all of them on a new stream,
+and later those that have changed, also those that it has from another peer. Each frame is answered
+once it is saved. A relay of an earlier release declines the protocol.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Collection, Iterator
+from functools import partial
+from typing import Final
+
+import trio
+
+from luxrelay._base.parsing.text import parse_json
+from luxrelay._relay.core.access.revocations import Revocations, RevokedUsers, revoked_users_of
+from luxrelay._relay.core.log import field_log
+from luxrelay._relay.net import RelayHost
+from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
+from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
+from luxrelay.errors import FrameError, TokenFileError
+from luxrelay.gossip import PeerId
+
+log = field_log(logging.getLogger("luxrelay.node.gateway"))
+
+REVOCATIONS: Final = "/lux/relay/revocations/1.0.0"
+FRAME_USERS_MAX: Final = 512
+_FRAME_BYTES_MAX: Final = 64 * 1024
+_NEXT, _SAVED, _REFUSED = b'"next"', b'"saved"', b'"refused"'
+CONNECT_WAIT_S: Final = 3.0
+"""How long after the start end users wait for a peer that is not connected."""
+FETCH_WAIT_S: Final = 15.0
+"""The same for one that is connected and has not answered."""
+_LOOK_S: Final = 1.0
+_ANSWER_S: Final = 60.0
+
+
+class RevocationStreams:
+    """Both sides of the exchange; on the loop."""
+
+    def __init__(self, host: RelayHost, listed: Collection[bytes], revoked: Revocations) -> None:
+        self._host, self._revoked = host, revoked
+        self._listed = [PeerId(each) for each in listed if each != host.peer_id]
+        self._unasked = set(self._listed)
+        self._inbound = InboundStreams()
+
+    def listen(self) -> None:
+        """Accept streams; call it before peers connect, because a declined peer asks no more."""
+        self._host.handle(REVOCATIONS, self._take)
+
+    async def run(self) -> None:
+        """Fetch and send until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._limit_wait)
+            for peer in self._listed:
+                nursery.start_soon(self._exchange, peer)
+            await trio.sleep_forever()
+
+    async def _limit_wait(self) -> None:
+        with trio.move_on_after(FETCH_WAIT_S):
+            await trio.sleep(CONNECT_WAIT_S if self._unasked else 0)
+            while any(map(self._host.is_connected, self._unasked)):  # noqa: ASYNC110  two causes
+                await trio.sleep(_LOOK_S / 10)
+        self._revoked.fetched.set()
+
+    async def _exchange(self, peer: PeerId) -> None:
+        with trio.CancelScope() as asking:
+
+            def ended(obstacle: Obstacle | None) -> None:
+                if obstacle is not None or peer not in self._unasked:
+                    asking.cancel()
+
+            await OutboundStream(self._host, peer, [REVOCATIONS], self._fetch, ended=ended).keep()
+        self._unasked.discard(peer)
+        if not self._unasked:
+            self._revoked.fetched.set()
+        while not self._revoked.current():  # noqa: ASYNC110  another process writes the file
+            await trio.sleep(_LOOK_S)
+        report = partial(_report, peer)
+        await OutboundStream(self._host, peer, [REVOCATIONS], self._send, ended=report).keep()
+
+    async def _fetch(self, stream: RelayStream) -> Obstacle | None:
+        with trio.fail_after(_ANSWER_S):
+            while True:
+                await stream.send_all(encode_frame(_NEXT))
+                if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _REFUSED:
+                    return Obstacle.REFUSED
+                if not (users := _decode(frame)):
+                    self._unasked.discard(stream.peer)
+                    return None
+                await self._merge(users)
+
+    async def _send(self, stream: RelayStream) -> Obstacle:
+        sent: RevokedUsers = {}
+        while True:
+            if (users := self._revoked.current()) is not sent:
+                for frame in _encode({k: v for k, v in users.items() if sent.get(k) != v}):
+                    with trio.fail_after(_ANSWER_S):
+                        await stream.send_all(encode_frame(frame))
+                        if await read_frame(stream, _FRAME_BYTES_MAX) != _SAVED:
+                            return Obstacle.REFUSED
+                sent = users
+            # Raises when the stream ends: the peer may come back without its file.
+            with trio.move_on_after(_LOOK_S):
+                await read_frame(stream, _FRAME_BYTES_MAX)
+
+    async def _take(self, stream: RelayStream) -> None:
+        if stream.peer not in self._listed:
+            await refuse(stream, _REFUSED)
+            return
+        with self._inbound.serving(stream):
+            ours = _encode(self._revoked.current())
+            while True:
+                if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _NEXT:
+                    answer = next(ours, b"{}")
+                elif await self._merge(_decode(frame)):
+                    answer = _SAVED
+                else:  # without an answer the peer sends them again
+                    await trio.sleep(_ANSWER_S)
+                    return
+                with trio.fail_after(_ANSWER_S):
+                    await stream.send_all(encode_frame(answer))
+
+    async def _merge(self, users: RevokedUsers) -> bool:
+        """Apply a peer's revocations; return whether they are also saved."""
+        try:
+            await trio.to_thread.run_sync(self._revoked.merge, users)
+        except TokenFileError as error:
+            log(logging.ERROR, "revoked users are not saved", error=str(error))
+            return False
+        return True
+
+
+def _encode(users: RevokedUsers) -> Iterator[bytes]:
+    items = list(users.items())
+    for first in range(0, len(items), FRAME_USERS_MAX):
+        yield json.dumps(dict(items[first : first + FRAME_USERS_MAX])).encode()
+
+
+def _decode(frame: bytes) -> RevokedUsers:
+    try:
+        return revoked_users_of(parse_json(frame))
+    except ValueError:
+        raise FrameError("the frame is malformed", where="revocations of a peer") from None
+
+
+def _report(peer: PeerId, obstacle: Obstacle | None) -> None:
+    if obstacle is not None:
+        remedy = "upgrade it" if obstacle is Obstacle.UNSUPPORTED else "list this relay there"
+        words = "a peer does not take revocations, and still accepts those users' tokens"
+        log(logging.WARNING, words, peer=peer_text(peer), remedy=remedy)

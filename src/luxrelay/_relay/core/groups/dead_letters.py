@@ -1,0 +1,99 @@
+"""`DeadLetters`: publishes what groups have given up on, in the relay's own lane of a topic."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from itertools import chain, islice
+from typing import Final
+
+from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.values import GroupRecord
+from luxrelay._relay.core.parts import RelayParts
+from luxrelay.bus import MsgHeader, lane, sha3_commitment, topic_namespace
+from luxrelay.bus._model.dead_letter import DeadLetter, messages_of
+from luxrelay.bus._model.groups import DEAD_LETTERS
+from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.hlc import HybridClock, pack_stamp
+from luxrelay.bus.policy import NamespacePolicy, WritersMode, default_policy_hash
+from luxrelay.sync import PublishItem
+
+SHARED: Final = "the topic is shared with other firms, and dead letters stay within this one"
+_BATCH_MAX: Final = 64
+_BATCH_BYTES: Final = 4 * 1024 * 1024
+
+
+class DeadLetters:
+    """Shared by all groups of a relay, because they may use one topic and so one lane."""
+
+    def __init__(self, parts: RelayParts) -> None:
+        self._parts = parts
+        self._lock = threading.Lock()
+
+    def publish(self, group: GroupRecord, jobs: Sequence[GroupJob]) -> list[str]:
+        """Publish the first jobs durably; return why each is not stored, or empty text. Blocks."""
+        parts, name = self._parts, group.settings.dead_letters
+        parent = topic_namespace(name)
+        if parts.ingest.barrier.left_ms():  # its own lane may be longer at its peers
+            return ["the relay is catching up"] * len(jobs)
+        if parts.is_shared(name):  # the roster may have shared it after the join
+            return [SHARED] * len(jobs)
+        policies = parts.ingest.policies(parent)
+        # The relay's key pays no fees, may take reserved lanes, and may be a policy's writer. A
+        # restricted token profits from that only in a topic that is named for dead letters.
+        privileged = not group.owner or name == group.topic + DEAD_LETTERS
+        if not privileged and any(map(_limits_writers, policies.values())):
+            return ["its policy limits the writers, and the group is not the operator's"] * len(
+                jobs
+            )
+        policy_hash, *_ = policies or [default_policy_hash(parent)]
+        letters: list[list[bytes]] = []
+        for job in jobs[:_BATCH_MAX]:
+            letters.append(self._wrap(group, job))
+            if sum(map(len, chain(*letters))) >= _BATCH_BYTES:
+                break
+        own, now_ms = lane(parent, parts.identity.public_field), parts.clock_ms()
+        with self._lock:
+            parts.ingest.barrier.before_head(own)
+            head, items = parts.store.head(own), []
+            clock = HybridClock(pack_stamp(head.latest_timestamp, 0))
+            for seq, payload in enumerate(chain(*letters), max(head.latest_seq, head.floor) + 1):
+                header = MsgHeader(
+                    namespace_id=own,
+                    seq=seq,
+                    timestamp=clock.for_message(now_ms),
+                    blob_commitment=sha3_commitment(payload),
+                    blob_len=len(payload),
+                    policy_hash=policy_hash,
+                )
+                signed = self._sign(header)
+                items.append(PublishItem(header=signed, blob=payload, parent_id=parent, topic=name))
+            # Other tokens must not get the operator's rates or room through the relay's key.
+            receipts = parts.ingest.publish(
+                items, trusted=not group.owner, own=privileged, user=group.owner
+            )
+        faults = ("" if each.stored else each.reason or "it was refused" for each in receipts)
+        return [max(islice(faults, len(each))) for each in letters]
+
+    def _sign(self, header: MsgHeader) -> bytes:
+        key, info = self._parts.identity, self._parts.info
+        if info.get("signing") == "bound":
+            return sign_header_bound(key, header, info["network"]).encode()
+        return key.sign_header(header).encode()
+
+    def _wrap(self, group: GroupRecord, job: GroupJob) -> list[bytes]:
+        header, payload = job.message.header, job.message.blob
+        letter = DeadLetter(
+            topic=group.topic,
+            group=group.name,
+            attempts=job.attempts,
+            reason=job.reason,
+            error=job.error,
+            header=header,
+            payload=self._parts.blob(header.blob_commitment) if payload is None else payload,
+        )
+        return messages_of(letter)
+
+
+def _limits_writers(policy: NamespacePolicy | None) -> bool:
+    return policy is not None and policy.writers_mode is not WritersMode.OPEN

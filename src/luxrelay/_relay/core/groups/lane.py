@@ -1,0 +1,182 @@
+"""`GroupLaneState`: all that a group knows of one lane, and its durable form."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from luxrelay._relay.core.groups.progress import LaneProgress
+from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.values import (
+    LostJobs,
+    OnDisk,
+    SavedJob,
+    SavedLane,
+    Slot,
+    WaitingRow,
+)
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
+
+CONTESTED_MAX: Final = 256
+"""Finished contents of contested slots that a lane remembers; a restart may repeat further ones."""
+_NONE: Final[Mapping[Any, Any]] = {}
+"""Shared by all saved lanes, of which a group has as many as the store has senders."""
+_NO_ROWS: Final = OnDisk()
+
+
+@dataclass(slots=True)
+class GroupLaneState:
+    """The progress of a lane, and its jobs."""
+
+    progress: LaneProgress
+    jobs: dict[ContentId, GroupJob] = field(default_factory=dict)
+    attempts: Mapping[int, int] = field(default_factory=lambda: _NONE)
+    """The attempts of sequences that have failed and have not been read again yet."""
+    saved_jobs: Mapping[int, SavedJob] = field(default_factory=lambda: _NONE)
+    """Where they were, and those that were delayed or with a member."""
+    only: dict[int, set[ContentId]] = field(default_factory=dict)
+    """For slots that were read and have gained contents since: only those new contents."""
+    contested: Mapping[ContentId, float] = field(default_factory=lambda: _NONE)
+    """When contents of slots with several were finished. A comparison takes them for new."""
+    current: GroupJob | None = None
+    """In an ordered group, the one job that the dispatcher has."""
+    last_read: tuple[int, int] = (0, 0)
+    """The sequence of the last job, and its time in the order of delivery."""
+    on_disk: OnDisk = _NO_ROWS
+    unreported: Sequence[LostJobs] = ()
+    given_up_to: int = 0
+    """An ordered group no longer waits for those of them up to this sequence."""
+    erased: SeqRanges = ()
+
+    @classmethod
+    def load(cls, name: NamespaceId, saved: SavedLane, now: float) -> GroupLaneState:
+        """Return a lane whose unfinished sequences are to be read again."""
+        progress = LaneProgress(
+            name, saved.checkpoint, lost=saved.lost, elsewhere=saved.elsewhere, extent=saved.extent
+        )
+        if unread := saved.in_memory if saved.on_disk.rows else saved.unfinished:
+            progress.reopen(unread)
+        return cls(
+            progress,
+            attempts=saved.attempts or _NONE,
+            saved_jobs=saved.jobs or _NONE,
+            only={seq: set(ids) for seq, ids in saved.only.items()},
+            contested=dict.fromkeys(saved.contested, now) or _NONE,
+            on_disk=saved.on_disk,
+            unreported=saved.unreported,
+        )
+
+    def saved(self, epoch_ms: int) -> SavedLane:
+        """Return the durable state; the monotonic clock was 0 at ``epoch_ms``."""
+        attempts, jobs = dict(self.attempts), dict(self.saved_jobs)
+        only = {seq: set(ids) for seq, ids in self.only.items()}
+        progress, slots = self.progress, {x.seq for x in self.jobs.values() if x.contested}
+        only |= {x: set() for x in slots - only.keys() if not inside(progress.unread, x)}
+        with_member: dict[str, SavedJob] = {}  # nearly every job is in one of these few states
+        for job in self.jobs.values():
+            holder = job.holder.name if job.holder else job.reserved_for
+            if job.attempts:
+                attempts[job.seq] = job.attempts
+            if holder and not job.suspect:
+                state = with_member.get(holder)
+                jobs[job.seq] = state or with_member.setdefault(holder, SavedJob(0, holder, False))
+            elif (due_ms := job.retry_ms(epoch_ms)) or holder or job.attempts:
+                dead = (job.reason, job.error) if job.reason else ("", "")
+                jobs[job.seq] = SavedJob(0 if holder else due_ms, holder, job.suspect, *dead)
+            if only and job.seq in only:
+                only[job.seq].add(job.content_id)
+        return SavedLane(
+            progress.checkpoint,
+            self.unfinished() or (),
+            attempts or _NONE,
+            jobs or _NONE,
+            {seq: sorted(ids) for seq, ids in only.items()} or _NONE,
+            tuple(self.contested),
+            progress.lost,
+            progress.elsewhere,
+            progress.extent,
+            self.on_disk,
+            (self.unfinished(span=False) or ()) if self.on_disk.rows else (),
+            self.unreported,
+        )
+
+    def reopen(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:
+        """Have jobs read again, as they were; ``shared`` are the slots with other contents too."""
+        progress, attempts, jobs = self.progress, dict(self.attempts), dict(self.saved_jobs)
+        rows = [row for row in rows if row.slot[1] <= progress.position]  # or it was rewound
+        for row in rows:
+            if (seq := row.slot[1]) in self.only or (
+                row.slot in shared and not inside(progress.unread, seq)
+            ):
+                self.only.setdefault(seq, set()).add(row.content_id)
+            if row.attempts:
+                attempts[seq] = row.attempts
+            if row.attempts or row.due_ms:
+                jobs[seq] = SavedJob(row.due_ms, "", row.suspect, row.reason, row.error)
+        for row in rows:
+            if not row.content_id:
+                self.only.pop(row.slot[1], None)
+        self.attempts, self.saved_jobs = attempts or _NONE, jobs or _NONE
+        progress.reopen((row.slot[1], row.slot[1]) for row in rows)
+
+    def unread_failures(self) -> list[WaitingRow]:
+        """Return the slots that have failed and have not been read again, without contents."""
+        name, rows = self.progress.namespace_id, []
+        for seq, attempts in self.attempts.items():
+            job = self.saved_jobs.get(seq, SavedJob(suspect=True))
+            due_ms, state = job.due_ms, (job.suspect, job.reason, job.error)
+            rows.append(WaitingRow((name, seq), ContentId(b""), due_ms, 0, attempts, *state))
+        return rows
+
+    def order_ms(self, seq: int, timestamp: int, now_ms: int) -> int:
+        """Return the time by which a new job is ordered; a sender's clock may have gone back."""
+        if timestamp > now_ms + LIVE_TOLERANCE_MS:
+            timestamp = 0  # or the rest of the lane would wait for the jobs of all others
+        last_seq, last_ms = self.last_read
+        self.last_read = seq, max(timestamp, last_ms) if seq >= last_seq else timestamp
+        return self.last_read[1]
+
+    def unfinished(self, *, span: bool = True) -> list[tuple[int, int]]:
+        """Return the sequences up to the position that may still have to be handled.
+
+        Without ``span``, those that have rows on disk are left out.
+        """
+        progress, found = self.progress, []
+        if self.jobs or progress.unread or progress.missing:
+            found = progress.unfinished([job.seq for job in self.jobs.values()])
+        if span and self.on_disk.rows:
+            return union(found, within([self.on_disk.span], 1, progress.position))
+        return found
+
+    def finished(self, *, span: bool = True) -> list[tuple[int, int]]:
+        """Return the sequences that were handled; a gap is never among them.
+
+        Without ``span``, the caller has to remove those that have rows on disk.
+        """
+        passed = [(1, self.progress.position)] if self.progress.position else []
+        return minus(passed, union(self.unfinished(span=span), self.progress.lost))
+
+    def awaited(self, seq: int) -> SeqRanges:
+        """Return the deleted jobs before a sequence that a peer may still hand out."""
+        return within(((x.first, x.last) for x in self.unreported), self.given_up_to + 1, seq - 1)
+
+    def is_overtaken(self, seq: int) -> bool:
+        """Return whether a later job was handled, at whichever relay."""
+        return bool(within(minus(self.finished(), self.erased), seq + 1, self.progress.position))
+
+    def remember_contested(self, content_ids: Iterable[ContentId], now: float) -> None:
+        """Remember finished contents of a slot that has several."""
+        both = {**self.contested, **dict.fromkeys(content_ids, now)}
+        self.contested = dict(list(both.items())[-CONTESTED_MAX:])
+
+    def forget_read(self) -> None:
+        """Drop what was kept for sequences that are no longer to be read."""
+        unread = self.progress.unread
+        if self.only:
+            self.only = {seq: ids for seq, ids in self.only.items() if inside(unread, seq)}
+        if self.attempts or self.saved_jobs:
+            self.attempts = {x: n for x, n in self.attempts.items() if inside(unread, x)}
+            self.saved_jobs = {x: job for x, job in self.saved_jobs.items() if inside(unread, x)}

@@ -1,0 +1,95 @@
+"""`PeerFailures`: the failed attempts of one group's jobs, as its peers get and give them.
+
+Attempts only grow, so the record with the most of them is the latest, in whatever order they come.
+A peer's record is kept as after a restart: with a slot that is still to be read.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+
+import trio
+
+from luxrelay._relay.core.groups import reading
+from luxrelay._relay.core.groups.lane_table import gone_up_to
+from luxrelay._relay.core.groups.state import GroupMachine
+from luxrelay._relay.core.groups.values import JobFailure, Slot, StoredSlots
+from luxrelay._relay.core.groups.waiting.driver import WaitingDriver
+from luxrelay._relay.core.groups.waiting.jobs import by_lane
+from luxrelay._relay.core.limits.work import WorkerPool
+from luxrelay._relay.core.parts import RelayParts
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
+
+
+class PeerFailures:
+    """On the loop; the arguments are those of `PeerProgress`."""
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        work: WorkerPool,
+        state: GroupMachine,
+        waiting: WaitingDriver,
+        compared: Callable[[], AbstractAsyncContextManager[None]],
+    ) -> None:
+        self._parts, self._work, self._state, self._waiting = parts, work, state, waiting
+        self._compared = compared
+
+    def unfinished(self, failures: Sequence[JobFailure]) -> list[JobFailure]:
+        """Return those whose job may still run."""
+        lanes = by_lane(failures)
+        wanted = {x: self._state.wanted(x, _seqs(own)) for x, own in lanes.items()}
+        return [each for each in failures if inside(wanted[each.slot[0]], each.slot[1])]
+
+    async def page(self, after: Slot, limit: int) -> tuple[list[JobFailure], Slot | None]:
+        """Return the lowest failures above a slot, and where more may follow."""
+        async with self._compared():
+            on_disk = await self._waiting.failed_rows(after, limit)
+            in_memory = (row for row in self._state.failed_in_memory() if row.slot > after)
+            rows = heapq.nsmallest(limit, [*on_disk, *in_memory], key=lambda row: row.slot)
+        failures = list(map(JobFailure.of, rows))
+        if unnamed := [each for each in failures if not each.content_id]:
+            stored, failures = await self._stored(unnamed), [x for x in failures if x.content_id]
+            for each in unnamed:
+                contents = stored[each.slot[0]].contents.get(each.slot[1], ())
+                failures += (each._replace(content_id=x) for x in contents[:1])
+        return failures, rows[-1].slot if len(rows) == limit else None
+
+    async def merge(
+        self, failures: Sequence[JobFailure]
+    ) -> tuple[list[JobFailure], list[JobFailure]]:
+        """Take a peer's; return those that were news, and those whose message has not arrived."""
+        news, early, known = list[JobFailure](), list[JobFailure](), list[JobFailure]()
+        if not failures:
+            return news, early
+        async with self._compared():
+            stored = await self._stored(failures)
+            for each in failures:
+                (name, seq), slots = each.slot, stored[each.slot[0]]
+                if each.content_id in slots.contents.get(seq, ()):
+                    known.append(each)
+                elif seq > gone_up_to(slots.head):
+                    early.append(each)
+            lanes = by_lane(await self._waiting.unknown(known))
+            await self._waiting.reopen((name, _seqs(own)) for name, own in lanes.items())
+            for name, own in lanes.items():
+                news += self._state.merge_failures(own, stored[name], trio.current_time())
+        return news, early
+
+    async def _stored(self, failures: Sequence[JobFailure]) -> dict[NamespaceId, StoredSlots]:
+        store, now_ms = self._parts.store, self._parts.clock_ms()
+
+        def read() -> dict[NamespaceId, StoredSlots]:
+            return {
+                name: reading.stored_slots(store, name, (x.slot[1] for x in own), now_ms)
+                for name, own in by_lane(failures).items()
+            }
+
+        return await self._work.wait_and_run(read)
+
+
+def _seqs(failures: Sequence[JobFailure]) -> SeqRanges:
+    return of_seqs(each.slot[1] for each in failures)

@@ -1,0 +1,123 @@
+"""The components of a node that `Relay` is built from."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from luxrelay._base.limits.metering import SharedMeter
+from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.blocks.calls import BlockCalls
+from luxrelay._relay.core.commit.clients import ClientIngest
+from luxrelay._relay.core.config import GatewayConfig
+from luxrelay._relay.core.feed import CommitFeed
+from luxrelay._relay.core.fitness.monitor import FitnessMonitor
+from luxrelay._relay.core.history.archive_fallback import OlderMessages
+from luxrelay._relay.core.limits.load import PublishLoad
+from luxrelay._relay.core.membership import PeerMembership
+from luxrelay._relay.core.resolved.notices import LossNotices
+from luxrelay._relay.core.resolved.outlook import PartnerOutlook
+from luxrelay._relay.core.resolved.service import ResolvedTime
+from luxrelay._relay.core.seals.service import SealService
+from luxrelay._relay.core.subscriptions.values import InOrder
+from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay._relay.core.topics.hosted import HostedNamespaces
+from luxrelay._relay.core.topics.policy_store import PolicyStore
+from luxrelay._relay.net import NetStats, RelayHost
+from luxrelay.bus import SigningKey
+from luxrelay.gossip import PeerId
+from luxrelay.store import RelayStore
+
+if TYPE_CHECKING:
+    from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
+
+
+class BannedPeer(NamedTuple):
+    """A ban that is in force."""
+
+    peer_id: str
+    until_ms: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerControl:
+    """Operations on peers, named by their ids in base58; all run on the loop."""
+
+    disconnect: Callable[[str], Awaitable[bool]]
+    """Drops the connection; False when there is none."""
+    ban: Callable[[str, int, str], Awaitable[bool]]
+    """Bans a peer for so many seconds, for a reason; False when the id is invalid."""
+    lift: Callable[[str], bool]
+    """Ends a ban; False when there is none."""
+    bans: Callable[[], list[BannedPeer]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupPeers:
+    """The relays with which the progress of consumer groups is exchanged."""
+
+    host: RelayHost
+    listed: Collection[bytes]
+    """The ids of the configured peers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayParts:
+    """The store, the network and the settings behind one `Relay`."""
+
+    config: GatewayConfig
+    store: RelayStore
+    ingest: ClientIngest
+    replicas: ReplicaCollector
+    feed: CommitFeed
+    blocks: BlockCalls
+    hosted: HostedNamespaces
+    names: TopicDirectory
+    tokens: TokenFile
+    revocations: Revocations
+    peers: PeerControl
+    identity: SigningKey
+    """Signs dead letters."""
+    groups_folder: Path
+    """Where consumer groups are saved."""
+    in_order: InOrder
+    """Validates messages for ordered views."""
+    blob: Callable[[bytes], bytes | None]
+    """Returns the blob of a commitment from the store or a peer; blocks."""
+    net: Callable[[], NetStats]
+    """Called on the loop."""
+    explain: Callable[[PeerId], Mapping[str, Any] | None]
+    """Returns a peer's score by term, None without one; called on the loop."""
+    status: Callable[[], dict[str, Any]]
+    """Returns the status document; blocks."""
+    clock_ms: Callable[[], int]
+    info: Mapping[str, Any]
+    """Name, version, network and peer id of the relay."""
+    message_rates: Callable[[], Mapping[str, Any]] = dict
+    """Returns the current limits on live messages, as ``/v1/limits`` names them."""
+    policies: PolicyStore = field(default_factory=PolicyStore)
+    meter: SharedMeter | None = None
+    """The CPU budgets of callers, shared with the sync port; None charges nothing."""
+    older: OlderMessages | None = None
+    """The archive that is asked for what has left the store."""
+    group_peers: GroupPeers | None = None
+    resolved: ResolvedTime | None = None
+    seals: SealService | None = None
+    queues: Mapping[str, Collection[str]] = field(default_factory=dict)
+    """The topics that are queues, each with the names of the groups that count."""
+    load: PublishLoad = field(default_factory=PublishLoad)
+    is_shared: Callable[[str], bool] = lambda _: False
+    """Whether a topic crosses to the partners of a consortium."""
+    membership: PeerMembership | None = None
+    partners: PartnerOutlook | None = None
+    losses: LossNotices | None = None
+    """Both are None without a roster."""
+
+    @property
+    def fitness(self) -> FitnessMonitor:
+        """What the relay can do now."""
+        return self.ingest.fitness

@@ -1,0 +1,127 @@
+"""Finds the contents of contested slots that a subscriber may lack.
+
+A slot is *contested* when a displaced message names it. Reading a lane brings only the winner, and
+only if it had won by then; everything else is sent from here, marked late, once the lanes are read.
+
+The relay cannot know which content a client had from an earlier subscription or another relay. A
+client that drops repeats says so with ``handled``, and gets every content that it has not named.
+Any other client gets what is new to this subscription: the losers of the slots that it reads, and
+what arrives while it is connected.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from luxrelay._relay.core.subscriptions.reading import READ_BYTES
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus._model.requests import HANDLED_BYTES, SubscribeRequest
+from luxrelay.bus.answers import DisplacedLoss
+from luxrelay.store import RelayStore, StoredMessage
+from luxrelay.store.displaced.rows import Displacement
+
+READ_MAX: Final = 128
+"""Slots read at once."""
+
+
+class Contested(NamedTuple):
+    """A content of a contested slot."""
+
+    message: StoredMessage
+    parent: NamespaceId
+    winner: bool
+
+
+class ContestedCursor:
+    """A subscription's position in the store's list of displaced messages, for each topic.
+
+    A subscription by pattern has one position for all, and ``selects`` its topics.
+    """
+
+    def __init__(
+        self,
+        store: RelayStore,
+        request: SubscribeRequest,
+        selects: Callable[[NamespaceId], bool] | None = None,
+    ) -> None:
+        self._selects = selects
+        self._added: deque[NamespaceId] = deque()
+        self._store = store
+        self._request = request
+        self._handled = request.handled or frozenset()
+        self.starts: dict[NamespaceId, int] = {}
+        """Where the relay has started lanes that the request has no position of."""
+        self._started_mark = store.losers.mark
+        from_now = request.after is None and not request.positions
+        topics: Sequence[NamespaceId | None] = request.namespaces if selects is None else [None]
+        first = self._started_mark if from_now else 0
+        self._marks = dict.fromkeys(() if request.ordered else topics, first)
+
+    def add(self, topic: NamespaceId) -> None:
+        """Rescan the records of a topic that was not selected when they were first passed."""
+        if self._store.losers.has_changed(topic, 0):
+            self._added.append(topic)
+
+    @property
+    def due(self) -> bool:
+        """Whether `read` may return something."""
+        losers = self._store.losers
+        marks = list(self._marks.items())  # a worker may be in `read`
+        return bool(self._added) or any(losers.has_changed(topic, mark) for topic, mark in marks)
+
+    def read(self, now_ms: int) -> list[Contested | DisplacedLoss]:
+        """Return the next contents and losses; blocks."""
+        found: list[Contested | DisplacedLoss] = []
+        slots, size_bytes, losers = READ_MAX, READ_BYTES, self._store.losers
+        while self._added:  # `add` runs on the loop meanwhile, so it leaves the marks alone
+            self._marks[self._added.popleft()] = 0
+        for topic in list(self._marks):
+            added = self._selects is not None and topic is not None
+            while slots and size_bytes > 0 and losers.has_changed(topic, self._marks[topic]):
+                mark, records = losers.since(self._marks[topic], now_ms, topic, limit=1)
+                self._marks[topic], earlier = mark, mark <= self._started_mark
+                slots -= 1
+                for record in records:
+                    if not (added or self._applies(record, earlier=earlier)):
+                        continue
+                    if isinstance(record, DisplacedLoss):
+                        found.append(record)
+                        continue
+                    contents = self._contents(record, now_ms, earlier=earlier)
+                    size_bytes -= sum(len(each.message.blob or b"") for each in contents)
+                    found += contents
+            if added and not losers.has_changed(topic, self._marks[topic]):
+                del self._marks[topic]
+        return found
+
+    def _applies(self, record: Displacement | DisplacedLoss, *, earlier: bool) -> bool:
+        """Whether a record concerns the subscriber; ``earlier`` is from before its start."""
+        request, lane = self._request, record.namespace_id
+        if not (request.lanes or lane in request.namespaces):
+            return False
+        if self._selects is not None and not self._selects(record.parent):
+            return False
+        if not earlier:
+            return True
+        last = record.last if isinstance(record, DisplacedLoss) else record.seq
+        if lane in request.positions:
+            return request.handled is not None or last > request.positions[lane]
+        return request.after is not None and last > self.starts.get(lane, request.after)
+
+    def _contents(self, entry: Displacement, now_ms: int, *, earlier: bool) -> list[Contested]:
+        store, found = self._store, []
+        row = store.losers.read(entry) if self._is_wanted(entry.content_id) else None
+        if row is not None:
+            found.append(Contested(row.message, entry.parent, winner=False))
+        drops_repeats = self._request.handled is not None
+        if self._is_wanted(entry.winner) and (drops_repeats or not earlier):
+            winners: Sequence[StoredMessage] = store.get_contents([entry.winner], now_ms)[0]
+            # One that was here before its loser has been sent in its place in the lane.
+            if winners and (drops_repeats or winners[0].received_at >= entry.displaced_at):
+                found.append(Contested(winners[0], entry.parent, winner=True))
+        return found
+
+    def _is_wanted(self, content_id: ContentId) -> bool:
+        return content_id[:HANDLED_BYTES] not in self._handled

@@ -1,0 +1,46 @@
+"""Which finished contents a queue's group remembers, and for how long."""
+
+import pytest
+
+from luxrelay._relay.core.groups.values import FinishedMessage, TableVersion
+from luxrelay._relay.core.groups.waiting import table as table_module
+from luxrelay._relay.core.groups.waiting.finished_slots import KEEP_MS, FinishedSlots
+
+LANE, ALL, START_MS = b"a" * 20, [(1, 2**63)], 10**12
+
+
+def finished(*seqs):
+    return [FinishedMessage(LANE, seq, seq.to_bytes(32)) for seq in seqs]
+
+
+@pytest.fixture
+def table(tmp_path):
+    opened = table_module.WaitingTable(tmp_path / "table", TableVersion(1), exists=False)
+    yield opened
+    opened.close()
+
+
+def test_at_the_limit_the_earliest_stay_until_they_are_forgotten(table, monkeypatch):
+    monkeypatch.setattr(table_module, "FINISHED_MAX", 3)
+    table.sync({}, 0, finished(1, 2, 1), START_MS)
+    table.sync({}, 0, finished(3, 4), START_MS + 1)
+    assert list(table.finished(LANE, ALL, 9)) == [1, 2, 3]
+    assert table.forget_finished(START_MS + 1, 9) == 2
+    table.sync({}, 0, finished(5, 6, 7), START_MS + 2)
+    assert list(table.finished(LANE, ALL, 9)) == [3, 5, 6]
+
+
+def test_only_an_unknown_content_of_a_known_slot_is_another_job(table):
+    slots = FinishedSlots(lambda: table, START_MS)
+    table.sync({}, 0, [*finished(1), FinishedMessage(LANE, 1, (2).to_bytes(32))], START_MS)
+    assert [slots.is_other(LANE, 1, x.to_bytes(32)) for x in (1, 2, 3)] == [False, False, True]
+    assert not slots.is_other(LANE, 2, bytes(32))
+
+
+def test_they_are_needed_until_a_peer_that_was_away_has_had_time_to_compare(table):
+    slots, horizon_ms = FinishedSlots(lambda: table, START_MS), 7
+    steps = [(KEEP_MS - 1, True), (9 * KEEP_MS, False), (10 * KEEP_MS - 1, True)]
+    for after_ms, connected in steps:
+        assert slots.needed_from_ms(START_MS + after_ms, horizon_ms, all_connected=connected) == 7
+    now_ms = START_MS + 10 * KEEP_MS
+    assert slots.needed_from_ms(now_ms, horizon_ms, all_connected=True) == now_ms - KEEP_MS

@@ -1,0 +1,264 @@
+"""What a relay's seals say when its records have limits, gaps or private parts."""
+
+from contextlib import ExitStack
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from tests.unit.relay.core.seals import world
+from tests.unit.relay.core.seals.world import (
+    HOUR_MS,
+    MIDNIGHT_MS,
+    PRIVATE,
+    SHARED,
+    Holdings,
+    seals_of,
+    sent,
+    verdict_of,
+)
+
+from luxrelay._relay.core.resolved.values import Sharing, SharingTerms
+from luxrelay._relay.core.seals.doubts import resolved_doubts, within
+from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, SealDoubt, SealPeriod, read_seal
+from luxrelay.node._health.seals import seal_problems
+from luxrelay.store import RelayStoreConfig, layout
+from luxrelay.store._routes import Provenance
+from luxrelay.store.rocks import RocksTable
+
+DAY = SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + DAY_MS)
+ROOM_FOR_1000 = {"max_storage_bytes": 1_280_000, "namespace_quota_bytes": 1_280_000}
+
+
+@pytest.fixture
+def clock():
+    return SimpleNamespace(now_ms=MIDNIGHT_MS)
+
+
+@pytest.fixture
+def new_relay(tmp_path, clock):
+    with ExitStack() as stack:
+        yield lambda **limits: stack.enter_context(world.opened(tmp_path, 0, clock, **limits))
+
+
+def scattered(count, at, topic=SHARED, sender=1):
+    """Return messages that each begin a run."""
+    return [sent(sender, 2 * each + 1, at, topic=topic) for each in range(count)]
+
+
+def state_of(relay, held, period=DAY, topic=SHARED, member=""):
+    holdings = Holdings(seals_of(period, (relay, member), topic=topic), held)
+    return verdict_of(period, holdings, [[relay]], topic=topic).state
+
+
+def warning_of(relay):
+    names = SimpleNamespace(name_of=world.NAMES.get)
+    return "".join(each.text for each in seal_problems(relay.store, names, relay.clock_ms))
+
+
+def runs_of(relay, period=DAY, member=""):
+    return [run for note in relay.seal(period, member) for run in read_seal(note)[1].runs]
+
+
+def test_runs_outlive_their_messages_for_thirty_days(new_relay, clock):
+    relay = new_relay()
+    relay.offer(held := [sent(1, 1, clock.now_ms)])
+
+    clock.now_ms = MIDNIGHT_MS + 31 * DAY_MS - 1
+    relay.store.expire(clock.now_ms), relay.restart()
+    assert (relay.store.stats().messages, state_of(relay, held)) == (0, "verified")
+
+    clock.now_ms += 1
+    relay.store.expire(clock.now_ms), relay.restart()
+    assert (state_of(relay, []), runs_of(relay)) == ("unknown", [])
+
+
+def test_a_run_ends_at_the_hour_and_at_4096_messages_and_not_at_a_restart(new_relay, clock):
+    relay = new_relay(cold_store_ttl_ms=DAY_MS)
+    relay.offer([sent(1, seq, clock.now_ms) for seq in range(1, 4)])
+    relay.restart()
+    relay.offer([sent(1, seq, clock.now_ms + 1) for seq in range(4, 4099)])
+    clock.now_ms += HOUR_MS
+    relay.offer([sent(1, 4099, clock.now_ms)])
+
+    assert [x[2:4] for x in runs_of(relay)] == [(1, 4096), (4097, 4098), (4099, 4099)]
+
+
+def test_a_seal_of_many_runs_has_parts(new_relay, clock):
+    relay = new_relay()
+    relay.offer(held := scattered(1025, clock.now_ms))
+    clock.now_ms += 2 * DAY_MS
+
+    assert len(relay.seal(DAY)) == 3
+    assert (state_of(relay, held), state_of(relay, held[:-1])) == ("verified", "failed")
+
+
+def test_a_commit_in_a_known_lane_reads_no_run(new_relay, clock, monkeypatch):
+    relay = new_relay()
+    relay.offer([sent(1, 1, clock.now_ms)])
+    monkeypatch.setattr(RocksTable, "last_key", None)
+
+    relay.offer([sent(1, 2, clock.now_ms)])
+
+    assert len([*relay.store._database.keys(layout.RUNS, b"u", b"v")]) == 1
+
+
+def test_an_idle_topic_has_no_row_and_a_valid_seal(new_relay, clock):
+    relay = new_relay()
+    clock.now_ms += 2 * DAY_MS
+    written = relay.store._database.sequence()
+
+    assert state_of(relay, []) == "verified"
+    assert relay.store._database.sequence() == written
+    assert not warning_of(relay)
+
+
+def test_a_flood_in_one_topic_leaves_the_others_their_day(new_relay, clock):
+    relay = new_relay(**ROOM_FOR_1000)
+    flood = [x for sender in range(3) for x in scattered(500, clock.now_ms, sender=sender)]
+    for start in 0, 500, 1000:
+        relay.offer(flood[start : start + 500]), relay.restart()
+    assert SHARED in warning_of(relay)
+    relay.offer(wages := scattered(3, clock.now_ms, PRIVATE))
+    clock.now_ms += 2 * DAY_MS
+    relay.store.expire(clock.now_ms), relay.restart()
+
+    assert state_of(relay, flood) == "unknown"
+    assert state_of(relay, wages, topic=PRIVATE) == "verified"
+
+
+def test_a_partners_flood_leaves_the_private_topics_their_days(new_relay, clock):
+    relay = new_relay(**ROOM_FOR_1000)
+    relay.offer(wages := scattered(3, clock.now_ms, PRIVATE))
+    for day in range(6):
+        flood = scattered(240, clock.now_ms, sender=10 + day)
+        routes = Provenance({flood[0].header.namespace_id: ("partner",)}, 2)
+        relay.store._put_routed([x.arriving(clock.now_ms) for x in flood], clock.now_ms, routes)
+        clock.now_ms += DAY_MS
+        relay.store.expire(clock.now_ms)
+    clock.now_ms += HOUR_MS
+
+    assert state_of(relay, []) == "unknown"
+    assert (
+        state_of(relay, flood, SealPeriod(MIDNIGHT_MS + 5 * DAY_MS, MIDNIGHT_MS + 6 * DAY_MS))
+        == "verified"
+    )
+    assert state_of(relay, wages, topic=PRIVATE) == "verified"
+
+
+def test_a_full_table_gives_up_its_oldest_day(new_relay, clock):
+    relay, days = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=DAY_MS), {}
+    for day in SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + 3 * DAY_MS).days():
+        days[day] = scattered(400, clock.now_ms, sender=day.day)
+        relay.offer(days[day])
+        clock.now_ms += DAY_MS
+        relay.store.expire(clock.now_ms)
+    clock.now_ms += HOUR_MS
+
+    states = [state_of(relay, held, day) for day, held in days.items()]
+    assert states == ["unknown", "verified", "verified"]
+    assert "only 2 of 3 days" in warning_of(relay)
+
+
+@pytest.mark.parametrize("cause", ["rollback", "other signatures"])
+def test_a_time_without_records_is_unknown_and_the_rest_of_its_day_is_proven(
+    new_relay, clock, cause
+):
+    relay = new_relay()
+    relay.offer([sent(1, 1, clock.now_ms)])
+    clock.now_ms += HOUR_MS
+    if cause == "rollback":
+        relay.restart(as_older_release=True)
+    else:
+        relay.store._seals.record_from(clock.now_ms, b"bound")
+    clock.now_ms += HOUR_MS
+    relay.offer(later := [sent(1, 2, clock.now_ms)])
+    rest = SealPeriod(clock.now_ms, DAY.until_ms)
+    clock.now_ms += DAY_MS
+
+    assert state_of(relay, [sent(1, 1, MIDNIGHT_MS), *later]) == "unknown"
+    assert state_of(relay, later, rest) == "verified"
+
+
+def test_messages_that_came_before_their_topic_was_known_are_sealed_with_it(new_relay, clock):
+    relay, held = new_relay(), [sent(1, seq, clock.now_ms) for seq in (1, 2)]
+    orphan = replace(held[0].arriving(clock.now_ms), parent=held[0].header.namespace_id)
+    relay.store.put_many([orphan], clock.now_ms)
+    relay.offer(held[1:])
+    clock.now_ms += 2 * DAY_MS
+
+    assert (state_of(relay, held), state_of(relay, held[1:])) == ("verified", "failed")
+
+
+@pytest.mark.parametrize("is_new_member", [False, True])
+def test_a_partner_gets_no_run_from_before_the_topic_was_shared(new_relay, clock, is_new_member):
+    relay, shared_ms = new_relay(cold_store_ttl_ms=DAY_MS), MIDNIGHT_MS + HOUR_MS // 2
+    ((member, (terms,)),) = relay.book.table.shared.items()
+    if is_new_member:
+        relay.book.table.joined_ms = lambda _: shared_ms
+    else:
+        relay.book.table.shared[member] = Sharing(SharingTerms(), shared_ms), terms
+    clock.now_ms += HOUR_MS
+    going_on = [sent(2, 1, shared_ms - 1), sent(2, 2, shared_ms)]
+    relay.offer([sent(1, 1, MIDNIGHT_MS), *going_on])
+    clock.now_ms += 2 * DAY_MS
+
+    assert [x.lane for x in runs_of(relay, member="partner")] == [going_on[0].header.namespace_id]
+    assert state_of(relay, going_on, member="partner") == "unknown"
+    rest = SealPeriod(shared_ms, DAY.until_ms)
+    assert state_of(relay, going_on, rest, member="partner") == "verified"
+
+
+def test_a_floor_from_a_clock_that_was_far_ahead_is_corrected(new_relay, clock):
+    relay = new_relay()
+    relay.store._seals.record_from(clock.now_ms + 400 * DAY_MS, b"bound")
+    relay.store._seals.record_from(clock.now_ms, b"bound")
+    relay.offer(held := [sent(1, 1, clock.now_ms)])
+    clock.now_ms += 2 * DAY_MS
+
+    assert state_of(relay, held) == "verified"
+
+
+def test_only_a_time_that_was_called_closed_is_without_doubt():
+    loss = PossibleLoss("north", "**", 40, 50, "reset")
+
+    def ask(period):
+        if period.since_ms < 10:
+            return Resolution(state="unknown", known_since_ms=10, reason="too early")
+        if period.until_ms > 80:
+            return Resolution(state="open", holders=(Holder("north", 80),))
+        return Resolution(state="lost", losses=(loss,))
+
+    doubts, _ = resolved_doubts(ask, SealPeriod(0, 100))
+
+    assert [x[:3] for x in doubts] == [("unknown", 0, 10), ("open", 80, 100), ("lost", 40, 50)]
+
+
+@pytest.mark.parametrize("state", ["open", "unknown"])
+def test_an_answer_that_never_closes_leaves_no_time_without_doubt(state):
+    def ask(period):
+        holders = (Holder("north", period.until_ms - 1),)
+        return Resolution(state=state, known_since_ms=period.since_ms + 1, holders=holders)
+
+    doubts, _ = resolved_doubts(ask, SealPeriod(0, 100))
+
+    assert {at for x in doubts for at in range(x.since_ms, x.until_ms)} == set(range(100))
+
+
+def test_too_many_doubts_become_one_that_covers_them():
+    many = [SealDoubt("lost", 2 * at, 2 * at + 1, "x") for at in range(DOUBTS_MAX + 1)]
+
+    assert within(SealPeriod(0, 10_000), many) == (SealDoubt("lost", 0, 2 * DOUBTS_MAX + 1, "x"),)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_day_with_as_many_senders_as_a_store_may_have_verifies(new_relay, clock):
+    usual = RelayStoreConfig()
+    senders, size = usual.namespaces_max, usual.max_storage_bytes
+    relay = new_relay(namespaces_max=senders, max_storage_bytes=size, namespace_quota_bytes=size)
+    relay.offer(held := [sent(10_000 + each, 1, clock.now_ms) for each in range(senders)])
+    clock.now_ms += 2 * DAY_MS
+
+    assert state_of(relay, held) == "verified"
+    assert not warning_of(relay)

@@ -1,0 +1,187 @@
+"""Relays with real stores and signers, in virtual time; the resolved time is told the truth."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+
+from luxrelay._relay.core.resolved.values import (
+    AHEAD_MS,
+    MarkSource,
+    Sharing,
+    SharingTerms,
+    TopicCover,
+)
+from luxrelay._relay.core.seals.signer import SealSigner
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_namespace
+from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
+from luxrelay.bus._seals.export import export_lines
+from luxrelay.bus._seals.lines import ExportReader, order_of
+from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
+from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
+from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.bus.header import sha3_commitment
+from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig, layout
+
+SHARED, PRIVATE = "/freight/1/orders", "/shipper/1/wages"
+NAMES = {topic_namespace(each): each for each in (SHARED, PRIVATE)}
+MIDNIGHT_MS = 20_820 * DAY_MS
+HOUR_MS = 3_600_000
+CLOSING_MS = 31_000
+
+
+@cache
+def key_of(number):
+    return SigningKey.from_seed(SignatureScheme.ED25519, number.to_bytes(32))
+
+
+@dataclass(frozen=True)
+class Sent:
+    topic: str
+    header: MsgHeader
+    blob: bytes
+
+    def arriving(self, now_ms, *, whole=True):
+        parent, blob = topic_namespace(self.topic), self.blob if whole else None
+        return IncomingMessage(header=self.header, blob=blob, parent=parent, received_at=now_ms)
+
+
+def sent(sender, seq, timestamp, blob=b"x", topic=SHARED, *, in_lane=True):
+    key, parent = key_of(sender), topic_namespace(topic)
+    header = MsgHeader(
+        namespace_id=lane(parent, key.public_field) if in_lane else parent,
+        seq=seq,
+        timestamp=timestamp,
+        blob_commitment=sha3_commitment(blob),
+        blob_len=len(blob),
+        policy_hash=bytes(32),
+    )
+    return Sent(topic, key.sign_header(header), blob)
+
+
+class Relay:
+    """``clock`` has ``now_ms``. It stands in for its own `ResolvedTime`."""
+
+    def __init__(self, folder: Path, number, clock, **limits):
+        self._folder, self._clock, self._stores = folder, clock, 0
+        self._config = replace(RelayStoreConfig.small(), inline_blob_bytes_max=64, **limits)
+        self._identity = key_of(1000 + number)
+        self.id = peer_text(self._identity.public_field[1:])
+        self.expected: list[Sent] = []
+        """What other relays have acknowledged, and this one has not been offered whole."""
+        self.had: set[Sent] = set()
+        self.losses: list[PossibleLoss] = []
+        self.known_since_ms = 0
+        shared = {MarkSource("partner", is_member=True): (Sharing(SharingTerms(("/freight/**",))),)}
+        table = SimpleNamespace(own=MarkSource(self.id), shared=shared, joined_ms=lambda _: 0)
+        self.book = SimpleNamespace(table=table)
+        self._open(floor_ms=0)
+
+    def _open(self, floor_ms):
+        folder = self._folder / f"store-{self._stores}"
+        self.store = RelayStore.open(folder, self._config, now_ms=self.clock_ms())
+        self.store._seals.record_from(floor_ms)
+        parts = self._identity, self.store._seals, self, None
+        self.signer = SealSigner(*parts, network="model", is_bound=False)
+
+    def restart(self, *, as_older_release=False):
+        if as_older_release:
+            self.store._database.drop(layout.RUNS)
+        self.close()
+        self._open(self.clock_ms() + AHEAD_MS)
+
+    def wipe(self):
+        self.close()
+        self._stores, self.known_since_ms = self._stores + 1, self.clock_ms() + AHEAD_MS
+        self._open(floor_ms=0)
+
+    def close(self):
+        self.store.close()
+
+    def offer(self, messages, *, whole=True):
+        """Store messages as a link does."""
+        now_ms = self.clock_ms()
+        arriving = [each.arriving(now_ms, whole=whole) for each in messages]
+        outcomes = self.store.put_many(arriving, now_ms)
+        for each, incoming, outcome in zip(messages, arriving, outcomes, strict=True):
+            is_stored = outcome in {PutOutcome.STORED, PutOutcome.DUPLICATE}
+            if outcome is PutOutcome.LOST_SLOT:
+                self.store.keep_losers([incoming], now_ms)
+                is_stored = self.store.keeps_loser(each.header.content_id, now_ms)
+            if whole and is_stored:
+                self.had.add(each)
+            elif whole and each not in self.had:
+                at = each.header.timestamp
+                self.losses.append(PossibleLoss("partner", each.topic, at, at + 1, "refused"))
+        if whole:
+            offered = set(messages)
+            self.expected = [each for each in self.expected if each not in offered]
+
+    def seal(self, period, member="", topic=SHARED):
+        """Return the notes of a period of one day."""
+        request = SealRequest(topic_namespace(topic), period)
+        parts = seal_parts(lambda asked: SealAnswer(self.signer.sign(asked, member), {}), request)
+        return [answer.note for answer, _, _ in parts]
+
+    def clock_ms(self):
+        return self._clock.now_ms
+
+    def topic(self, topic):
+        return TopicCover(topic, NAMES[topic])
+
+    def ask(self, wanted, period):
+        (since_ms, until_ms), name = period, wanted[0].text
+        pending = (each.header.timestamp for each in self.expected if each.topic == name)
+        resolved_ms = min([self.clock_ms() - CLOSING_MS, *pending])
+        losses = [x for x in self.losses if x.topic == name and since_ms <= x.since_ms < until_ms]
+        found = Resolution(state="lost" if losses else "complete", losses=tuple(losses))
+        if since_ms < self.known_since_ms:
+            return replace(found, state="unknown", known_since_ms=self.known_since_ms)
+        if resolved_ms < until_ms:
+            return replace(found, state="open", holders=(Holder("partner", resolved_ms),))
+        return found
+
+
+@dataclass
+class Holdings:
+    """What the maker of an export has: a `TopicRecords`."""
+
+    notes: dict[int, list[str]]
+    """By day."""
+    held: list[Sent]
+    declared: dict | None = None
+
+    def seals(self, period):
+        return self.notes.get(period.day, ())
+
+    def messages(self, period):
+        found = (x for x in self.held if period.meets(x.header.timestamp, x.header.timestamp))
+        return [(x.header, x.blob) for x in sorted(set(found), key=lambda x: order_of(x.header))]
+
+    def erased(self, _):
+        return self.declared or {}
+
+
+def seals_of(period: SealPeriod, *signers, topic=SHARED):
+    """Return the notes by day; each signer is a relay with the member for which it signs."""
+    return {
+        day.day: [note for relay, member in signers for note in relay.seal(day, member, topic)]
+        for day in period.days()
+    }
+
+
+def verdict_of(period, holdings, required, kept=None, topic=SHARED, **options):
+    def reader(records, **how):
+        return ExportReader(export_lines(topic, period, records, **how), "export")
+
+    earlier = [reader(Holdings(kept, []), messages=False)] if kept else []
+    question = ExportQuestion(topic, period, [[each.id for each in group] for group in required])
+    return verify_export(question, reader(holdings, **options), earlier)
+
+
+def opened(folder, number, clock, **limits):
+    return closing(Relay(folder / str(number), number, clock, **limits))
