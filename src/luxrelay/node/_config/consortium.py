@@ -52,6 +52,8 @@ def check_consortium(values: Mapping[str, Any], document: Document) -> None:
             what = "without a roster, any relay that connects can read every topic"
             refuse("consortium.share", what, "set consortium.roster")
         return
+    if values["gossip.open"]:
+        refuse("gossip.open", "a relay with a roster is not on the open network", "remove the key")
     if values["gossip.bootstrap"]:
         what = "a relay with a roster has no bootstrap relays"
         refuse("gossip.bootstrap", what, "remove them; the roster has the members' addresses")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from luxrelay._base.settings.checks import list_of, match, one_of
 from luxrelay._base.settings.field import setting, setting_of
@@ -19,6 +19,8 @@ OPERATORS_MAX: Final = 32
 """Most operators; the key of each may be tried on a hint."""
 PROPOSERS_MAX: Final = 1024
 """Most proposers."""
+OPEN_NETWORK_KEYS: Final = ("gossip.open", "gossip.bootstrap", "gossip.dht")
+"""Each of these puts a relay on the open network."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +59,10 @@ class Tuning:
 class Peering:
     """Which peers a relay connects to, and how many."""
 
+    open: bool = setting(False, key="gossip.open")
+    """Put this relay on the open network, where any relay may connect and read its topics.
+    `bootstrap` or `dht` do the same, so only a network's first relay needs this key. Any other
+    relay admits only `peers` and the relays of its roster."""
     bootstrap: tuple[str, ...] = setting(
         (), key="gossip.bootstrap", unit="multiaddress", check=list_of(PEER_ADDRESS, 64)
     )
@@ -119,6 +125,16 @@ class Peering:
     bounds: Mapping[str, float | int]
     """The other settings that `NetConfig` declares, as arguments of its constructor."""
     tuning: Tuning
+
+    @property
+    def on_open_network(self) -> bool:
+        """Whether any relay may connect."""
+        return self.open or self.dht or bool(self.bootstrap)
+
+
+def on_open_network(values: Mapping[str, Any]) -> bool:
+    """Return `Peering.on_open_network` for settings by their keys, before they are built."""
+    return any(values[key] for key in OPEN_NETWORK_KEYS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
