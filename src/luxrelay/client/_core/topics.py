@@ -20,6 +20,12 @@ _lane: Final = lru_cache(maxsize=1024)(lane)
 """Each message is looked up when it arrives, and again when the application takes it."""
 
 
+class UnnamedTopic(str):
+    """A topic known only by its id, which is its text in hex; use it with ``withhold_topics``."""
+
+    __slots__ = ()
+
+
 def checked_topic(topic: object) -> str:
     """Return one topic; raise `ClientArgumentError` for anything else."""
     if not isinstance(topic, str):
@@ -33,6 +39,8 @@ def checked_topic(topic: object) -> str:
 
 def namespace_of(topic: object) -> NamespaceId:
     """Return the id of one topic; raise `ClientArgumentError` for anything else."""
+    if isinstance(topic, UnnamedTopic):
+        return NamespaceId(bytes.fromhex(topic))
     try:
         return topic_namespace(checked_topic(topic))
     except UnicodeEncodeError as error:
@@ -52,7 +60,9 @@ class Topics:
                 where="topic",
                 hint='give text, such as "/chat/1/room" or ["/orders/1/new", "/orders/1/paid"]',
             )
-        self.names: dict[NamespaceId, str] = {namespace_of(x): str(x) for x in names}
+        self.names: dict[NamespaceId, str] = {
+            namespace_of(x): x if isinstance(x, UnnamedTopic) else str(x) for x in names
+        }
         """By namespace."""
 
     @property
@@ -84,7 +94,7 @@ class Topics:
 
     def covering(self, name: str | None) -> Sequence[NamespaceId]:
         """Return the keys of `names` under which a topic is read."""
-        return () if name is None else [topic_namespace(name)]
+        return () if name is None else [namespace_of(name)]
 
     def forget_unused(self, horizon_ms: int, now_ms: int, queued: Iterable[NamespaceId]) -> None:
         """Drop the learnt names that the horizon has passed; here there are none."""
@@ -126,7 +136,7 @@ class Topics:
         """Return a message with the parent that its lane proves; raises as `of` does."""
         if self.is_parent(message):
             return message
-        return replace(message, parent=topic_namespace(self.of(message)))
+        return replace(message, parent=namespace_of(self.of(message)))
 
     def of(self, message: Message) -> str:
         """Return the topic of a message that a relay has sent for these topics.
