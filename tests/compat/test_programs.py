@@ -1,9 +1,5 @@
-"""The examples and README programs of each release run unchanged.
+"""The examples and README programs of the last release run unchanged."""
 
-A file that several releases share is run once.
-"""
-
-import base64
 import json
 import os
 import re
@@ -11,7 +7,6 @@ import shutil
 import subprocess
 import sys
 import time
-import tomllib
 import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,10 +15,10 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from released_programs import RELEASES
+from released_programs import RELEASED
 
 from luxrelay.bus import SigningKey, prove_key, topic_namespace
-from luxrelay.client import Client, LaneSigner, Publisher, connect
+from luxrelay.client import Client, LaneSigner
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import create_key_file
@@ -33,21 +28,19 @@ TOPIC = "/chat/1/room"
 DEADLINE_S = 600
 LUXRELAY = (sys.executable, "-m", "luxrelay")
 UNCHANGED = ("fleet.py",)
+LONG = ("catch_a_liar.py", "whole_network.py")
 SPARK_JOBS = ("spark_fleet.py", "spark_window_counts.py")
-"""Their own tests run each released version too."""
-SERVERS = ("backend.py", "login_chat.py", "web_chat.py")
+"""Their own tests run the released version too."""
 CLIENTS = ("publisher.py", "service.py", "ship_log.py", "worker.py")
-RUN_APART = {"file_provider.py", *CLIENTS, *SERVERS, *SPARK_JOBS, *UNCHANGED}
+RUN_APART = {"backend.py", "file_provider.py", *CLIENTS, *SPARK_JOBS, *UNCHANGED}
 """Modules, servers and jobs, which need more than a relay."""
-EXAMPLES = {
-    (name, content): release
-    for release, files in RELEASES.items()
-    for name, content in files.items()
+EXAMPLES = [
+    pytest.param(name, marks=[pytest.mark.long] if Path(name).name in LONG else [])
+    for name in RELEASED
     if name.endswith((".py", ".mjs", ".go", ".sh")) and Path(name).name not in RUN_APART
-}
+]
 EXPECTED = {
     "catch_a_liar.py": "withheld message 3",
-    "chat.py": " has arrived",
     "custom_policy.py": "policy hash",
     "drive_the_router.py": "bob received a message",
     "encrypted_state.py": "alice: a very secret line\nthe disk keeps the secret\n",
@@ -56,11 +49,12 @@ EXPECTED = {
     "publish_and_follow.mjs": "stored\n",
     "publish_and_follow.py": "stored\n",
     "publish_and_read.go": "stored true\n",
-    "publish_and_read.py": "1 hello\n2 is anybody here?\n3 good night\n",
     "publish_and_read.sh": '"stored":true',
     "sign_by_hand.py": "1 hello\n2 is anybody here?\n3 good night\n",
     "simulate.py": "d_lo = 6",
+    "verify_period.py": "holds: 4 messages",
     "verify_proof.py": "holds: ",
+    "whole_network.py": "incomplete: 0, unreadable: 0",
 }
 
 
@@ -79,21 +73,10 @@ def run(*command, **variables):
     return done.stdout
 
 
-def readme_block(release, language):
-    """Return the first block of a README in a language; a later one needs a Spark session."""
-    block, *_ = re.findall(
-        f"```{language}\n(.*?)```", RELEASES[release]["README.md"].decode(), re.DOTALL
-    )
-    return block
-
-
 @pytest.fixture(scope="module")
 def relay(module_node):
-    """A relay with the configuration of the first README, a gateway, and free ports."""
-    config = tomllib.loads(readme_block("482efbd", "toml"))
-    module_node.topics = [each["content_topic"] for each in config.pop("namespace")]
-    for section, values in config.items():
-        module_node.sections[section] |= values
+    """A relay with a gateway, and a token for it."""
+    module_node.topics = [TOPIC]
     module_node.sections["gateway"] = {"listen": "127.0.0.1:0"}
     module_node.write_config()
     new = ("node", "token", "new", "--config", module_node.config, "--scope", "read")
@@ -110,19 +93,16 @@ def interpreter(path):
     return [tool, *options, path]
 
 
-@pytest.mark.parametrize(
-    "example",
-    [pytest.param(key, id=f"{release}-{key[0]}") for key, release in EXAMPLES.items()],
-)
-def test_example(example, relay, new_node, tmp_path, monkeypatch):
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_example(name, relay, new_node, tmp_path, monkeypatch):
     """It ends well and prints what it did."""
     monkeypatch.chdir(tmp_path)
-    (name, content), (runtime, token) = example, relay
+    runtime, token = relay
     path = Path(Path(name).name)
-    path.write_bytes(content)
+    path.write_bytes(RELEASED[name])
     arguments = [TOPIC] if "/http/" in name else []
     match path.name:
-        case "publish_and_read.py" | "sign_by_hand.py":
+        case "sign_by_hand.py":
             arguments = [runtime.sync, TOPIC]
         case "publish_and_read.sh":
             signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPIC))
@@ -132,8 +112,13 @@ def test_example(example, relay, new_node, tmp_path, monkeypatch):
             node = new_node("embedded")
             node.write_config()
             arguments = [node.config, "room", TOPIC, "alice"]
+        case "verify_period.py":
+            Path("period.proof").write_bytes(RELEASED["examples/period.proof"])
+            signers = re.findall(r"12D3KooW\w+", RELEASED["examples/period.proof"].decode())
+            period = "/freight/1/charges", "2027-03-01", "2027-03-02"
+            arguments = ["period.proof", *period, *set(signers)]
         case "verify_proof.py":
-            proof = RELEASES[EXAMPLES[name, content]]["examples/proof.json"]
+            proof = RELEASED["examples/proof.json"]
             Path("proof.json").write_bytes(proof)
             arguments = ["proof.json", json.loads(proof)["proof"]["root"]]
 
@@ -151,15 +136,14 @@ def test_example(example, relay, new_node, tmp_path, monkeypatch):
 
 def test_the_other_examples_are_those_that_their_own_tests_run():
     """If one of them must change, run the release's copy here first."""
-    for release, files in RELEASES.items():
-        for name in files.keys() & {f"examples/{each}" for each in UNCHANGED}:
-            assert (Path(__file__).parents[2] / name).read_bytes() == files[name], (release, name)
+    for name in (f"examples/{each}" for each in UNCHANGED):
+        assert (Path(__file__).parents[2] / name).read_bytes() == RELEASED[name], name
 
 
 @contextmanager
-def started(release, name, *arguments):
+def started(name, *arguments):
     """Run an example in the current folder, beside its release's others; yield its output."""
-    for file, content in RELEASES[release].items():
+    for file, content in RELEASED.items():
         Path(Path(file).name).write_bytes(content)
     command = [sys.executable, name, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -199,20 +183,18 @@ def fetch(url, body=None, headers=None):
 
 
 @pytest.mark.usefixtures("_dev")
-@pytest.mark.parametrize("release", ["5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"])
-def test_the_publisher_the_worker_and_the_service(release):
-    with started(release, "worker.py") as worker:
+def test_the_publisher_the_worker_and_the_service():
+    with started("worker.py") as worker:
         assert run(sys.executable, "publisher.py", "pears") == "stored pears\n"
         assert worker.readline() == "shipping pears\n"
-    with started(release, "service.py"), Client() as client:
+    with started("service.py"), Client() as client:
         assert client.request("/shop/1/prices", "pears", timeout_s=60).text == "1.50"
 
 
 @pytest.mark.usefixtures("_dev")
-@pytest.mark.parametrize("release", ["72fc6e31", "625272d3", "e0d429f9"])
-def test_the_log_shipper(release):
+def test_the_log_shipper():
     """Its second run publishes only the new line."""
-    Path("ship_log.py").write_bytes(RELEASES[release]["examples/ship_log.py"])
+    Path("ship_log.py").write_bytes(RELEASED["examples/ship_log.py"])
     for text in ("one\ntwo\n", "one\ntwo\nthree\n"):
         Path("app.log").write_text(text)
         run(sys.executable, "ship_log.py", "app.log")
@@ -222,23 +204,7 @@ def test_the_log_shipper(release):
     assert lines == ["one", "two", "three"]
 
 
-@pytest.mark.usefixtures("_dev")
-def test_the_web_chat():
-    """What is posted to the server is in the event stream that its page reads."""
-    with web_server("f31dd203", "web_chat.py", connect().url, "0") as site:
-        fetch(site, '{"name": "a", "text": "hi"}', {"Content-Type": "application/json"})
-        (stream,) = re.findall(r'new URL\("(.+?)"', fetch(site))
-    events = map(json.loads, fetch(f"{stream}&follow=false").splitlines())
-
-    assert [base64.b64decode(each["blob"]) for each in events if "blob" in each] == [b"a: hi"]
-
-
-@pytest.mark.parametrize(
-    "backend",
-    [("f31dd203", "login_chat.py", "key", "client.js"), ("5c3ce7e3", "backend.py", "key")],
-    ids=lambda backend: backend[0],
-)
-def test_the_backend_of_the_login_chat(backend, tmp_path, monkeypatch):
+def test_the_backend_of_the_login_chat(tmp_path, monkeypatch):
     """It binds a proven key to its user, and names the key in that user's token."""
     monkeypatch.chdir(tmp_path)
     issuer = Ed25519PrivateKey.generate()
@@ -246,7 +212,7 @@ def test_the_backend_of_the_login_chat(backend, tmp_path, monkeypatch):
     Path("client.js").touch()
     proof = prove_key(SigningKey.generate(), "alice at https://chat.example.org")
 
-    with web_server(*backend, "127.0.0.1:9643", "0", "alice") as link:
+    with web_server("backend.py", "key", "127.0.0.1:9643", "0", "alice") as link:
         site, session = link.split("#user=alice&session=")
         token = fetch(f"{site}token", proof, {"Session": session})
         (sender,) = jwt.decode(token, issuer.public_key(), ["EdDSA"], audience="luxrelay")[
@@ -256,9 +222,9 @@ def test_the_backend_of_the_login_chat(backend, tmp_path, monkeypatch):
         assert fetch(f"{site}names/{sender}") == '"alice"'
 
 
-def test_the_provider_of_e2253339(new_node, tmp_path):
+def test_the_provider(new_node, tmp_path):
     """A relay with it admits the writer whose name is in its file, and no other."""
-    (tmp_path / "old_provider.py").write_bytes(RELEASES["e2253339"]["examples/file_provider.py"])
+    (tmp_path / "old_provider.py").write_bytes(RELEASED["examples/file_provider.py"])
     node, alice, bob = new_node("named"), SigningKey.generate(), SigningKey.generate()
     facts = tmp_path / "facts.toml"
     facts.write_text(f'[[name]]\nkey = "{alice.public_field.hex()}"\ntype = "ens"\nname = "a.eth"')
@@ -280,30 +246,20 @@ def test_the_provider_of_e2253339(new_node, tmp_path):
     node.write_config()
     new = ("node", "token", "new", "--config", node.config, "--scope=read", "--scope=publish", "t")
     token = run(*LUXRELAY, *new).strip()
-    relay = connect(node.start().gateway, token)
+    gateway = node.start().gateway
 
-    with Publisher(TOPIC, alice, relay=relay) as named:
-        assert named.publish("hello").stored
-    with (
-        pytest.raises(PublishError, match="1003"),
-        Publisher(TOPIC, SigningKey.generate(), relay=relay) as unnamed,
-    ):
-        unnamed.publish("hello")
-
-
-def test_readme_of_482efbd():
-    """The program asserts its own result; the configuration is the fixture's."""
-    run(sys.executable, "-c", readme_block("482efbd", "python"))
+    with Client(gateway, token, key=alice) as named:
+        assert named.publish(TOPIC, "hello").stored
+    with pytest.raises(PublishError, match="1003"), Client(gateway, token) as unnamed:
+        unnamed.publish(TOPIC, "hello")
 
 
 @pytest.mark.usefixtures("_dev")
-@pytest.mark.parametrize(
-    "release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"]
-)
-def test_readme_with_dev(release):
+def test_readme_with_dev():
     """The program finds the relay of ``luxrelay dev``, and the sample proof still holds."""
-    printed = run(sys.executable, "-c", readme_block(release, "python"))
+    program, *_ = re.findall("```python\n(.*?)```", RELEASED["README.md"].decode(), re.DOTALL)
+    printed = run(sys.executable, "-c", program)
 
     assert printed == "1 order 0\n2 order 1\n3 order 2\n"
-    Path("proof.json").write_bytes(RELEASES[release]["examples/proof.json"])
+    Path("proof.json").write_bytes(RELEASED["examples/proof.json"])
     assert "two crates of apples" in run(*LUXRELAY, "verify", "proof.json")

@@ -12,7 +12,7 @@ def test_no_two_classes_share_a_name() -> None:
     """Exempt are classes private to a module, generated ones, and those of earlier releases."""
     modules = defaultdict(list)
     for path in SOURCE.rglob("*.py"):
-        if "_pb2" not in path.name and path.name != "_deprecated.py":
+        if "_pb2" not in path.name:
             for name in CLASS.findall(path.read_text(encoding="utf-8")):
                 modules[name].append(str(path.relative_to(SOURCE)))
 

@@ -142,8 +142,6 @@ def unused() -> frozenset[str]:
             product += counted
     found = set()
     for path in uses:
-        if path.name == "_deprecated.py":  # for programs of earlier releases
-            continue
         ours = path.relative_to(SRC / "luxrelay")
         counted = everywhere if ours.parts[0] in ROOMS_OF_TESTS else product
         for name, node in _definitions(trees[path]).items():

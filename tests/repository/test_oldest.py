@@ -27,7 +27,6 @@ EXCUSED = {
     "channel/segmentation.py: found.parity": "small: the parity of one set",
     "client/_core/client.py: self._peer_ids": "small: one entry for each listed relay",
     "client/session.py: self.positions": "ordered unless the caller gives a dict of its own",
-    "gossip/_deprecated.py: self._active": "small: subscriptions_max",
     "gossip/flow.py: pending.senders": "nothing is deleted from it",
     "gossip/lazy.py: want.holders": "small: peers_max",
     "gossip/mesh.py: state.topics": "the topics of one peer, once for a renewal",

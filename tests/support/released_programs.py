@@ -1,7 +1,7 @@
-"""The README and the examples of each release.
+"""The README and the examples of the last release.
 
-tests/compat/programs/RELEASE.tar.gz is ``git archive --format=tar.gz RELEASE README.md examples``,
-so that a shallow clone can run them.
+The archive is ``git archive --format=tar.gz 68c428c2 README.md examples``, so that a shallow clone
+can run them.
 """
 
 import tarfile
@@ -11,23 +11,15 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-
-def files_of(path):
-    """Return the files of an archive by name."""
-    with tarfile.open(path) as archive:
-        return {each.name: archive.extractfile(each).read() for each in archive if each.isfile()}
-
-
-RELEASES = {
-    path.name.partition(".")[0]: files_of(path)
-    for path in sorted((ROOT / "tests/compat/programs").glob("*.tar.gz"))
-}
+with tarfile.open(ROOT / "tests/compat/programs/68c428c2.tar.gz") as _archive:
+    RELEASED = {each.name: _archive.extractfile(each).read() for each in _archive if each.isfile()}
 
 
 def versions_of(name):
-    """Return the text of a file as a test's parameter, and each released text as a long one."""
-    released = {files[name].decode(): key for key, files in RELEASES.items() if name in files}
-    return [
-        pytest.param((ROOT / name).read_text(), id="current"),
-        *(pytest.param(text, id=key, marks=pytest.mark.long) for text, key in released.items()),
-    ]
+    """Return the text of a file as a test's parameter, and a differing release's as a long one."""
+    current = (ROOT / name).read_text()
+    released = RELEASED[name].decode()
+    versions = [pytest.param(current, id="current")]
+    if released != current:
+        versions.append(pytest.param(released, id="released", marks=pytest.mark.long))
+    return versions

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 from luxrelay._base.parsing.text import hex_repr
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay._deprecated import renamed_field
 from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
 
@@ -33,7 +32,6 @@ class SeqRange(NamedTuple):
         return self.last - self.first + 1
 
 
-@renamed_field("parent", "parent_id")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Head:
     """A summary of one namespace in a store; zeros and empty bytes for an unknown one."""

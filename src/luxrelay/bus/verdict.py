@@ -11,10 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, Self, cast
+from typing import Any, Final, NamedTuple, Self
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay._deprecated import behaves_as, warn
 from luxrelay.errors import ProofError
 
 
@@ -27,16 +26,6 @@ class VerdictKind(IntEnum):
     """Drop it without penalty."""
     REJECT = 2
     """Drop it and count it against the peer."""
-
-    def __eq__(self, other: object) -> bool:
-        """Also compare equal to the lower-case name, which the first release's receipts had."""
-        if isinstance(other, str) and other in _KINDS:
-            warn("comparing a verdict with text", f"VerdictKind.{other.upper()}")
-            return self is _KINDS[other]
-        return int.__eq__(self, other)
-
-    __ne__ = object.__ne__  # the inverse of __eq__; that of int knows no text
-    __hash__ = int.__hash__
 
     @classmethod
     def _missing_(cls, value: object) -> VerdictKind | None:
@@ -263,7 +252,7 @@ class Receipt(_Evidence):
         """Parse a JSON object; a malformed one raises the built-in error that it causes."""
         kind = _KINDS[str(value["verdict"]).lower()]
         return cls(
-            verdict=cast("int", kind.name.lower()) if behaves_as("482efbd") else kind,
+            verdict=kind,
             code=int(value["code"]),
             reason=str(value["reason"]),
             stored=value["stored"] is True,

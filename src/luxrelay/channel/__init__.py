@@ -9,7 +9,6 @@ from its file, and opens none.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.channel._providers import ProofProvider, Quota, QuotaProvider
 from luxrelay.channel.encryption import Encryption, SealedBoxEncryption, SharedKeyEncryption
 from luxrelay.channel.events import (
@@ -119,6 +118,3 @@ def __getattr__(name: str) -> object:
 def __dir__() -> list[str]:
     """Return the public names, also those that were not used yet."""
     return sorted({*globals(), *__all__})
-
-
-add_deprecated_names(__name__)

@@ -8,7 +8,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from luxrelay._deprecated import with_earlier_head_keys
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
 from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli.arguments import (
@@ -207,7 +206,7 @@ def _head(arguments: argparse.Namespace) -> int:
     with open_relay(arguments) as relay:
         heads = [head for head in relay.list_heads(namespace) if head.latest_seq]
     if arguments.json:
-        print_json([with_earlier_head_keys(head.to_json()) for head in heads])
+        print_json([head.to_json() for head in heads])
         return 0
     rows = [
         (

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from luxrelay._base.os.files import write_whole
-from luxrelay._deprecated import with_earlier_head_keys
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, print_json, printable, table
@@ -179,7 +178,7 @@ def _stats(arguments: argparse.Namespace) -> int:
     summary = _summary(stats, root, now_ms)
     if arguments.json:
         rows = [head.answer(watermarks[head.namespace_id]).to_json() for head in shown]
-        print_json({**summary, "holds": holds, "largest": [*map(with_earlier_head_keys, rows)]})
+        print_json({**summary, "holds": holds, "largest": rows})
         return 0
     print(table(("what", "value"), [*summary.items(), *(("hold", printable(x)) for x in holds)]))
     if shown:

@@ -1,6 +1,5 @@
 """How a message spreads: a router without I/O, its envelope and its topics. Pure."""
 
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.gossip._peer_ids import PeerId, peer_id_of, verify_by_peer
 from luxrelay.gossip._topics import Topic, TopicKind, global_topic, parse_topic, topic_for_namespace
 from luxrelay.gossip.actions import (
@@ -91,6 +90,3 @@ __all__ = [
     "validator_proof",
     "verify_by_peer",
 ]
-
-
-add_deprecated_names(__name__)

@@ -21,7 +21,6 @@ from typing import Any, Final, TextIO
 
 from luxrelay._base.foreign import describe, trace
 from luxrelay._base.parsing.text import clean, cleaned
-from luxrelay._deprecated import RENAMED_LOGGERS
 from luxrelay.bus._topic_names import TopicNames
 
 LOGGER: Final = "luxrelay"
@@ -120,7 +119,7 @@ def set_levels(level: str, levels: Mapping[str, str]) -> None:
         if name.startswith(f"{LOGGER}.") and isinstance(known, logging.Logger):
             known.setLevel(logging.NOTSET)
     for name, own in levels.items():
-        logging.getLogger(f"{LOGGER}.{RENAMED_LOGGERS.get(name, name)}").setLevel(own.upper())
+        logging.getLogger(f"{LOGGER}.{name}").setLevel(own.upper())
 
 
 def log(level: int, event: str, **fields: object) -> None:

@@ -12,7 +12,6 @@ from typing import Any, Final, TypeVar
 import trio
 
 from luxrelay import __version__
-from luxrelay._deprecated import behaves_as
 from luxrelay._relay.api.service import GatewayStats
 from luxrelay._relay.cluster.consortium.table import ConsortiumMetrics
 from luxrelay._relay.core.commit.verdict_counts import PeerVerdicts
@@ -120,9 +119,6 @@ def views_of(
     )
 
     def status() -> dict[str, Any]:
-        catch_up = parts.catch_up.view()
-        if behaves_as("482efbd"):
-            catch_up["complete"] = bool(catch_up["complete"])
         return {
             "name": config.name,
             "version": __version__,
@@ -140,7 +136,7 @@ def views_of(
             "modules": modules.status(),
             "store": _store_view(parts.store),
             "topics": parts.names.numbers(),
-            "catch_up": catch_up,
+            "catch_up": parts.catch_up.view(),
             "erasure": parts.erasure_streams.view(),
             "rounds": rounds.view(),
             "network_health": parts.network.view(),

@@ -1,6 +1,5 @@
 """A network in one process, and the workloads that demo, benchmarks and simulations share."""
 
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.sim.report import SimReport
 from luxrelay.sim.run import simulate
 from luxrelay.sim.scenario import Scenario, load_scenario, shipped
@@ -16,6 +15,3 @@ __all__ = [
     "shipped",
     "simulate",
 ]
-
-
-add_deprecated_names(__name__)

@@ -6,7 +6,6 @@
 from typing import TYPE_CHECKING
 
 from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.sync.catchup import CatchUp
 from luxrelay.sync.heads import PeerHead, SeqRange
 from luxrelay.sync.held import HeldLane
@@ -88,6 +87,3 @@ def __getattr__(name: str) -> type:
 
         return RelaySyncServer
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-add_deprecated_names(__name__)

@@ -1,6 +1,5 @@
 """Test support: sample messages, ways to break them, and the conformance vectors."""
 
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.testing.messages import (
     Breakage,
     SampleMessage,
@@ -18,6 +17,3 @@ __all__ = [
     "shaped_header",
     "signing_key",
 ]
-
-
-add_deprecated_names(__name__)

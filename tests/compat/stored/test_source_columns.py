@@ -1,4 +1,4 @@
-"""The Spark sources give the columns of either release."""
+"""The Spark sources give the columns that stored tables have."""
 
 import pytest
 
@@ -6,18 +6,9 @@ from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.archive.source.segments import SegmentSource
 
 
-@pytest.mark.parametrize(
-    ("options", "compat", "count"),
-    [
-        ({}, "", 10),
-        ({"sidecar": "false"}, "", 9),
-        ({}, "482efbd", 9),
-        ({"sidecar": "true"}, "482efbd", 10),
-    ],
-)
-def test_the_option_decides_before_the_environment(monkeypatch, tmp_path, options, compat, count):
-    """The nine columns of 482efbd come first; no relay is asked for a schema."""
-    monkeypatch.setenv("LUXRELAY_COMPAT", compat)
+@pytest.mark.parametrize(("options", "count"), [({}, 10), ({"sidecar": "false"}, 9)])
+def test_the_sidecar_is_the_last_column(tmp_path, options, count):
+    """No relay is asked for a schema."""
     names = "relay namespace seq header blob received_at expires_at finality parent sidecar"
 
     relays = LuxRelaySource({"relays": "relay.invalid:1", **options}).schema().names

@@ -455,7 +455,7 @@ def test_a_head_is_one_value_at_every_door(
     shown += json.loads(capsys.readouterr().out)["largest"]
     names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor", "network", "batch")
     names -= {"floorMs", "evictedSeq", "erased"}  # for archives, on the sync port alone
-    optional = {"contiguousHead", "floor", "ready", "newestTimestamp", "peerId"}
+    optional = {"ready", "newestTimestamp", "peerId"}
     assert [set(each) - optional for each in shown] == [names - optional] * len(shown)
     with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:
         heads = [client.head(lane), rpc.get_head(lane), *map(Head.of, shown)]

@@ -29,7 +29,6 @@ from pyspark.sql.datasource import (
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
-from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.source._planning.batch_reader import FilteringBatchReader, RelayBatchReader
 from luxrelay.archive.source._planning.older_stream import OlderStreamReader
@@ -90,8 +89,7 @@ class LuxRelaySource(DataSource):
         """
         if self._checked.deliver == "tasks":
             return TASKS_DDL
-        earlier = {"sidecar": "false"} if behaves_as("482efbd") else {}
-        options = SourceOptions.parse(earlier | self._given)
+        options = SourceOptions.parse(self._given)
         columns = from_arrow_schema(offered_columns(options))
         if options.include_attributes:
             columns["payload"].metadata = {UNWRAPPED: True}

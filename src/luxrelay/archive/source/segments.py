@@ -23,7 +23,6 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.schema import RAW, Table
 from luxrelay.archive.source._planning.older_stream import OlderStreamReader
@@ -109,7 +108,7 @@ class SegmentOptions:
             path=require_local(given["path"]),
             files_max=int(number),
             deliver="tasks" if delivered == "tasks" else "rows",
-            sidecar=_flag(given, "sidecar", default=not behaves_as("482efbd")),
+            sidecar=_flag(given, "sidecar", default=True),
             fail_on_data_loss=_flag(given, "failOnDataLoss", default=True),
         )
 

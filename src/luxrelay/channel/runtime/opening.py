@@ -20,7 +20,6 @@ import anyio
 import anyio.to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
-from luxrelay._deprecated import renamed_keyword
 from luxrelay.channel.budget import check_fits
 from luxrelay.channel.encryption import DEFAULT_OVERHEAD_BYTES, Encryption, SharedKeyEncryption
 from luxrelay.channel.params import (
@@ -135,7 +134,6 @@ class ChannelOpening(AbstractAsyncContextManager[ReliableChannel]):
                 await channel.close()
 
 
-@renamed_keyword("messaging", "node")
 def create_reliable_channel(
     node: Messaging | MessagingNode,
     channel_id: str,

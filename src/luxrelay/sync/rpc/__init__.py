@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 # gRPC's core writes lines of its own to standard error, past every log; it reads this at its start.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.sync.rpc.backing import PublishDoor, SyncStore
 from luxrelay.sync.rpc.catchup_driver import CatchUpSink, run_catchup
 from luxrelay.sync.rpc.client import RelaySyncClient
@@ -43,6 +42,3 @@ def __getattr__(name: str) -> type:
 
         return RelaySyncServer
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-add_deprecated_names(__name__)

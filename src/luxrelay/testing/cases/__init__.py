@@ -1,10 +1,6 @@
 """Cases of each kind of vector, and this implementation's answers."""
 
-from luxrelay._deprecated import add_deprecated_names
 from luxrelay.testing.cases.case import Case, Json, VectorKind
 from luxrelay.testing.cases.kinds import KINDS
 
 __all__ = ["KINDS", "Case", "Json", "VectorKind"]
-
-
-add_deprecated_names(__name__)
