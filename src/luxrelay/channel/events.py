@@ -134,7 +134,7 @@ class SenderClash(ChannelEvent):
 
 
 _CLASH_MARK: Final = b"\x01"
-"""Appended to the row of a loss to make it a `SenderClash`; an earlier version reads a loss."""
+"""Appended to the row of a loss to make it a `SenderClash`."""
 _KINDS: Final[tuple[type[ChannelEvent], ...]] = (
     MessageReceived,
     MessageDispatched,

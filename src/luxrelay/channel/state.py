@@ -163,8 +163,7 @@ class KeptWaits:
     """How long missing messages and partial payloads have been waited for, over restarts.
 
     Only time in which the channel was open counts, because nothing can arrive otherwise. Without it
-    a program that never runs for a whole timeout would never learn of a loss. One row of META,
-    which earlier versions ignore.
+    a program that never runs for a whole timeout would never learn of a loss. One row of META.
     """
 
     def __init__(self, journal: StateJournal) -> None:

@@ -26,7 +26,7 @@ _WAIT_S: Final = 5.0
 async def unreadable_history(client: AsyncRelayClient, topic: str, hook: Encryption | None) -> str:
     """Return a warning if stored messages cannot be read; empty if they can, or none come."""
     blobs: list[bytes] = []
-    # The channel works without this advice, also at a relay that is too old to have the route.
+    # The channel works without this advice.
     with anyio.move_on_after(_WAIT_S), suppress(LuxRelayError):
         call = calls.history(topic_namespace(topic), PROBED_MAX, "", client.checks)
         blobs = [each.blob for each in (await client.call(call)).messages if each.blob]

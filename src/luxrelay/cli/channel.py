@@ -5,8 +5,7 @@ individually. A part begins with ``_FILE_MARK`` and a line of JSON that says whi
 
 State is saved by default: what was not acknowledged when a command ended,
 however it ended, is sent again by the next one. `channel send` has a sender id and state of its
-own, so that it runs beside a chat with the same key and takes none of its lines. The first release
-sent files under the chat's sender id; what it left unacknowledged in ``--state`` is sent first.
+own, so that it runs beside a chat with the same key and takes none of its lines.
 """
 
 from __future__ import annotations
@@ -30,7 +29,6 @@ from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import SigningKey
 from luxrelay.channel import (
     ChannelEvent,
-    ChannelScope,
     MessageReceived,
     MessageSendError,
     MessageSent,
@@ -46,14 +44,13 @@ from luxrelay.channel import (
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli._channel_probe import unreadable_history
-from luxrelay.cli._channel_state import has_unacknowledged_file
 from luxrelay.cli._input import add_raw, payload_batches
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import ProgressDisplay, payload_line, print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
-from luxrelay.client import Checks, Retry
+from luxrelay.client import Checks
 from luxrelay.client._io.transport import in_background
 from luxrelay.client.connection import _user_folder
 from luxrelay.errors import ChannelError, InputError, LuxRelayError, MessagingError
@@ -73,7 +70,6 @@ PART_RETRANSMISSIONS: Final = 12
 """How often that is done before the file is given up."""
 LINGER_S: Final = 15.0
 """Seconds that a chat whose input is over waits for acknowledgements."""
-_POLL_S: Final = 0.1
 _DAY_MS: Final = 24 * 3_600_000
 _READ_BYTES: Final = 1024 * 1024
 _FILE_MARK: Final = b"\x00file\x00"
@@ -248,7 +244,7 @@ async def _open(
             RemoteMessaging(
                 client,
                 key,
-                retry=Retry(first_contact_s=arguments.connect_s),
+                connect_s=arguments.connect_s,
                 fee=chosen_payer(arguments, key),
                 remember=True,
             ),
@@ -596,7 +592,6 @@ async def _deliver(
         acknowledgement_timeout_ms=PART_TIMEOUT_MS, max_retransmissions=PART_RETRANSMISSIONS
     )
     key = open_key(arguments.key, arguments.passphrase_file)
-    await _finish_earlier_file(arguments, key, sds_config)
     async with _open(arguments, key, sds_config, "/file") as channel:
         with anyio.fail_after(arguments.wait_s):
             async with anyio.create_task_group() as tasks:
@@ -620,26 +615,6 @@ async def _deliver(
         if outcomes.error:
             raise MessagingError(outcomes.error, where=f"part of {arguments.file}")
         progress.step(bar(parts, parts, size))
-
-
-async def _finish_earlier_file(
-    arguments: argparse.Namespace, key: SigningKey, sds_config: SdsConfig
-) -> None:
-    """Send again the parts that ``--state`` has under the chat's sender id.
-
-    Before the new file, not beside it: the two participants would acknowledge each other.
-    """
-    scope = ChannelScope(arguments.name, _sender_id(key))
-    if arguments.state is None or not has_unacknowledged_file(arguments.state, scope, _FILE_MARK):
-        return
-    async with _open(arguments, key, sds_config) as channel:
-        earlier = channel.open_requests
-        with anyio.fail_after(arguments.wait_s):
-            # Polled: reading the events would take received lines from the next chat.
-            while channel.open_requests:  # noqa: ASYNC110
-                await anyio.sleep(_POLL_S)
-        if not all(part.acknowledged for each in earlier for part in channel.requests_of(each)):
-            _note("a file of an earlier run was not acknowledged in full; send it again")
 
 
 def _parts_of(path: Path, parts: int) -> Iterator[_FilePart]:

@@ -67,8 +67,7 @@ def test_the_command_does_not_write_its_file_for_each_of_many_senders(
     assert 0 < len(replaced) < 250
 
 
-def test_a_channel_reads_the_history_of_all_senders(relay, topic, monkeypatch):
-    monkeypatch.setattr("luxrelay.channel.runtime.remote.LANES_MAX", 1)
+def test_a_channel_reads_the_history_of_all_senders(relay, topic):
     for name in "abc":
         with Channel(topic, name, relay=relay) as sender:
             sender.send(name)

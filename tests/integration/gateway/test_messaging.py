@@ -23,7 +23,7 @@ from luxrelay.channel import (
     create_reliable_channel,
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.client import NO_RETRY, AsyncRelayClient, PublisherConfig
+from luxrelay.client import AsyncRelayClient, PublisherConfig
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.errors import ClientUnreachableError, MessagingError
 from luxrelay.node.messaging import WAITING_MAX, MessagingParts, NodeMessaging, _UnreadNotices
@@ -105,7 +105,7 @@ def test_remote_messaging_says_whether_trying_again_helps(stand: RunningGateway)
 
     async def code(address: str, token: str, topic: str) -> str:
         async with AsyncRelayClient(address, token=token) as client:
-            messaging = RemoteMessaging(client, SigningKey.generate(), retry=NO_RETRY)
+            messaging = RemoteMessaging(client, SigningKey.generate())
             with pytest.raises(MessagingError) as caught:
                 await messaging.send(topic, b"x")
             return caught.value.code

@@ -71,9 +71,8 @@ class ChannelActivity(Activity):
                 self.warn_of_unsent()
             else:
                 await self.flush(acknowledged=False)
-                await (
-                    self._channel.close()
-                )  # while the publisher runs: acknowledgements leave by it
+                # Acknowledgements leave through the client, which still runs.
+                await self._channel.close()
         finally:
             self.closed = True
             self._changes.notify()

@@ -1,6 +1,6 @@
-"""`Channel` and `AsyncChannel`: a reliable channel over a relay, in the shape of a publisher.
+"""`Channel` and `AsyncChannel`: a reliable channel over a relay, in the shape of a client.
 
-Segments leave through an `AsyncPublisher`, so they are paced, carry the policy in force and wait
+Segments travel through an `AsyncClient`, so they are paced, carry the policy in force and wait
 out an outage. The application gets only the messages; `create_reliable_channel` has all events
 and options.
 
@@ -13,7 +13,7 @@ import math
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from luxrelay.bus import FeePayer, SigningKey, sha3_commitment
 from luxrelay.bus.prepaid import PrepaidPayer
@@ -24,20 +24,33 @@ from luxrelay.channel.params import RateLimitConfig, SdsConfig
 from luxrelay.channel.runtime.activity import ChannelActivity
 from luxrelay.channel.runtime.messaging import ChannelReceipt, Subscription
 from luxrelay.channel.runtime.opening import create_reliable_channel
+from luxrelay.channel.runtime.receiving import subscription
 from luxrelay.channel.runtime.remote import RemoteMessaging
+from luxrelay.client import AsyncClient, AsyncRelayClient, PublisherConfig
 from luxrelay.client._arguments import as_bytes
 from luxrelay.client._blocking.form import BlockingForm
 from luxrelay.client._core.activity import Receiving
-from luxrelay.client._core.backoff import RETRY, WAIT_S
+from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.topics import namespace_of
+from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client.connection import Connection
-from luxrelay.client.publisher import AsyncPublisher, PublisherConfig, sender_key
+from luxrelay.client.publisher import sender_key
 from luxrelay.client.running import AsyncForm, stop_async_iteration, stop_iteration
 from luxrelay.errors import MessagingError, PublishError
 
 
-class _SegmentPublisher(AsyncPublisher):
-    """The channel flushes and tells what is left; a retransmission is not worth a wait."""
+class _SegmentClient(AsyncClient):
+    """Runs on the channel's connections.
+
+    Closing it does not flush: the channel does that, and a retransmission is not worth a wait.
+    """
+
+    def __init__(self, core: ConnectedCore, relay: Connection, **options: Any) -> None:
+        self._shared_core = core
+        super().__init__(relay, lazy=True, **options)
+
+    def _make_core(self, *_: object) -> ConnectedCore:
+        return self._shared_core
 
     async def _close(self, error: BaseException | None) -> None:
         del error
@@ -46,15 +59,18 @@ class _SegmentPublisher(AsyncPublisher):
         pass
 
 
-class _Below(RemoteMessaging):
-    """Sends through a publisher; a newcomer begins with what the relay holds."""
+class _ClientMessaging(RemoteMessaging):
+    """Sends and receives through a client; a newcomer begins with what the relay holds."""
 
-    publisher: AsyncPublisher
+    def __init__(self, client: AsyncClient, calls: AsyncRelayClient, key: SigningKey) -> None:
+        super().__init__(calls, key)
+        self._segments = client
 
     def subscribe(  # type: ignore[override]  # the same, without the decorator's private type
         self, content_topic: str, *, since_ms: int | None = None
     ) -> AbstractAsyncContextManager[Subscription]:
-        return super().subscribe(content_topic, since_ms=since_ms or 0)
+        own_key = self._sender.key.public_field
+        return subscription(self._segments, content_topic, since_ms or 0, own_key)
 
     async def send(
         self, content_topic: str, payload: bytes, *, ephemeral: bool = False, proof: bytes = b""
@@ -63,7 +79,7 @@ class _Below(RemoteMessaging):
         payload = attach_proof(payload, proof)
         try:
             # Never in an envelope, however a ciphertext begins: receivers take the whole blob.
-            await self.publisher._publish_blob(payload)  # noqa: SLF001
+            await self._segments._publish_blob(content_topic, payload, None, math.inf)  # noqa: SLF001
         except PublishError as error:
             raise MessagingError(
                 error.what, where=content_topic, hint=error.hint, code="channel.refused"
@@ -81,7 +97,7 @@ class AsyncChannel(AsyncForm):
     Args:
         topic: Content topic; the same for all participants.
         name: This participant's id; unique in the channel, and the same in every run.
-        key: As for `luxrelay.client.AsyncPublisher`.
+        key: As for `luxrelay.client.AsyncClient`.
         relay: The result of `luxrelay.client.connect`; by default ``connect()``.
         state: Folder for the channel's state across restarts; None keeps it in memory.
         channel_id: Distinguishes channels on one topic.
@@ -117,13 +133,10 @@ class AsyncChannel(AsyncForm):
         self.topic = topic
         """The content topic."""
         signing = sender_key(key)
-        below = _Below(self._core.client, signing, retry=RETRY)
         config = PublisherConfig(wait_s=math.inf, remember=isinstance(key, Path | str))
-        self._publisher = below.publisher = _SegmentPublisher(
-            topic, signing, relay=self._relay, config=config, fee=fee
-        )
+        self._client = _SegmentClient(self._core, self._relay, key=signing, config=config, fee=fee)
         opening = create_reliable_channel(
-            below,
+            _ClientMessaging(self._client, self._core.client, signing),
             channel_id,
             topic,
             name,
@@ -188,7 +201,7 @@ class AsyncChannel(AsyncForm):
 
     async def _open(self) -> None:
         await self._core.open([self.topic])
-        await self._stack.enter_async_context(self._publisher)
+        await self._stack.enter_async_context(self._client)
         self._stack.push_async_callback(self._activity.stop)
         await self._activity.open()
 
