@@ -1,5 +1,6 @@
 """Today's relay runs on each release's folder, and clients go on from their files."""
 
+import io
 import json
 import threading
 from pathlib import Path
@@ -158,7 +159,7 @@ def test_a_position_shrinks_once_the_horizon_has_passed_it():
     assert lanes[0] > lanes[1] == 0
 
 
-def test_channel_send_finishes_the_file_in_its_state(stored, relay, cli):
+def test_channel_send_finishes_the_file_in_its_state(stored, relay, cli, monkeypatch):
     """The relay never had the first file, so only the state can bring it."""
     received = []
 
@@ -179,14 +180,22 @@ def test_channel_send_finishes_the_file_in_its_state(stored, relay, cli):
                             break
 
     Path("second.txt").write_text("the second file\n")
+    options = (
+        *("--topic", TOPIC, "--gateway", relay.gateway, "--key", "keys/ed25519.pem"),
+        *("--state", "send-state", "--acknowledgement-timeout-ms", 500),
+        *("--max-retransmissions", 1_000),
+    )
+    chat_id = read_key_file(Path("keys/ed25519.pem")).public_field.hex()[:16]
+    chat_state = channel.SqlitePersistence("send-state").path(
+        channel.ChannelScope("files", chat_id)
+    )
     receiver = threading.Thread(target=anyio.run, args=(receive,))
     receiver.start()
     try:
-        cli(
-            *("channel", "send", "second.txt", "--channel", "files", "--topic", TOPIC),
-            *("--gateway", relay.gateway, "--key", "keys/ed25519.pem", "--state", "send-state"),
-            *("--acknowledgement-timeout-ms", 500, "--max-retransmissions", 1_000, "--wait-s", 180),
-        )
+        if chat_state.exists():  # a file under the chat's sender id is the chat's to finish
+            monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+            cli("channel", "chat", "files", *options)
+        cli("channel", "send", "second.txt", "--channel", "files", "--wait-s", 180, *options)
     finally:
         receiver.join()
 
