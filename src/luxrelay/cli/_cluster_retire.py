@@ -100,12 +100,9 @@ def _retirement_of(config: NodeConfig) -> dict[str, Any]:
 
 
 def _require_running(config: NodeConfig) -> None:
-    if (resolved := _resolved_of(config)) is None:
+    if _resolved_of(config) is None:
         hint = "run this on its machine while it runs; only then can it hand over its messages"
         raise UsageError(f"{config.name} does not answer", where=str(config.data_dir), hint=hint)
-    if "retired" not in resolved:
-        hint = "upgrade it and the other relays of its cluster first"
-        raise UsageError(f"{config.name} is of a release before 0.7.0", hint=hint)
 
 
 def _objections(config: NodeConfig, timeout_s: float | None) -> list[str]:
@@ -120,7 +117,7 @@ def _objections(config: NodeConfig, timeout_s: float | None) -> list[str]:
     if config.gossip_peers and config.consortium.roster is None and not state["successors"]:
         return ["the other relays of its cluster are retired too; run this with --undo at one"]
     if waiting := state["unconfirmed"]:
-        return [f"{x} is down, lacks messages, or runs a release before 0.7.0" for x in waiting]
+        return [f"{x} is down, or lacks messages" for x in waiting]
     # The peers have confirmed the headers, and fetch large payloads after those.
     has_peers = state["successors"] and config.sync_peers
     if has_peers and (objections := can_stop(config, 1, timeout_s).objections):

@@ -115,7 +115,7 @@ def _by_the_relay(
         raise StoreError(what, where=str(folder)) from error
     if _wait(pid, Deadline(_NOTICE_S), lambda: "" if read_report(folder) else "asking the relay"):
         request.unlink(missing_ok=True)
-        hint = "it is no relay of this release, or it hangs: stop it, and run this command again"
+        hint = "it is no relay, or it hangs: stop it, and run this command again"
         raise StoreError(locked.what, where=locked.where, code=locked.code, hint=hint)
     if why := _wait(pid, deadline, lambda: "the relay is repairing" * request.exists()):
         hint = "see the relay's log; it finishes the repair by itself, or at its next start"

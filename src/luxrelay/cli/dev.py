@@ -9,7 +9,6 @@ import argparse
 import os
 import secrets
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -36,14 +35,12 @@ _OFFSETS: Final = range(-3, 4)
 """The ports of the seven listeners, relative to the gateway's, in the order of the file."""
 _TOKEN_BYTES_MAX: Final = 4096
 _NETWORK_ID_FILE: Final = "network-id"
-"""A separate file: the data folder may be lost, and earlier versions read the configuration."""
+"""A separate file: the data folder may be lost, and the configuration may be replaced."""
 _LOCAL_PAGES: Final = tuple(
     f"{scheme}://{host}:*"
     for scheme in ("http", "https")
     for host in ("localhost", "127.0.0.1", "[::1]")
 )
-_EARLIER_STORE: Final = {"ttl_ms": 86_400_000}
-"""What releases up to 0.2.0 wrote; its quota did not last for that day."""
 _CONFIG: Final = """\
 # Written once by `luxrelay dev`; edit it and start again. `luxrelay node init` shows every key.
 [node]
@@ -102,8 +99,8 @@ def register(commands: SubParsers) -> None:
     )
 
 
-def _text(port: int, store: Mapping[str, int] = A_DAY) -> bytes:
-    lines = "".join(f"{key} = {value}\n" for key, value in store.items())
+def _text(port: int) -> bytes:
+    lines = "".join(f"{key} = {value}\n" for key, value in A_DAY.items())
     return _CONFIG.format(*(port and port + offset for offset in _OFFSETS), store=lines).encode()
 
 
@@ -122,7 +119,6 @@ def _run(arguments: argparse.Namespace) -> int:
     def read() -> NodeConfig:
         config = _with_every_name(_with_local_pages(load_config(path, os.environ)))
         network_id = config.network_id or _network_id(path.with_name(_NETWORK_ID_FILE))
-        # Not in the file, which earlier versions must still read.
         keys = config.erase_keys or (read_or_create(path.with_name(ERASE_KEY_FILE)).public_field,)
         return replace(config, kzg=config.kzg or "auto", network_id=network_id, erase_keys=keys)
 
@@ -147,10 +143,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _with_local_pages(config: NodeConfig) -> NodeConfig:
-    """Accept the pages of this machine, unless the file lists origins or opens the gateway.
-
-    They are not in the file, which is written once and which earlier versions must still read.
-    """
+    """Accept the pages of this machine, unless the file lists origins or opens the gateway."""
     gateway = config.gateway
     if gateway.cors_origins or not is_loopback(gateway.listen.rpartition(":")[0]):
         return config
@@ -160,8 +153,7 @@ def _with_local_pages(config: NodeConfig) -> NodeConfig:
 def _with_every_name(config: NodeConfig) -> NodeConfig:
     """Carry named topics by the pattern ``**``, unless the file has patterns or peers.
 
-    A relay alone has no use for meshes, of which it could keep only ``gossip.followed_max``. The
-    pattern is not in the file, which earlier versions must still read.
+    A relay alone has no use for meshes, of which it could keep only ``gossip.followed_max``.
     """
     has_peers = config.gossip_peers or config.sync_peers or config.peering.bootstrap
     if config.patterns or has_peers or config.following.carry != "open":
@@ -175,11 +167,9 @@ def _configure(path: Path, port: int | None) -> None:
         raise UsageError("there are no three ports below it", where="--port")
     if path.exists():
         known = int(load_config(path).gateway.listen.rpartition(":")[2] or 0)
-        port, text = known if port is None else port, path.read_bytes()
-        earlier = text == _text(known, _EARLIER_STORE)
-        if port == known and not earlier:
+        if port in {None, known}:
             return
-        if not earlier and text != _text(known):
+        if path.read_bytes() != _text(known):
             raise UsageError(
                 f"the file was edited and has port {known}",
                 where=str(path),
@@ -194,7 +184,7 @@ def _configure(path: Path, port: int | None) -> None:
 
 
 def _network_id(path: Path) -> str:
-    """Return the id that the first run has drawn; empty in a folder of an earlier version."""
+    """Return the id that the first run has drawn; empty in a folder without one."""
     with file_errors(path, "the network id"), suppress(FileNotFoundError):
         return bytes.fromhex(read_text(path, _TOKEN_BYTES_MAX)).hex()
     return ""

@@ -66,7 +66,7 @@ _LATER_MEMBERS: Final = {
     "newest_ms": "newestTimestamp",
     "arrived_ms": "arrivedAt",
 }
-"""Fields of a head with their members, which exports up to 0.2.0 lack."""
+"""Fields of a head with their members, which an export may lack."""
 
 
 def register_import(actions: SubParsers) -> None:

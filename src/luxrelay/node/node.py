@@ -605,5 +605,5 @@ def _log_ttl(progress: TtlProgress) -> None:
     elif progress.messages:
         log(logging.INFO, "store.ttl_ms is applied to stored messages", **counts)
     if progress.finished and progress.kept:
-        words = "messages that were restored, imported or stored by an earlier release"
+        words = "messages that were restored, imported or stored without a recorded TTL"
         log(logging.WARNING, f"{words} outlive store.ttl_ms", messages=progress.kept)

@@ -3,8 +3,8 @@
 A mark (`luxrelay.store._horizons`) only says that a reader may have missed something. This list
 says what, back to `ForgottenList.whole_since_ms`. It has the last ``forgotten_max`` lanes.
 
-Its rows are in the table `layout.FORGOTTEN_LIST`. Earlier releases take that for a slice that a
-crash has left, and drop it. So the list begins again after one of them has had the store.
+Its rows are in the table `layout.FORGOTTEN_LIST`. In a store without that table the list begins at
+the opening.
 
 ====  ===============  ============================================================================
 kind  key              value

@@ -9,9 +9,9 @@ A run means what the floor means: its sequences are not expected, readers get a 
 peer's copy is refused unless it is dated after all that was deleted. A message that is stored all
 the same splits the run. When the floor reaches a run, it rises past it and the row is deleted.
 
-The rows are in the table ``default``, where earlier releases ignore them. The key is ``released/``
-‖ lane (20) ‖ last sequence (8), so one seek finds the run of a sequence. The value is the first
-sequence (8) and the newest timestamp (8).
+The rows are in the table ``default``. The key is ``released/`` ‖ lane (20) ‖ last sequence (8), so
+one seek finds the run of a sequence. The value is the first sequence (8) and the newest timestamp
+(8).
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class ReleasedRuns:
         """The lanes that may have runs; no other costs a read."""
 
     def load(self, states: Mapping[NamespaceId, NamespaceState], *, read_only: bool) -> None:
-        """Find the lanes with runs, and delete the runs that an earlier release has left behind."""
+        """Find the lanes with runs, and delete the stale runs above their heads."""
         database, start, end = self._database, _PREFIX, layout.after(_PREFIX)
         stale = database.batch()
         while key := next(database.keys(layout.META, start, end), None):
@@ -131,7 +131,7 @@ class RunChanges:
         if same and lane not in self._changed:
             return
         while reached := self._within(lane, 1, state.floor + 1):
-            # An earlier release may have stored messages in a run, which the floor must not pass.
+            # A stale run may cover stored messages, which the floor must not pass.
             if not (runs := [x for x in reached if not x.first <= state.earliest <= x.last]):
                 return
             for run in runs:

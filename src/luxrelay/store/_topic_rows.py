@@ -1,7 +1,7 @@
 """`TopicRows`: the names of topics on disk.
 
 A write is not synced. It is in the log before the batch of the message that it came with, so that
-batch's sync covers it. Earlier releases ignore these rows.
+batch's sync covers it.
 """
 
 from __future__ import annotations

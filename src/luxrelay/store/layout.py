@@ -22,8 +22,7 @@ r     references    blob commitment (32) ‖ message key  where the blob is: `Bl
                                                         sidecar's commitment
 w     lacking       commitment (32) ‖ message key       the message lacks this blob or sidecar;
                                                         `WAS_DELETED` if it had it, else empty. A
-                                                        hint: earlier releases neither write nor
-                                                        delete it
+                                                        hint: it may be missing or stale
 b     blobs         blob commitment (32)                the blob, when not in the header row
 p     sidecars      message key                         the TFHE sidecar (LP-6411 §2.10)
 a     held          message key                         empty; expired, and the archive has not read
@@ -414,7 +413,7 @@ def index_rows(key: bytes, row: MessageRow) -> list[IndexRow]:
 def topic_row(parent: bytes, key: bytes, row: MessageRow) -> tuple[bytes, bytes]:
     """Return key, kind included, and value of a message's ``topics`` row.
 
-    It is not charged: a full store of an earlier release would lose messages by gaining the index.
+    It is not charged: a full store would lose messages by gaining the index.
     """
     timestamp = row.header[c.OFFSET_TIMESTAMP : c.OFFSET_COMMITMENT]
     return TOPICS + parent + timestamp + key, _U64.pack(row.expires_at)
@@ -515,8 +514,7 @@ def has_past(state: NamespaceState) -> bool:
 def encode_past(state: NamespaceState) -> bytes:
     """Return the value of a ``lane/`` row: a lane's floor and the times of its past messages.
 
-    It is a row of its own so that earlier releases still open the store. They move the floor
-    without it, which is why it repeats the floor.
+    A stored state may have moved its floor without this row, which is why the row repeats it.
     """
     return _PAST.pack(state.floor, state.floor_ms, state.evicted, state.newest_ms, state.arrived_ms)
 

@@ -501,9 +501,9 @@ class RelayStore(StoreReading):
         Source: J8, P42.
 
         """
-        self._set_watermarks([(namespace_id, parent, seq)])
+        self.set_watermarks([(namespace_id, parent, seq)])
 
-    def _set_watermarks(self, marks: Sequence[tuple[NamespaceId, NamespaceId, int]]) -> None:
+    def set_watermarks(self, marks: Sequence[tuple[NamespaceId, NamespaceId, int]]) -> None:
         """Do `set_watermark` for many namespaces with one sync."""
         for namespace_id, parent, seq in marks:
             check_names(namespace_id, parent, where="set_watermark")

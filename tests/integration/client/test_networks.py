@@ -40,7 +40,7 @@ def test_sequences_are_remembered_for_one_network(run: Run, begin: Any, eventual
 
 
 @pytest.mark.slow
-def test_a_folder_of_an_earlier_release_gets_no_id(run: Run, begin: Any) -> None:
+def test_a_folder_with_a_store_and_no_id_gets_none(run: Run, begin: Any) -> None:
     """Its senders would forget their sequences."""
     del run
     Path("old/data").mkdir(0o700, parents=True)
@@ -62,7 +62,7 @@ def test_each_cluster_has_an_id_of_its_own(run: Run) -> None:
 @pytest.mark.parametrize(
     ("other", "differs"),
     [(("devnet", "a"), False), (("devnet", ""), False), (("devnet", "b"), True), (("x", ""), True)],
-    ids=["same", "earlier release", "other id", "other name"],
+    ids=["same", "no id", "other id", "other name"],
 )
 def test_which_relays_may_be_listed_together(other: tuple[str, str], *, differs: bool) -> None:
     """A relay without an id may be part of a network that has one."""

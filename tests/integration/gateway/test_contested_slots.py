@@ -145,7 +145,7 @@ def test_latest_leaves_out_both_also_on_a_later_run(stand, tmp_path):
 
 @pytest.mark.parametrize("transport", [websocket, grpc])
 def test_a_plain_stream_has_the_loser_before_live_and_not_on_resuming(stand_with, transport):
-    """Clients of earlier releases would repeat it on every connection."""
+    """Such a client would repeat it on every connection."""
     stand = stand_with(grpc_listen="127.0.0.1:0")
     slot = Slot(stand)
     slot.bring(slot.loser, slot.winner)

@@ -141,7 +141,7 @@ def test_a_subscriber_that_cannot_have_the_loser_gets_no_event(
 def test_a_client_that_does_not_ask_gets_no_event(
     stand: RunningGateway, transport: Callable[..., Events]
 ) -> None:
-    """Clients of earlier releases do not know the event, neither live nor after a resume."""
+    """A client may not know the event, neither live nor after a resume."""
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)
     with closing(transport(stand)) as events:

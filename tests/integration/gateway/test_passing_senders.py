@@ -187,7 +187,7 @@ def test_a_position_for_all_lanes_says_nothing_of_the_topic_itself(room):
 
 @pytest.mark.slow
 def test_a_reader_without_a_token_gets_more_lanes_than_a_frame_names(room_with):
-    """Although the setting of an earlier release is low."""
+    """Although the setting is low."""
     room, all_ = room_with(subscription_lanes_max=2), senders(4200)
     for first in range(0, len(all_), 300):
         room.publish(*all_[first : first + 300])

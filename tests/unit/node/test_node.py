@@ -5,10 +5,12 @@ import sys
 from pathlib import Path
 
 from luxrelay._relay.net import NetConfig
+from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.node._parts.peering import diversity_of, gossip_params_of, net_config_of
 from luxrelay.node.config import parse_config
 
 PEER = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"
+VALIDATOR = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32)).public_field
 
 
 def net_config(gossip: str) -> NetConfig:
@@ -56,8 +58,8 @@ def test_peers_keys_reach_network_and_router() -> None:
     exempt_loopback = true
     require_hello = true
     validator_proof = "0x0102"
-    validators = ["0xabcd"]
-    """.replace("PEER", PEER)
+    validators = ["VALIDATOR"]
+    """.replace("PEER", PEER).replace("VALIDATOR", VALIDATOR.hex())
     config = parse_config(text, source="relay.toml", base=Path("/etc"))
 
     net, params, diversity = net_config_of(config), gossip_params_of(config), diversity_of(config)
@@ -73,7 +75,7 @@ def test_peers_keys_reach_network_and_router() -> None:
     assert (diversity.subnet_max, diversity.peers_min) == (6, 5)
     assert diversity.outbound_distinct_min == 2
     assert (diversity.rotation_interval_s, diversity.rotation_count) == (7.0, 1)
-    assert config.peering.validators == {b"\xab\xcd"}
+    assert config.peering.validators == {VALIDATOR}
 
 
 def test_every_configured_peer_gets_a_connection() -> None:

@@ -224,7 +224,7 @@ def test_retries_and_their_dead_letters_go_with_the_original(
     with open_store() as store:
         store.put_many([message(1, sender=8, at=now + 9), *copies, retry_of(later, 5)], now)
         if not indexed:
-            store._database.drop(layout.LETTERS)  # as an earlier release does
+            store._database.drop(layout.LETTERS)
     store, header = open_store(), job.header
     targets = header.content_id, header.namespace_id, parent, header.sender_address
 
@@ -326,7 +326,7 @@ def test_letters_that_an_earlier_release_has_stored_are_found_and_the_mark_is_vo
         store.eraser.purge(b"mark")
     with open_store() as store:
         assert store.eraser.mark() == b"mark"
-        store._database.drop(layout.LETTERS)  # as an earlier release does when it opens the store
+        store._database.drop(layout.LETTERS)
     store = open_store()
 
     assert store.eraser.mark() == b""

@@ -54,7 +54,9 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     check_consortium(values, document)
     peering = build(
         Peering,
-        validators=_gossip_validators(values, document) or frozenset(validators),
+        validators=frozenset(
+            _key_fields(values["gossip.validators"], document, "gossip") or validators
+        ),
         bounds=_net_bounds(values),
         tuning=build(Tuning),
     )
@@ -145,17 +147,6 @@ def _key_fields(texts: Sequence[str], document: Document, section: str) -> tuple
         else:
             fields.append(field)
     return tuple(fields)
-
-
-def _gossip_validators(values: Mapping[str, Any], document: Document) -> frozenset[bytes]:
-    """Only decode them: earlier releases started with a key field that does not parse."""
-    fields = set()
-    for text in values["gossip.validators"]:
-        try:
-            fields.add(from_hex(text))
-        except ValueError:
-            document.report(_bad_key_field(text, document.where("gossip", "validators")))
-    return frozenset(fields)
 
 
 def _bad_key_field(text: str, where: str) -> ConfigError:

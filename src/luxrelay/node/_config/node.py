@@ -40,10 +40,7 @@ SYNC_PEERS_MAX: Final = 32
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """A validated configuration; docs/reference/config.md describes each setting.
-
-    A new field needs a default, because programs construct this class.
-    """
+    """A validated configuration; docs/reference/config.md describes each setting."""
 
     name: str = setting(
         "relay",
@@ -74,7 +71,7 @@ class NodeConfig:
     unsigned_sidecars: bool = setting(False, key="node.unsigned_sidecars")
     """Accept messages with a TFHE sidecar under signing = "literal", where no signature covers the
     sidecar reference and any relay can replace it."""
-    # Off by default, because clients of the first releases stop at a KZG message.
+    # Off by default, because every relay and reader of the network must have the extra.
     kzg: str = setting("", key="node.kzg", check=one_of("", "auto", "on", "off"))
     """Whether to accept KZG commitments. `auto` does if `luxrelay[kzg]` is installed, and pauses
     for some seconds at the first one to load the trusted setup; `on` loads it at the start, and

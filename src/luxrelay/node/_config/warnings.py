@@ -1,6 +1,6 @@
 """Find settings that are valid but do not have the effect that their value promises.
 
-These are warnings, not errors: a file that an earlier release accepted still starts. Only keys that
+These are warnings, not errors, because the relay works with such a file. Only keys that
 differ from their default are reported, because the operator did not choose the others.
 """
 

@@ -227,7 +227,7 @@ def _ask(
     lacks: Counter[NamespaceId] = Counter()
     try:
         with ReadinessClient(address, config=patience, tls=tls) as client:
-            if (ready := client.is_ready()) is False:
+            if not client.is_ready():
                 return PeerReadiness(address, counts=False, text="is not ready; see its /healthz")
             listed = listed_peers(config)
             own = next((each for each in listed if is_peer(client, each)), b"")
@@ -238,7 +238,7 @@ def _ask(
                 lacks[parent] = _lacking_at(client, whole or _listing(client, parent), ours)
     except LuxRelayError as error:
         return PeerReadiness(address, counts=False, text=f"does not answer: {error.what}")
-    text = "is ready" if ready else "is of a release that does not report readiness"
+    text = "is ready"
     if lacks.total():
         text += f", and lacks {lacks.total():,} messages or payloads"
     return PeerReadiness(

@@ -48,7 +48,7 @@ class KnownPeers:
         self.addresses: Mapping[PeerId, SavedPeer] = {}
         """The peers to dial again."""
         self.ran_without_marks = False
-        """The last run was of a release before 0.6.0; each run of any release writes the file."""
+        """The file has no key ``marks``: the run that wrote it has kept no resolved time."""
         self._saved_store = store_id
         try:
             saved = parse_json(read_bounded(self._path, _FILE_BYTES_MAX))
@@ -114,7 +114,7 @@ def _row(peer: SavedPeer) -> dict[str, object]:
 
 
 def _addresses_in(rows: Any) -> dict[PeerId, SavedPeer]:
-    """Return the usable rows; a damaged one costs only that peer. Before 0.5.0 there are none."""
+    """Return the usable rows; a damaged one costs only that peer."""
     found = {}
     for name, row in list(rows.items())[:REMEMBERED_MAX] if isinstance(rows, dict) else ():
         try:

@@ -39,7 +39,6 @@ def shared_past(
         readers = (each for each in members if after.shares_with(each, name))
         if new := tuple(x for x in readers if not (x in earlier and before.shares_with(x, name))):
             topics.setdefault(new, []).append(name)
-    # Release 0.5.0 did not record its share.
     unsure = ", unless they are shared already" * (last_share is None and files.saved is not None)
     for new, names in topics.items():
         more = f" and {len(names) - _SHOWN_MAX:,} more topics" * (len(names) > _SHOWN_MAX)

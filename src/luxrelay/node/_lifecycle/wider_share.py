@@ -42,6 +42,6 @@ def _replaced(config: NodeConfig) -> str:
         files = RosterFiles(config.consortium.roster, config.data_dir)
     except ConfigError:  # the start reports it
         return ""
-    if (last := files.last_share()) is None:  # release 0.5.0 did not record it
+    if (last := files.last_share()) is None:  # its record is missing or damaged
         return "the earlier patterns" if files.saved else ""
     return ", ".join(x for x in last if x not in config.consortium.share)

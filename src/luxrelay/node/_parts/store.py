@@ -44,7 +44,7 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
 def _with_shared_quotas(config: NodeConfig, default_bytes: int) -> TopicRules:
     """Return the rules, in which a topic of a shared pattern without a quota has half the store.
 
-    Release 0.5.0 has let such a topic grow so large, and a lower quota would evict from it.
+    That is as much as partners may fill, so that a lower quota does not refuse what they send.
     """
     rules = config.topic_rules
     bounded = [TopicPattern.parse(each.text) for each in rules.patterns if each.quota_bytes]

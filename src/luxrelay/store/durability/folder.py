@@ -106,7 +106,7 @@ class Folder:
         return cls(path, None)
 
     def mark(self, layout_version: int) -> None:
-        """Write a new layout version, so that older releases refuse the folder.
+        """Write a new layout version, so that nothing opens the folder as the former one.
 
         Raises:
             StoreError: ``store.io``.

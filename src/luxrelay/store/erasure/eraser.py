@@ -46,7 +46,7 @@ class StoreEraser:
         """Grows with each `enforce` and `sweep`: copies in memory must then be checked."""
 
     def mark(self) -> bytes:
-        """Return the last mark of `purge`; empty if a repair or an earlier release came since."""
+        """Return the last mark of `purge`; empty without one, or if a repair came since."""
         with self._gate.passage():
             return self._parts()[1].letters.mark() or b""
 

@@ -5,10 +5,9 @@ Both are called letters here.
 A row is a target by which an order can name the original, followed by the letter's message key. It
 is written before the letter and deleted some time after it, so it may lead to nothing.
 
-Earlier releases drop the table `layout.LETTERS`, which they take for a slice that a crash has left.
-So its absence shows that the index must be built. It also has the store's *mark*, which is void for
-the same reason: such a release stores erased messages again, or checks no compaction. A new store
-gets the table on demand.
+The rows are in the table `layout.LETTERS`, whose absence shows that the index must be built. It
+also has the store's *mark*, so a store without the table is checked for erased messages again. A
+new store gets the table on demand.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ runs before the store is served. Every batch moves whole messages: after a crash
 consistent, and the next opening continues.
 
 A longer TTL reaches every message. A shorter one reaches those stored under the recorded TTL. The
-rest were given a longer life on purpose (``archive restore``, ``store import``), or by a release
-that kept no record, and must not be deleted on a guess.
+rest were given a longer life on purpose (``archive restore``, ``store import``), or have no
+recorded TTL, and must not be deleted on a guess.
 """
 
 from __future__ import annotations

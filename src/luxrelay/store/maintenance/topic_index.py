@@ -1,9 +1,6 @@
-"""Builds the index by topic and time in a store that an earlier release has opened.
+"""Builds the index by topic and time in a store that lacks it.
 
-Those releases neither write nor delete ``topics`` rows. The layout version stays as it is, so that
-an operator can roll back and upgrade again. What tells us that one of them has had the store is
-the empty table `layout.INDEXED`: they take it for a slice that a crash has left, and drop it when
-they open the store for writing.
+The empty table `layout.INDEXED` says that the ``topics`` rows are complete.
 
 Without that table the index is made again from the ``times`` rows. The table is created once the
 rows are synced, so after a crash the work starts over, and no message is changed by it.

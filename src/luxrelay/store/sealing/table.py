@@ -13,8 +13,8 @@ d     `RunDay` ‖ topic                             empty; some of its messages
 z                                                  both `RunTable.floors_ms`, the kind of signing
 ====  ===========================================  ================================================
 
-The rows are in the table `layout.RUNS`. Earlier releases take that for a slice that a crash has
-left, and drop it. So whatever they store after a rollback lies below the floor of the next table.
+The rows are in the table `layout.RUNS`. What a store had before it got that table lies below the
+floor.
 """
 
 from __future__ import annotations

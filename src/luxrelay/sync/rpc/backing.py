@@ -276,8 +276,16 @@ class ArchiveFallback(Protocol):
 class Handoff(Protocol):
     """Keeps messages until the archive has read them."""
 
-    def set_watermark(self, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
-        """Record durably how far the archive has read; the mark never decreases."""
+    def set_watermarks(self, marks: Sequence[tuple[NamespaceId, NamespaceId, int]]) -> None:
+        """Record durably to which sequence it has read each lane of a parent; none decreases."""
+        ...
+
+    def set_holds(self, add: Sequence[str], drop: Sequence[str], now_ms: int) -> None:
+        """Record durably which topics are kept for it, also before it has read any of them."""
+        ...
+
+    def holds(self) -> list[str]:
+        """Return what `set_holds` has recorded."""
         ...
 
     def drop_watermark(self, namespace_id: NamespaceId) -> None:

@@ -191,7 +191,7 @@ def test_files_are_used_once_they_stop_changing_and_are_valid():
 
 
 def test_renewal_after_everything_has_expired(run):
-    """In a folder without Spark's files, as earlier releases wrote it, whose key was moved away."""
+    """In a folder without Spark's files, whose key was moved away."""
     shutil.rmtree("cluster/spark")
     authority_with(-1)
     redate(PEM, KEY, ends_days=-1)

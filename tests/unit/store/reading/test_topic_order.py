@@ -152,7 +152,7 @@ def test_a_page_costs_by_its_size(forge, open_store, parent, now, monkeypatch):
 
 @pytest.fixture
 def rolled_back(open_store, room, now, tmp_path):
-    """A store as an earlier release leaves it: some rows are missing, and one is left over."""
+    """A store with an incomplete index: some rows are missing, and one is left over."""
     with open_store() as store:
         store.put_many(room, now)
         batch = store._database.batch()

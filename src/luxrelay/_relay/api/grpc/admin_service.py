@@ -101,12 +101,6 @@ class AdminServicer(RelayAdminServicer):
         read_only = request.read_topics, request.read_topic_prefixes
         limit = dict(zip(TOPIC_LISTS, (*writable, *read_only), strict=True))
         with self._call("NewToken", context):
-            if any(read_only) and not any(writable):
-                raise GatewayError(
-                    "an earlier relay would make an unlimited token of read-only topics alone",
-                    where="NewTokenRequest.read_topics",
-                    hint="give them as topics, with the scope read only",
-                )
             text, token = self._loop.run(
                 lambda: self._admin.new_token(
                     request.name,

@@ -50,14 +50,6 @@ class ReplicatingPublisher(Protocol):
         ...
 
 
-@runtime_checkable
-class _Holding(Protocol):
-    """A `Handoff` that also stores an archive's holds, as `RelayStore` does."""
-
-    def set_holds(self, add: Sequence[str], drop: Sequence[str], now_ms: int) -> None: ...
-    def holds(self) -> list[str]: ...
-
-
 class NodeServicer(RelayNodeServicer):
     """Forwards to ``publisher`` and ``handoff``; without one its calls are UNIMPLEMENTED."""
 
@@ -187,8 +179,6 @@ class NodeServicer(RelayNodeServicer):
         with self._calls.call("GetQuotas", context) as call, call.turn():
             if self._publisher is None:
                 call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this relay takes no messages")
-            if not hasattr(self._publisher, "quotas"):  # the deprecated protocol Publisher
-                call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this relay counts no quotas")
             _check_count("QuotasRequest.accounts", len(request.accounts), QUOTAS_MAX)
             for each in request.accounts:
                 check_length("QuotasRequest.accounts", each, c.HASH_BYTES)
@@ -209,7 +199,9 @@ class NodeServicer(RelayNodeServicer):
             count = len(request.watermarks)
             _check_count("WatermarksRequest.watermarks", count, self._config.watermarks_max)
             asked = [_watermark(each) for each in request.watermarks]
-            holds = self._set_holds(request.holds) if request.HasField("holds") else None
+            holds = None
+            if request.HasField("holds"):
+                holds = self._set_holds(self._handoff, request.holds)
             _record(self._handoff, asked)
             return pb.WatermarksResponse(
                 watermarks=[
@@ -235,10 +227,7 @@ class NodeServicer(RelayNodeServicer):
             return pb.PolicyExchange.FromString(answer)
         raise AssertionError  # the call above returns or aborts
 
-    def _set_holds(self, changes: pb.HoldChanges) -> pb.Holds | None:
-        # `Handoff` cannot ask for more than it did in the first release.
-        if not isinstance(store := self._handoff, _Holding):
-            return None
+    def _set_holds(self, store: Handoff, changes: pb.HoldChanges) -> pb.Holds:
         try:
             store.set_holds(changes.add, changes.drop, self._clock_ms())
         except StoreArgumentError as error:
@@ -302,19 +291,14 @@ def _charged(
 
 
 def _record(handoff: Handoff, asked: Sequence[Watermark]) -> None:
-    """Set and drop watermarks in order, with one sync for a run of them where that is offered."""
-    # `Handoff` cannot ask for more than it did in the first release.
-    together = getattr(handoff, "_set_watermarks", None)
+    """Set and drop watermarks in order, with one sync for a run of them."""
     for drops, run in groupby(asked, key=lambda each: each.seq is None):
         marks = [(each.namespace_id, each.parent_id, each.seq or 0) for each in run]
         if drops:
             for namespace_id, _, _ in marks:
                 handoff.drop_watermark(namespace_id)
-        elif together is not None:
-            together(marks)
         else:
-            for mark in marks:
-                handoff.set_watermark(*mark)
+            handoff.set_watermarks(marks)
 
 
 def _watermark(frame: pb.Watermark) -> Watermark:

@@ -2,12 +2,12 @@
 
 An event's id has the position in each lane after that event, so the relay keeps no state and an id
 is valid after a restart and at another relay. If there is room, a lane appears twice, first with
-its newest timestamp, which reveals sequences that were signed again; older relays read only the
-last entry of a lane. An id must fit into a request's head, so it names the ``event_id_lanes_max``
-lanes that moved last. The others are repeated after a resume, never skipped, and the subscriber
-gets an ``inexact`` event. The id of a stream that began with ``last`` or ``since`` starts with the
-time from which those others are read. That of a stream by pattern may end with a `JournalMark`, by
-which the same relay knows their positions.
+its newest timestamp, which reveals sequences that were signed again. An id must fit into a
+request's head, so it names the ``event_id_lanes_max`` lanes that moved last. The others are
+repeated after a resume, never skipped, and the subscriber gets an ``inexact`` event. The id of a
+stream that began with ``last`` or ``since`` starts with the time from which those others are read.
+That of a stream by pattern may end with a `JournalMark`, by which the same relay knows their
+positions.
 
 Source: WHATWG HTML §9.2.
 """

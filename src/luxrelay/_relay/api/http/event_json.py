@@ -66,7 +66,7 @@ def with_times(subscribed: str, times: StartTimes) -> str:
         value["losses"] = [
             {"source": x.source, "sinceMs": x.since_ms, "atMs": x.at_ms} for x in losses
         ]
-        # Clients before 0.6.0 read only ``forgottenMs``, so that covers the losses too.
+        # ``forgottenMs`` covers the losses too, so that a client that reads only it misses none.
         value["ownForgottenMs"] = times.forgotten_ms
         value["forgottenMs"] = max(times.forgotten_ms, *(each.at_ms for each in losses))
     return f"{subscribed[:-1]},{json_text(value)[1:]}"

@@ -211,7 +211,7 @@ class ClientIngest:
 
 
 def _add_warnings(guard: OnlyCopyGuard, commit: Commit, receipts: list[Receipt]) -> None:
-    """Give accepted receipts a reason, which the Python clients of earlier releases log too."""
+    """Give accepted receipts a reason, which clients log."""
     warnings = {topic: guard.warning(topic) for topic in set(commit.stored.parents)}
     if any(warnings.values()):
         for at, row in enumerate(commit.batch.inputs()):
@@ -228,8 +228,8 @@ def _drains(batch: Batch, fitness: Fitness) -> bool:
 def _refused(batch: Batch, fitness: Fitness) -> Batch:
     """Return a batch without rows, so that not even a duplicate is called stored.
 
-    Clients of every release take this verdict for "nothing was stored; try the next relay". After a
-    bare error they would have to assume that the messages may be here.
+    Clients take this verdict for "nothing was stored; try the next relay". After a bare error
+    they would have to assume that the messages may be here.
     """
     verdict = ignore(Code.CATCHING_UP, fitness.refusal(Service.PUBLISH).what, RETRY_MS)
     return batch.without(dict.fromkeys(range(len(batch)), verdict))

@@ -28,7 +28,7 @@ class PayloadLimit:
         keys = "store.blob_bytes_max, blob_cache_bytes or blobs_enabled"
         reason = f"this relay keeps no payload above {stored_max:,} bytes ({keys})"
         self._too_large = ignore(Code.BLOB_TOO_LARGE, reason)
-        # Clients of every release wait out this code, and a peer may connect meanwhile.
+        # Clients wait out this code, and a peer may connect meanwhile.
         self._no_peer = ignore(Code.STORE_FULL, f"{reason}, and no peer follows the topic now")
 
     def check(self, batch: Batch, verdicts: list[Verdict]) -> list[Verdict]:

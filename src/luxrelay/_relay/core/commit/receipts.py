@@ -101,7 +101,7 @@ class ReceiptIssuer:
         return receipts
 
     def _erased(self, header: MsgHeader, commit: Commit) -> Receipt:
-        """Answer an erased message so that no release of the clients signs its payload again.
+        """Answer an erased message so that no client signs its payload again.
 
         A transport or proxy may repeat a request unnoticed. Its client takes a refusal for proof
         that another message has the slot, unless it knows that this one may have been stored. So

@@ -102,7 +102,7 @@ RULES: Final = {
     ),
     "certificate": Rule("its certificate is not valid", _FOR_CLIENTS, quiet_s=0.0),
     # A subscription gets the older messages as they arrive, and a page never would. On a slow link
-    # the peer's word waits behind those messages, and an earlier release gives none.
+    # the peer's word waits behind those messages.
     REFILL: Rule(
         "it is refilling from its peers",
         {**_FOR_CLIENTS, Service.GROUPS: Effect.YIELDED, Service.HISTORY: Effect.YIELDED},

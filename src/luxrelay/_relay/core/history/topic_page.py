@@ -1,8 +1,7 @@
 """A page of a topic's history, with the sequences that were signed twice.
 
 The store's index has one message of such a sequence; the others are displaced. A page always says
-whether it touches one, and has the displaced messages only on request. A client asks for them after
-it has read that, so it never sends the parameter to an earlier release, which would refuse it.
+whether it touches one, and has the displaced messages only on request.
 """
 
 from __future__ import annotations

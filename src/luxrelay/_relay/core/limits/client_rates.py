@@ -190,7 +190,6 @@ class Rates:
             short = limiter.peer_shortfall(caller.key, size, now)
             allowed = f"{short.per_s:,.15g} are allowed, burst {short.burst:,.15g}"
             wait_ms = short.retry_after_ms
-            # Clients before 0.3.0 look for "never fit", and for "requests_per_s" in ``limit``.
             again = f"again in {wait_ms:,} ms" if wait_ms else f"{size:,} never fit"
             why = f"too many {what} a second: {allowed}; {again}"
             raise _too_fast(why, short.wait_s, what if wait_ms else Exceeded.BURST, limit)

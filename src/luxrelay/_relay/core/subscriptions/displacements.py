@@ -41,7 +41,7 @@ class DisplacementCursor:
     @property
     def due(self) -> bool:
         """Whether `read` may return something."""
-        if not self._request.displaced:  # a client of an earlier release may not expect the event
+        if not self._request.displaced:
             return False
         return bool(self._pending) or self._mark != self._store.displacement_mark
 

@@ -217,7 +217,7 @@ class SubscriptionMachine:
             if isinstance(each, DisplacedLoss):
                 if drops_repeats:
                     self._outbox.events.append(each.gap)
-                else:  # a client of an earlier release passes over a gap below its position
+                else:  # such a client passes over a gap below its position
                     self._losses.late += 1
             elif self._may_lack(each, drops_repeats=drops_repeats):
                 self._outbox.add_message(each.message, each.parent, late=True, contested=True)

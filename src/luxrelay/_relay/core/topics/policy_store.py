@@ -204,7 +204,7 @@ class PolicyStore:
                         f"{peer} has another version {offered[0].number}, also signed by the owner",
                         "put the right versions into the policy file of the relay that lacks them",
                     )
-                # The peer's losers too, because an earlier release forgets them.
+                # The peer's losers too, which this relay may never have seen.
                 chain = (
                     held.merged(taken)
                     .with_others(started(held.tail, now_ms), vouched=True)
