@@ -55,7 +55,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     peering = build(
         Peering,
         validators=frozenset(
-            _key_fields(values["gossip.validators"], document, "gossip") or validators
+            _key_fields(values["gossip.validators"], document, "gossip", "validators") or validators
         ),
         bounds=_net_bounds(values),
         tuning=build(Tuning),
@@ -136,14 +136,16 @@ def _signers(
     return signers
 
 
-def _key_fields(texts: Sequence[str], document: Document, section: str) -> tuple[bytes, ...]:
+def _key_fields(
+    texts: Sequence[str], document: Document, section: str, name: str = ""
+) -> tuple[bytes, ...]:
     fields = []
     for text in texts:
         try:
             field = from_hex(text)
             VerifyKey.from_field(field)
         except (ValueError, KeyFormatError):
-            document.report(_bad_key_field(text, document.where(section)))
+            document.report(_bad_key_field(text, document.where(section, name)))
         else:
             fields.append(field)
     return tuple(fields)
