@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TypeAlias
+
 from luxrelay.client._core.requests.caller import checked_timeout
 from luxrelay.errors import ClientArgumentError
+
+StateFiles: TypeAlias = Mapping[str, Path | str] | Mapping[bytes, Path | str]
+"""The state file of each of some topics."""
 
 
 def expect(value: object, kind: type, where: str, hint: str) -> None:
@@ -16,6 +23,18 @@ def expect(value: object, kind: type, where: str, hint: str) -> None:
 def optional_timeout(timeout_s: float | None) -> float | None:
     """Return a checked timeout, or None for none."""
     return None if timeout_s is None else checked_timeout(timeout_s)
+
+
+def state_paths(state: StateFiles | None) -> dict[str | bytes, Path]:
+    """Return absolute paths, which a later change of the working folder does not move."""
+    if state is None:
+        return {}
+    expect(state, Mapping, "state", 'give each topic its file, as in {"/orders": "orders.state"}')
+    paths: dict[str | bytes, Path] = {x: Path(file).absolute() for x, file in state.items()}
+    if len(set(paths.values())) < len(paths):
+        hint = "give each topic a file of its own"
+        raise ClientArgumentError("two topics have the same file", where="state", hint=hint)
+    return paths
 
 
 def as_bytes(payload: bytes | str) -> bytes:

@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, cast
 
 import anyio
 import anyio.lowlevel
@@ -27,15 +27,15 @@ from luxrelay.bus._pack import pack as packed
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import _workers
-from luxrelay.client._arguments import as_bytes, optional_timeout
+from luxrelay.client._arguments import StateFiles, as_bytes, optional_timeout, state_paths
 from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
-from luxrelay.client._core.activity import FairSemaphore
+from luxrelay.client._config import PublisherConfig
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.envelope import PayloadWrapper, with_attributes
 from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.history import HistoryPage, read_history
 from luxrelay.client._core.lanes.lane import PublishLane
-from luxrelay.client._core.lanes.sender import SenderContext
+from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
@@ -45,18 +45,18 @@ from luxrelay.client._core.requests.envelopes import Reply, Request
 from luxrelay.client._core.resolved import is_unknown, judged, resolved_call, until_closed
 from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.subscriptions.start import Start
-from luxrelay.client._core.topics import namespace_of
+from luxrelay.client._core.topics import name_or_id, namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.credentials import TokenCallback
 from luxrelay.client._io.failover import ask_first_firm
 from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
-from luxrelay.client._state.recorder import Recorder
+from luxrelay.client._sender import make_sender
+from luxrelay.client._state.recorder import recorders
 from luxrelay.client._wire.directory import TopicPager
 from luxrelay.client.connection import Connection, Tokens, connect
 from luxrelay.client.group import Group
-from luxrelay.client.publisher import PublisherConfig, PublisherStats, _sender
 from luxrelay.client.responder import AsyncResponder, Responder
 from luxrelay.client.running import AsyncForm
 from luxrelay.client.subscriber import (
@@ -67,11 +67,9 @@ from luxrelay.client.subscriber import (
     log_event,
 )
 from luxrelay.client.values import Event
-from luxrelay.errors import ClientArgumentError
+from luxrelay.errors import ClientArgumentError, ClientFileError
 
 Relays = Connection | str | Sequence[str] | Tokens | None
-_RECORDS_MAX: Final = 64
-"""Lanes that have a recorded batch under way at once; each takes a file descriptor."""
 _Blocking = TypeVar("_Blocking", bound=BlockingForm[Any])
 
 
@@ -176,10 +174,14 @@ class AsyncClient(_OpensOnUse):
         owners: The address of the owner of each of some topics. There, subscribers, pages, workers
             and requests take a message only if the newest version of the owner's signed policy
             admits its sender, or the owner's closure lists it; others are reported as `Refused`.
-            They raise `PolicyError` if the policy needs a provider, or no relay is new enough.
+            They raise `PolicyError` if the policy needs a provider.
+        state: For each of some topics, a file in which its messages are recorded before they are
+            sent. A later run sends any that remain when it opens, and never reuses a sequence,
+            even if the relay has lost its store.
 
     Raises:
         ClientUnreachableError: no relay can be reached on opening. Later outages are waited out.
+        ClientFileError: a state file is damaged, in use, or belongs to another topic or key.
         ClientRefusedError: the relay refuses the token.
         KeyFileError: the key file cannot be used.
     """
@@ -200,14 +202,17 @@ class AsyncClient(_OpensOnUse):
         lazy: bool = False,
         pack: bool = False,
         owners: Mapping[str, bytes | str] | None = None,
+        state: StateFiles | None = None,
     ) -> None:
         relay = _connection(relays, token)
         super().__init__("client", relay, SocketUse.ALWAYS)
         self._core.name_owners(checked_owners(owners))
-        sender = _sender(
+        self._state = state_paths(state)
+        files = {namespace_of(name_or_id(topic)): path for topic, path in self._state.items()}
+        sender = make_sender(
             key,
             config,
-            recorder=partial(Recorder, slots=FairSemaphore(self._core.runtime, _RECORDS_MAX)),
+            recorder=recorders(self._core.runtime, files),
             fee=fee,
             replicas=replicas,
             trusted_relays=trusted_relays,
@@ -230,12 +235,12 @@ class AsyncClient(_OpensOnUse):
 
     @property
     def stats(self) -> PublisherStats:
-        """Counts of the messages of all topics by outcome; ``last_seq`` is 0."""
+        """Counts of the messages of all topics by outcome."""
         return self._lanes.stats
 
     async def publish(
         self,
-        topic: str,
+        topic: str | bytes,
         payload: bytes | str,
         *,
         ciphertext: TFHECiphertext | None = None,
@@ -250,7 +255,7 @@ class AsyncClient(_OpensOnUse):
         cancelled, or times out after ``wait_s``.
 
         Args:
-            topic: Content topic, such as ``/chat/1/room``.
+            topic: Content topic, such as ``/chat/1/room``, or its namespace id of 20 bytes.
             payload: 2 MiB at most; text is encoded as UTF-8.
             ciphertext: Content for a TFHE sidecar, which normally needs bound signatures.
             timeout_s: Seconds for the whole call, in place of ``wait_s``. Then the message is
@@ -275,7 +280,7 @@ class AsyncClient(_OpensOnUse):
 
     async def send(
         self,
-        topic: str,
+        topic: str | bytes,
         payload: bytes | str,
         *,
         ciphertext: TFHECiphertext | None = None,
@@ -309,7 +314,7 @@ class AsyncClient(_OpensOnUse):
 
     async def history(
         self,
-        topic: str,
+        topic: str | bytes,
         limit: int = HISTORY_LIMIT_DEFAULT,
         before: str | None = None,
         *,
@@ -322,7 +327,7 @@ class AsyncClient(_OpensOnUse):
         ``gaps``. If the page may lack messages that still exist, it says why in ``incomplete``.
 
         Args:
-            topic: Content topic, such as ``/chat/1/room``.
+            topic: Content topic, such as ``/chat/1/room``, or its namespace id of 20 bytes.
             limit: How many, 10,000 at most.
             before: Only older messages: the ``cursor`` of a page or of a message.
             senders: Only the messages of these addresses. A call looks at 10,000 messages at
@@ -368,7 +373,7 @@ class AsyncClient(_OpensOnUse):
 
     def subscribe(
         self,
-        topics: str | Iterable[str] | None = None,
+        topics: str | bytes | Iterable[str] | Iterable[bytes] | None = None,
         *,
         pattern: str | Iterable[str] | None = None,
         position: Path | str | None = None,
@@ -379,6 +384,7 @@ class AsyncClient(_OpensOnUse):
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
         ack: Literal["next", "explicit"] | None = None,
+        ordered: bool = False,
     ) -> AsyncSubscription:
         """Return a subscriber of topics or of a pattern; see `AsyncSubscriber` for the arguments.
 
@@ -398,6 +404,7 @@ class AsyncClient(_OpensOnUse):
             ack=("next" if group is None else "explicit") if ack is None else ack,
             max_in_flight=max_in_flight,
             senders=senders,
+            ordered=ordered,
         )
 
     async def resolved(
@@ -548,10 +555,16 @@ class AsyncClient(_OpensOnUse):
             del self._parts[part]
 
     async def _publish_blob(
-        self, topic: str, blob: bytes, ciphertext: TFHECiphertext | None, timeout_s: float
-    ) -> None:
+        self,
+        topic: str | bytes,
+        blob: bytes,
+        ciphertext: TFHECiphertext | None = None,
+        timeout_s: float | None = None,
+    ) -> Receipt:
+        """Publish these very bytes, for a caller that has a framing of its own."""
+        await anyio.lowlevel.checkpoint_if_cancelled()
         self._require_open()
-        await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
+        return await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
     async def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
         await self._core.runtime.share()
@@ -559,7 +572,11 @@ class AsyncClient(_OpensOnUse):
         await self._lanes.lane(topic).send(blob, count=count)
 
     async def _send_and_open_intake(
-        self, topic: str, payload: bytes | Row, ciphertext: TFHECiphertext | None, wait_s: float
+        self,
+        topic: str | bytes,
+        payload: bytes | Row,
+        ciphertext: TFHECiphertext | None,
+        wait_s: float,
     ) -> None:
         await self._core.runtime.share()
         self._require_open()
@@ -572,6 +589,7 @@ class AsyncClient(_OpensOnUse):
         self._stack.push_async_callback(self._end_parts)
         if not self._lazy:
             await self._core.open()
+            await self._lanes.open(self._state)
 
     async def _end_parts(self) -> None:
         """End those that were opened while the client flushed."""
@@ -616,6 +634,7 @@ class Client(BlockingForm[AsyncClient]):
         lazy: bool = False,
         pack: bool = False,
         owners: Mapping[str, bytes | str] | None = None,
+        state: StateFiles | None = None,
     ) -> None:
         make = partial(
             AsyncClient,
@@ -628,15 +647,23 @@ class Client(BlockingForm[AsyncClient]):
             owners=owners,
         )
         self._parts: dict[BlockingForm[Any], None] = {}
-        super().__init__(make(key=key, config=config, lazy=lazy))
+        super().__init__(make(key=key, config=config, lazy=lazy, state=state))
         sender = self._running._lanes.sender  # noqa: SLF001
         self._wait_s = sender.config.wait_s
         # Not the file: a worker may have given up the right to read it.
-        self._again = partial(make, key=None if key is None else sender.key, config=sender.config)
+        own_key = None if key is None else sender.key
+        self._state = self._running._state  # noqa: SLF001
+        self._again = partial(make, key=own_key, config=sender.config)
 
     def _reopen(self) -> None:
         self._parts = {}
-        self._run(self._again(lazy=True), forked=True)  # so the first call keeps its own timeout
+        # Lazily, so that the first call keeps its own timeout; a locked file has to show at once.
+        inner = self._again(lazy=not self._state, state=cast("StateFiles", self._state))
+        try:
+            self._run(inner, forked=True)
+        except ClientFileError as error:
+            error.hint = "it was opened before a fork: give each process a state file of its own"
+            raise
 
     @property
     def address(self) -> bytes:
@@ -650,7 +677,7 @@ class Client(BlockingForm[AsyncClient]):
 
     @property
     def stats(self) -> PublisherStats:
-        """Counts of the messages of all topics by outcome; ``last_seq`` is 0."""
+        """Counts of the messages of all topics by outcome."""
         inner = self._inner
 
         async def read() -> PublisherStats:
@@ -662,7 +689,7 @@ class Client(BlockingForm[AsyncClient]):
 
     def publish(
         self,
-        topic: str,
+        topic: str | bytes,
         payload: bytes | str,
         *,
         ciphertext: TFHECiphertext | None = None,
@@ -686,7 +713,7 @@ class Client(BlockingForm[AsyncClient]):
 
     def send(
         self,
-        topic: str,
+        topic: str | bytes,
         payload: bytes | str,
         *,
         ciphertext: TFHECiphertext | None = None,
@@ -724,7 +751,7 @@ class Client(BlockingForm[AsyncClient]):
 
     def history(
         self,
-        topic: str,
+        topic: str | bytes,
         limit: int = HISTORY_LIMIT_DEFAULT,
         before: str | None = None,
         *,
@@ -756,7 +783,7 @@ class Client(BlockingForm[AsyncClient]):
 
     def subscribe(
         self,
-        topics: str | Iterable[str] | None = None,
+        topics: str | bytes | Iterable[str] | Iterable[bytes] | None = None,
         *,
         pattern: str | Iterable[str] | None = None,
         position: Path | str | None = None,
@@ -767,6 +794,7 @@ class Client(BlockingForm[AsyncClient]):
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
         ack: Literal["next", "explicit"] | None = None,
+        ordered: bool = False,
     ) -> Subscriber:
         """Return an open subscriber of topics or of a pattern; see `AsyncSubscriber`.
 
@@ -785,6 +813,7 @@ class Client(BlockingForm[AsyncClient]):
             max_in_flight=max_in_flight,
             senders=senders,
             ack=ack,
+            ordered=ordered,
         )
         return self._adopt(Subscriber, inner)
 

@@ -86,6 +86,10 @@ class Place:
     """A lane may lack a position although this stream has sent messages or gaps of it."""
     _sweeps: Sweeps = field(default_factory=Sweeps, compare=False, repr=False)
 
+    def position(self, lane: NamespaceId) -> int:
+        """Return the sequence up to which a lane was delivered."""
+        return self.positions.get(lane, 0)
+
     def named(
         self, namespaces: Sequence[NamespaceId], most: int = NAMED_MAX
     ) -> dict[NamespaceId, int]:

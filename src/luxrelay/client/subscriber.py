@@ -35,6 +35,7 @@ from luxrelay.client._core.subscriptions.acks import PendingAcks
 from luxrelay.client._core.subscriptions.start import Start, StoredStart, stored_start
 from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
+from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
 from luxrelay.client._state.known_relays import KnownRelays
@@ -74,11 +75,17 @@ def _reader(
     group: Group | str | None = None,
     in_flight_max: int | None = None,
     senders: Sequence[bytes] = (),
+    ordered: bool = False,
 ) -> ClientSubscription | GroupMember:
     """Return what reads the topics; ``in_flight_max`` makes acknowledgements explicit."""
     names, config = list(topics.names.values()), config or SubscriberConfig()
-    for warning in filter(None, map(topic_warning, topics.named)):
+    for warning in filter(None, map(topic_warning, topics.named if all_named(names) else ())):
         LOG.warning("%s", warning)
+    if ordered and (group is not None or not topics.named):
+        hint = "name the topics; for jobs in order, give Group(name, ordered=True)"
+        raise ClientArgumentError(
+            "a pattern or a group has no ordered view", where="ordered", hint=hint
+        )
     if on_event is log_event:
         shown = ", ".join(names[:_TOPICS_SHOWN]) + ", ..." * (len(names) > _TOPICS_SHOWN)
         on_event = EventLog(shown)
@@ -94,6 +101,7 @@ def _reader(
             config=config,
             log=log,
             explicit=in_flight_max is not None,
+            ordered=ordered,
         )
     if start is not None:
         raise ClientArgumentError('a group starts at "earliest" or "latest"', where="start")
@@ -102,8 +110,8 @@ def _reader(
         raise ClientArgumentError("a group takes every sender's jobs", where="senders", hint=hint)
     if position:
         raise ClientArgumentError("a group keeps its position at the relay", where="position")
-    if len(topics.named) != 1:
-        hint = "open a subscriber for each"
+    if len(topics.named) != 1 or not all_named(names):
+        hint = "open a subscriber for each, by its name"
         raise ClientArgumentError("a group has one topic", where="topic", hint=hint)
     if in_flight_max is not None and not (
         type(in_flight_max) is int and 1 <= in_flight_max <= WINDOW_MAX
@@ -191,6 +199,7 @@ class AsyncSubscriber(AsyncForm):
         max_in_flight: int = IN_FLIGHT,
         senders: Iterable[bytes | str] | None = None,
         owners: Mapping[str, bytes | str] | None = None,
+        ordered: bool = False,
     ) -> None:
         stored = stored_start(start)
         if ack not in ("next", "explicit"):
@@ -217,6 +226,7 @@ class AsyncSubscriber(AsyncForm):
             group=group,
             in_flight_max=max_in_flight if ack == "explicit" else None,
             senders=addresses(senders, "senders"),
+            ordered=ordered,
         )
         self._explicit = ack == "explicit" and group is not None
         """Each job is settled by itself."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import threading
@@ -25,7 +26,7 @@ from luxrelay.bus import (
 )
 from luxrelay.client import PublisherConfig, SubscriberConfig, TopicMessage
 from luxrelay.client._io.transport import AsyncLine
-from luxrelay.errors import ClientArgumentError, PublishError, RequestFailedError
+from luxrelay.errors import ClientArgumentError, ClientFileError, PublishError, RequestFailedError
 
 from .conftest import PATIENCE_S, held, now_ms, numbered, started
 
@@ -319,3 +320,31 @@ def test_messages_requests_and_replies_name_their_sender_in_hex(relay, topic):
         message = server.subscribe(topic).receive(PATIENCE_S)
         assert message.sender == request.sender == caller.sender == caller.address.hex()
         assert reply.result().sender == server.sender
+
+
+def test_a_topic_may_be_given_by_its_id(relay, topic):
+    parent = topic_namespace(topic)
+    with Client(relay) as by_name, Client(relay) as by_id:
+        by_name.publish(topic, "named")
+        by_id.publish(parent, "unnamed")
+        for each, shown in (by_id.subscribe(parent), parent.hex()), (by_id.subscribe(topic), topic):
+            found = {(x.topic, x.text) for x in taken(each, 2)}
+            assert found == {(shown, "named"), (shown, "unnamed")}
+        assert [x.text for x in by_id.history(parent)] == ["named", "unnamed"]
+        with pytest.raises(ClientArgumentError, match="names and ids are mixed"):
+            by_id.subscribe([topic, parent])
+
+
+def test_each_topic_has_its_state_file_which_opening_locks(relay, topic, tmp_path):
+    key = SigningKey.generate()
+    state = {f"{topic}/{name}": tmp_path / name for name in "ab"}
+    with Client(relay, key=key, state=state) as client:
+        for name in "abb":
+            client.publish(f"{topic}/{name}", name)
+        with pytest.raises(ClientFileError, match="has locked it"):
+            Client(relay, key=key, state=state)
+    assert [json.loads(each.read_text())["nextSeq"] for each in state.values()] == [2, 3]
+    with Client(relay, key=key, state=state) as client:
+        assert client.stats.last_seq == 2
+    with pytest.raises(ClientArgumentError, match="give each topic its file"):
+        Client(relay, key=key, state=tmp_path / "a")

@@ -34,7 +34,7 @@ from luxrelay.client._core.relay_choice import (
     RelayChoice,
 )
 from luxrelay.client._core.subscriptions.fetcher import with_payload
-from luxrelay.client._core.topics import Topics, checked_topic
+from luxrelay.client._core.topics import Topics, name_or_id
 from luxrelay.client.values import Message, Page
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 
@@ -80,7 +80,7 @@ class HistoryPage:
 
 async def read_history(
     core: ClientCore[ReadRelay],
-    topic: str,
+    topic: str | bytes,
     limit: int,
     before: str | None,
     senders: Iterable[bytes] = (),
@@ -91,7 +91,9 @@ async def read_history(
         raise ClientArgumentError(what, where="limit")
     if before is not None and not (type(before) is str and _CURSOR.fullmatch(before)):
         raise ClientArgumentError("the cursor of a page or a message is expected", where="before")
-    topics, relays = Topics(checked_topic(topic)), core.relays_for([topic], Service.HISTORY)
+    topic = name_or_id(topic)
+    topics = Topics(topic)
+    relays = core.relays_for([topic], Service.HISTORY)
     await core.open([topic])
     wanted = PageFilter(core, topics, senders)
     found, before, incomplete, dropped = await _pages(

@@ -14,6 +14,7 @@ from luxrelay.bus._model.record import Record, records_of
 from luxrelay.bus._pack import layout, unpack
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.proof_file import ProofParts
+from luxrelay.client._core.unnamed_topic import UnnamedTopic
 from luxrelay.errors import ClientArgumentError
 
 
@@ -42,7 +43,7 @@ class TopicMessage(_Signed):
     attempt: int = 1
     """In a group, which delivery this is; above 1 a member may have handled it already."""
     topic: str = field(default="", kw_only=True)
-    """The content topic, for which the sender has signed it."""
+    """The content topic, for which the sender has signed it; its id in hex if that was given."""
     attributes: Mapping[str, str] = field(default_factory=dict, kw_only=True, hash=False)
     """What the sender has signed with the payload."""
     id: str | None = field(default=None, kw_only=True)
@@ -122,7 +123,8 @@ class TopicMessage(_Signed):
             ProofError: this is a copy that lacks some of what was signed.
         """
         network, envelope = getattr(self, "_bound_network", ""), getattr(self, "_envelope", b"")
-        return ProofParts(self.header, self.topic, network, envelope).file(self._content)
+        topic = "" if isinstance(self.topic, UnnamedTopic) else self.topic
+        return ProofParts(self.header, topic, network, envelope).file(self._content)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """Finish a job of a group, or this one message of a subscriber with ``ack="explicit"``.

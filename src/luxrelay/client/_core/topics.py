@@ -6,11 +6,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from itertools import chain
-from typing import Final
+from typing import Final, cast
 from urllib.parse import quote
 
 from luxrelay.bus import NamespaceId, lane, topic_namespace
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.unnamed_topic import UnnamedTopic as UnnamedTopic  # noqa: PLC0414
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientArgumentError, ClientRemoteError
 
@@ -18,12 +20,6 @@ NAMES_CHARS_MAX: Final = 4096
 """Size of the header that names topics."""
 _lane: Final = lru_cache(maxsize=1024)(lane)
 """Each message is looked up when it arrives, and again when the application takes it."""
-
-
-class UnnamedTopic(str):
-    """A topic known only by its id, which is its text in hex; use it with ``withhold_topics``."""
-
-    __slots__ = ()
 
 
 def checked_topic(topic: object) -> str:
@@ -37,10 +33,17 @@ def checked_topic(topic: object) -> str:
     return topic
 
 
+def name_or_id(topic: object) -> str:
+    """Return a topic's name, or an `UnnamedTopic` for an id; raise as `checked_topic` does."""
+    if isinstance(topic, bytes) and len(topic) == NAMESPACE_BYTES:
+        return UnnamedTopic(topic.hex())
+    return checked_topic(topic)
+
+
 def namespace_of(topic: object) -> NamespaceId:
     """Return the id of one topic; raise `ClientArgumentError` for anything else."""
     if isinstance(topic, UnnamedTopic):
-        return NamespaceId(bytes.fromhex(topic))
+        return topic.id
     try:
         return topic_namespace(checked_topic(topic))
     except UnicodeEncodeError as error:
@@ -48,18 +51,21 @@ def namespace_of(topic: object) -> NamespaceId:
 
 
 class Topics:
-    """One or more content topics, each once, in the order given."""
+    """One or more topics, by name or by id, each once, in the order given."""
 
     def __init__(self, given: object) -> None:
-        names = (
-            list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
-        )
-        if not names or not all(isinstance(each, str) for each in names):
+        is_list = isinstance(given, Iterable) and not isinstance(given, str | bytes)
+        listed = list(cast("Iterable[object]", given)) if is_list else [given]
+        if not listed or not all(isinstance(each, str | bytes) for each in listed):
             raise ClientArgumentError(
                 "one topic or a list of topics is expected",
                 where="topic",
                 hint='give text, such as "/chat/1/room" or ["/orders/1/new", "/orders/1/paid"]',
             )
+        names = [name_or_id(each) for each in listed]
+        if len({isinstance(each, UnnamedTopic) for each in names}) > 1:
+            hint = "open a subscriber for each kind"
+            raise ClientArgumentError("names and ids are mixed", where="topic", hint=hint)
         self.names: dict[NamespaceId, str] = {
             namespace_of(x): x if isinstance(x, UnnamedTopic) else str(x) for x in names
         }

@@ -33,6 +33,7 @@ from luxrelay.client._core.ports import (
     Stream,
 )
 from luxrelay.client._core.relay_choice import FAULTS
+from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._io.probe import HttpProbe
 from luxrelay.client._io.waiting import LateError
 from luxrelay.client._io.websocket import SocketStream, upgrade
@@ -78,7 +79,7 @@ class HttpRelay(HttpProbe):
         """The sizes of those that are under way."""
         self._slots = FairSemaphore(runtime, LINES_MAX)
         self._topics: Sequence[str] = ()
-        """Empty if their names are withheld."""
+        """Empty if their names are withheld or unknown."""
         self._named: Sequence[str] = ()
         """The same, also if they are withheld."""
         self._publisher = ""
@@ -91,10 +92,11 @@ class HttpRelay(HttpProbe):
         return other
 
     def _name(self, topics: Sequence[str]) -> None:
-        self._topics = () if self._credentials.withholds else topics
+        self._topics = topics if all_named(topics) and not self._credentials.withholds else ()
         self._named = topics
         self._publisher = secrets.token_hex(16)
-        headers = self._credentials.topics_header(topics) | {"Luxrelay-Publisher": self._publisher}
+        headers = self._credentials.topics_header(self._topics)
+        headers["Luxrelay-Publisher"] = self._publisher
         self._client = self._shared._with_headers(headers)  # noqa: SLF001
 
     @property

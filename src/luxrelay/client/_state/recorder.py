@@ -13,17 +13,19 @@ sequence number for its key is below the message's.
 from __future__ import annotations
 
 import math
-from collections.abc import Container
+from collections.abc import Callable, Container, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
 import anyio
 
+from luxrelay.bus import NamespaceId
 from luxrelay.client._core.activity import FairSemaphore
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._core.ports import Runtime
 from luxrelay.client._state.lane_mark import LaneMark
 from luxrelay.client._state.outbox import PublisherOutbox
 from luxrelay.client._state.state_file import StateFile
@@ -31,6 +33,16 @@ from luxrelay.errors import ClientFileError
 
 _LOOK_EVERY_S: Final = 1.0
 """Seconds between two searches for the records of processes that have ended."""
+_RECORDS_MAX: Final = 64
+"""Lanes that have a recorded batch under way at once; each takes a file descriptor."""
+
+
+def recorders(
+    runtime: Runtime, state_files: Mapping[NamespaceId, Path]
+) -> Callable[[PublishBacklog], Recorder]:
+    """Return what makes the recorders of one client, which has state files for some topics."""
+    slots = FairSemaphore(runtime, _RECORDS_MAX)
+    return lambda backlog: Recorder(backlog, state_files.get(backlog.signer.parent), slots)
 
 
 class Recorder:
@@ -63,6 +75,11 @@ class Recorder:
         """The `_version` of the last record."""
         self._looked_at = -math.inf
         self._lock: anyio.Lock | None = None
+
+    @property
+    def has_state_file(self) -> bool:
+        """Whether the application has named one; it stays locked until `close`."""
+        return self._file.path is not None
 
     def open(self, network: NetworkIdentity) -> None:
         """Lock and read the state file, if there is one; raises `ClientFileError`."""

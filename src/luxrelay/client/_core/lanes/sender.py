@@ -96,7 +96,7 @@ class PublisherStats:
     retries: int = 0
     """Requests that had to be repeated in whole or in part."""
     last_seq: int = 0
-    """Highest sequence of the lane that is known to be stored, earlier runs included."""
+    """Highest sequence that is known to be stored in any topic used, earlier runs included."""
 
     def __str__(self) -> str:
         """Return the counts that are not zero, for people."""

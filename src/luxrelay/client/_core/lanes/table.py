@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
+from collections.abc import Iterable
 from dataclasses import asdict
 from itertools import islice
 from typing import Any, Final
@@ -12,7 +13,8 @@ from luxrelay.client._core.activity import FairSemaphore
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.lane import PublishLane, close_lanes
 from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
-from luxrelay.client._core.topics import checked_topic, namespace_of
+from luxrelay.client._core.topics import name_or_id, namespace_of
+from luxrelay.client._core.unnamed_topic import UnnamedTopic
 
 LANES_MAX: Final = 32_768
 """Lanes beyond which idle ones are forgotten; such a topic costs one more round trip next time."""
@@ -27,27 +29,38 @@ class PublishLaneTable:
 
     def __init__(self, core: ClientCore[Any], sender: SenderContext) -> None:
         self._core, self.sender = core, sender
-        self._lanes: OrderedDict[str, PublishLane] = OrderedDict()
+        self._lanes: OrderedDict[str | bytes, PublishLane] = OrderedDict()
         """The one used last is last."""
         self._starts = FairSemaphore(core.runtime, _STARTS_MAX)
         self._forgotten: Counter[str] = Counter()
+        self._last_seq = 0
+        """The highest of the lanes that were forgotten."""
 
-    def lane(self, topic: str) -> PublishLane:
+    def lane(self, topic: str | bytes) -> PublishLane:
         """Return a topic's lane; queue into it before the next wait, or it may be forgotten."""
-        if (lane := self._lanes.pop(checked_topic(topic), None)) is None:
-            parent = namespace_of(topic)
+        name = name_or_id(topic)
+        if (lane := self._lanes.pop(topic, None)) is None:
+            parent = namespace_of(name)
             self._forget_idle()
-            lane = PublishLane(self._core, self.sender, topic, parent, self._starts)
+            named = "" if isinstance(name, UnnamedTopic) else name
+            lane = PublishLane(self._core, self.sender, named, parent, self._starts)
         self._lanes[topic] = lane
         return lane
+
+    async def open(self, topics: Iterable[str | bytes]) -> None:
+        """Find the ends of some lanes now, and send what their last run has left."""
+        for topic in topics:
+            await self.lane(topic).open()
 
     def _forget_idle(self) -> None:
         if len(self._lanes) >= LANES_MAX:
             self._collect()
             for topic, lane in list(islice(self._lanes.items(), _SCANNED_MAX)):
-                if lane.is_idle:
+                if lane.is_idle and not lane.courier.recorder.has_state_file:
                     lane.seal()  # a thread may have looked it up already
-                    self._forgotten.update(asdict(self._lanes.pop(topic).stats))
+                    stats = self._lanes.pop(topic).stats
+                    self._forgotten.update(asdict(stats))
+                    self._last_seq = max(self._last_seq, stats.last_seq)
                     self.sender.key_is_new = False
                 else:  # or a few stuck lanes would keep all later ones
                     self._lanes.move_to_end(topic)
@@ -59,16 +72,19 @@ class PublishLaneTable:
 
     def send_here(self, topic: object, payload: bytes | Row) -> bool:
         """Queue a payload in an application thread; False if the loop has to."""
-        lane = self._lanes.get(topic) if isinstance(topic, str) else None
+        lane = self._lanes.get(topic) if isinstance(topic, str | bytes) else None
         return lane is not None and lane.send_here(payload)
 
     @property
     def stats(self) -> PublisherStats:
-        """The counts of all lanes together; sequences have no sum."""
+        """The counts of all lanes together, and the highest of their sequences."""
         counts = self._forgotten.copy()
+        last_seq = self._last_seq
         for lane in list(self._lanes.values()):
-            counts.update(asdict(lane.stats))
-        return PublisherStats(**{**counts, "last_seq": 0})
+            stats = lane.stats
+            counts.update(asdict(stats))
+            last_seq = max(last_seq, stats.last_seq)
+        return PublisherStats(**{**counts, "last_seq": last_seq})
 
     def has_queued(self) -> bool:
         """Return whether any lane has messages to send."""

@@ -72,7 +72,7 @@ class ReplyTopic:
         retry = replace(RETRY, first_contact_s=self._core.connect_s or RETRY.first_s)
         relays = self._core.relays_for([self.name])
         core, place, is_open = self._core, Place(), False
-        check = LagCheck(core.runtime, relays, core.witnesses, wanted, place)
+        check = LagCheck(core.runtime, relays, core.witnesses, wanted, place.position)
         events = follow(
             core.runtime, relays, wanted, place, retry=retry, lost=self._lost, check=check
         )

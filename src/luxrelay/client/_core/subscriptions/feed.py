@@ -44,6 +44,7 @@ from luxrelay.client._core.subscriptions.fetcher import RangeFetcher, lacks_payl
 from luxrelay.client._core.subscriptions.follow import Reconnection
 from luxrelay.client._core.subscriptions.opening import FeedOpening
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
+from luxrelay.client._core.witnesses.lag_check import LagCheck
 from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client._wire.events import Began, StreamEvent, TopicNamed
 from luxrelay.client.calls import Query
@@ -88,7 +89,18 @@ class StreamFeed:
         self._core, self._runtime, self._opening, self._into = core, core.runtime, opening, into
         self._topics, self._relays = opening.topics, opening.relays
         self._reader = reader = opening.reader(memory, self._emit)
-        self._watch = StreamWatch(core.runtime, self._relays, core.witnesses, reader.claims)
+        if opening.wanted.ordered:
+            lag = LagCheck(
+                core.runtime,
+                self._relays,
+                core.witnesses,
+                opening.wanted,
+                lambda lane: reader.table.peek(lane).seq,
+            )
+            self._watch, self._check = lag.watch, lag.check
+        else:
+            self._watch = StreamWatch(core.runtime, self._relays, core.witnesses, reader.claims)
+            self._check = self._check_ends
         self._fetcher = RangeFetcher(core.runtime, self._topics, opening.relay_heads)
         self._gaps_due = Signal(core.runtime)
         self._failed: set[int] = set()
@@ -264,7 +276,7 @@ class StreamFeed:
             case _:
                 self._into.put(item)
 
-    async def _check(self) -> None:
+    async def _check_ends(self) -> None:
         stream, began, now = self._watch.stream, self._checked_at, self._runtime.now()
         received, self._checked_at = self._received, now
         self._received = received if stream is None else stream.received_bytes
@@ -338,6 +350,8 @@ class StreamFeed:
                 return True
 
     async def _ask(self, request: FetchRanges | Prove) -> RangeAnswer | None:
+        if self._opening.wanted.ordered:  # a page also has the messages that the view refuses
+            return RangeAnswer()
         relays = self._relays
         relay = (relays.probes or relays.clients)[request.relay]
         if isinstance(request, Prove):

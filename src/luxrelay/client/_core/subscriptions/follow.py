@@ -242,7 +242,7 @@ async def follow(
     Without a ``check``, the other relays are polled for this subscription alone.
     """
     again: Reconnection[ReadRelay] = Reconnection(relays, retry, lost, runtime)
-    check = check or LagCheck(runtime, relays, Witnesses(runtime, relays), wanted, place)
+    check = check or LagCheck(runtime, relays, Witnesses(runtime, relays), wanted, place.position)
 
     with check.running():
         while True:

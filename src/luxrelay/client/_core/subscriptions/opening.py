@@ -44,6 +44,7 @@ class FeedOpening:
         *,
         latest: bool,
         start: StoredStart | None,
+        ordered: bool = False,
     ) -> None:
         """``start`` is for topics of which none has a position."""
         self._core, self._runtime, self._position = core, core.runtime, position
@@ -54,7 +55,7 @@ class FeedOpening:
         self._by_pattern = isinstance(topics, Patterns)
         starts = not (self._by_pattern and self._resumes)
         self._latest, (last, since_ms) = latest and starts, start if start and starts else (0, 0)
-        wanted = Subscribe(namespaces=self.parents, blobs="later", displaced=True)
+        wanted = Subscribe(namespaces=self.parents, blobs="later", displaced=True, ordered=ordered)
         self.wanted = replace(wanted, after=LATEST if latest else 0, last=last, since_ms=since_ms)
         self.patterns = list(topics.names.values()) if self._by_pattern else []
         self.relays, self._lanes_max = core.relays_for(topics.named), lanes_max(core)

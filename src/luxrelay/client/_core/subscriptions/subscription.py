@@ -93,6 +93,7 @@ class ClientSubscription(Activity):
         config: Limits.
         log: Returns the position file, given what takes a snapshot.
         explicit: Only an acknowledgement moves the position past a message.
+        ordered: Read the relay's ordered view.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class ClientSubscription(Activity):
         config: SubscriberConfig,
         log: Callable[[Callable[[], dict[str, Any]]], PositionLog],
         explicit: bool = False,
+        ordered: bool = False,
     ) -> None:
         super().__init__(core)
         self._core, self._topics, self._latest = core, topics, latest
@@ -114,6 +116,7 @@ class ClientSubscription(Activity):
         if isinstance(topics, Patterns):  # every lane without a position would be read again
             config = replace(config, lanes_max=None)
         self._on_event, self._config = on_event, config
+        self._ordered = ordered
         self._log = log(self._snapshot)
         self.position = SubscriberPosition(self._log.topics)
         self._sweeps, self._is_open = Sweeps(), False
@@ -150,7 +153,14 @@ class ClientSubscription(Activity):
             owners.resume(position.policies, self._save_policies)
         memory = ReaderMemory(deepcopy(position.ids), deepcopy(position.retired), self._senders)
         openings = [
-            FeedOpening(self._core, topics, position, latest=self._latest, start=start)
+            FeedOpening(
+                self._core,
+                topics,
+                position,
+                latest=self._latest,
+                start=start,
+                ordered=self._ordered,
+            )
             for topics, start in self._streams()
         ]
         for opening in openings:

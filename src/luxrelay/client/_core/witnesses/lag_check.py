@@ -3,18 +3,19 @@
 A head has one period to be met. Then the own relay is asked for its head, so that a slow reader is
 not taken for a slow relay, and the witness for the message, so that a false head moves nobody.
 
-This is all that replies and the low-level ``subscribe`` can do: under a filter, sequences cannot be
-counted. A subscriber has a `Reader`.
+This is all that can be done for replies and for the ordered view, where a relay rightly leaves out
+messages that it has. Any other subscriber has an `EndCheck`.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import islice
 from typing import Any, Final
 
-from luxrelay.bus import lane
+from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.client._core.ports import BasicRuntime, ReadRelay
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
@@ -22,7 +23,7 @@ from luxrelay.client._core.witnesses.claims import LOOKUPS_MAX, TURN_PERIODS, He
 from luxrelay.client._core.witnesses.turns import Witnesses
 from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client.calls import Query
-from luxrelay.client.session import Place, Subscribe
+from luxrelay.client.session import Subscribe
 from luxrelay.client.values import Message
 
 _PROVEN_MAX: Final = 64
@@ -43,7 +44,7 @@ async def proof_of(witness: ReadRelay, end: ReportedHead) -> Message | None:
 
 
 class LagCheck:
-    """`follow` runs it, and tells its `watch` of each stream."""
+    """Its user tells its `watch` of each stream; ``position`` gives a lane's last sequence."""
 
     def __init__(
         self,
@@ -51,9 +52,12 @@ class LagCheck:
         relays: RelayChoice[Any],
         witnesses: Witnesses,
         wanted: Subscribe,
-        place: Place,
+        position: Callable[[NamespaceId], int],
     ) -> None:
-        self._runtime, self._relays, self._wanted, self._place = runtime, relays, wanted, place
+        self._runtime = runtime
+        self._relays = relays
+        self._wanted = wanted
+        self._position = position
         self._claims = HeadClaims(wanted.namespaces, relays.topics, relays.probes, self._is_owed)
         self.watch = StreamWatch(runtime, relays, witnesses, self._claims)
         self._proven: deque[tuple[bytes, int, int]] = deque(maxlen=_PROVEN_MAX)
@@ -69,9 +73,10 @@ class LagCheck:
     async def _run_quietly(self) -> None:
         while True:
             with suppress(Exception):  # such as a token callback's, which the stream meets too
-                await self.watch.run(self._check)
+                await self.watch.run(self.check)
 
-    async def _check(self) -> None:
+    async def check(self) -> None:
+        """Leave the relay if it is behind; call it about once a period."""
         watch, now, period_s = self.watch, self._runtime.now, self._relays.failover_s
         others = self._claims.accounts.keys() - {self._relays.index(watch.source)}
         for witness in sorted(others) if now() - watch.moved_at >= period_s else ():
@@ -95,7 +100,7 @@ class LagCheck:
     def _is_owed(self, end: ReportedHead) -> bool:
         if not self._wanted.lanes and end.lane not in self._wanted.namespaces:
             return False
-        is_above = end.seq > self._place.positions.get(end.lane, 0)
+        is_above = end.seq > self._position(end.lane)
         return is_above and (end.lane, *end[2:]) not in self._proven
 
     async def _shows(self, witness: int, end: ReportedHead) -> bool | None:

@@ -27,6 +27,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX, ReportedHead
 from luxrelay.client._core.ports import BasicRuntime, Probe, Stream
 from luxrelay.client._core.relay_choice import RelayChoice
+from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._core.witnesses.claims import TURN_PERIODS, HeadClaims
 from luxrelay.client._core.witnesses.polling import WitnessPoll
 from luxrelay.client._wire.events import HeadsReported
@@ -213,8 +214,9 @@ class Witnesses:
         for account in accounts:
             account.lost_claims = False
         _, cursor = min((each.cursor or (-math.inf, "") for each in accounts), default=(0, ""))
+        names = list({x: None for each in readers for x in each.names})
         named = {
-            "topics": list({x: None for each in readers for x in each.names}),
+            "topics": names if all_named(names) else (),
             "namespaces": list({x.hex(): None for each in readers for x in each.topics}),
             "patterns": readers[0].patterns if readers else (),
             "cursor": cursor,
