@@ -147,6 +147,9 @@ class NodeProcess:
         sections = dict(self.sections)
         if self.source is None:  # tests look at the pages all the time, from one address
             sections["http"] = {"stranger_ms_per_s": 2_000} | sections["http"]
+            # Tests publish while a peer is away; one about a cluster's receipts sets 0.
+            if sections["gossip"].get("peers"):
+                sections["node"] = {"default_replicas": 1} | sections["node"]
         if sections.get("gateway", {}).get("listen"):  # the default admin port is a fixed one
             sections["gateway"] = {"admin_listen": "127.0.0.1:0"} | sections["gateway"]
         for section, values in sections.items():

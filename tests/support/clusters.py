@@ -21,12 +21,16 @@ from luxrelay.node.folder import RUNTIME_FILE, read_runtime
 class Cluster:
     """Starts, kills and wipes the relays; only their ports differ from what was written."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, one_disk: bool = False) -> None:
+        """With ``one_disk`` they acknowledge alone, so that a test can publish without a peer."""
         self.folder = folder
         self._ports: dict[str, int] = defaultdict(held_port)
         self._running: dict[int, ForkedCommand | subprocess.Popen] = {}
         for path in folder.glob("*/relay.toml"):
-            path.write_text(self.moved(path.read_text()))
+            text = self.moved(path.read_text())
+            if one_disk and "default_replicas" not in text:
+                text = text.replace("[node]\n", "[node]\ndefault_replicas = 1\n")
+            path.write_text(text)
 
     def moved(self, text: str) -> str:
         """Return a text with this test's ports in place of the usual ones."""

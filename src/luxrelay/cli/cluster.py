@@ -403,7 +403,7 @@ def _report(
     lines += ["  luxrelay context use cluster"]
     matched = (re.sub(r"\*+", "first", x) for x in (*plan.share, *plan.patterns))
     topic = [*plan.topics, *matched, "TOPIC"][0]
-    lines += [f"  luxrelay pub {shlex.quote(topic)} hello{' --replicas 2' * (len(rows) > 1)}"]
+    lines += [f"  luxrelay pub {shlex.quote(topic)} hello"]
     lines += [f"{out / ERASE_KEY_FILE} is for `luxrelay node erase`; keep it off the relays."]
     if plan.tls:
         lines += _cluster_certificates.spark_lines(spark)

@@ -90,7 +90,7 @@ def cluster(tmp_path):
         config["gateway"]["grpc_listen"] = "127.0.0.1:0"
         config["store"]["ttl_ms"] = 7 * MS_PER_DAY
         path.write_text(tomlkit.dumps(config))
-    with closing(Cluster(folder)) as made:
+    with closing(Cluster(folder, one_disk=True)) as made:
         yield made
 
 

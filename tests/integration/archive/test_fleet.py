@@ -47,7 +47,7 @@ def fleet(spark, tmp_path, capsys):  # noqa: ARG001  Spark forks, so it starts b
     patterns = ["--pattern", "/fleet/**", "--pattern", "/shop/*"]
     assert main(["cluster", "init", f"--out={folder}", "--relays=2", *patterns, "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
-    with closing(Cluster(folder)) as cluster:
+    with closing(Cluster(folder, one_disk=True)) as cluster:
         cluster.start(1, 2)
         yield Fleet(cluster, said)
 

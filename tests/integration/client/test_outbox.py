@@ -92,7 +92,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Connectio
     """Three relays that replicate each other."""
     folder = tmp_path_factory.mktemp("cluster")
     assert not main(["cluster", "init", "--topic", ROOM, "--out", str(folder)])
-    with closing(Cluster(folder)) as running:
+    with closing(Cluster(folder, one_disk=True)) as running:
         running.start(1, 2, 3)
         token = (folder / "app.token").read_text().strip()
         gateways = [read_runtime(folder / f"relay-{n}/data").gateway for n in (1, 2, 3)]

@@ -89,7 +89,7 @@ class Relays:
     def init(self, count):
         words = ["cluster", "init", "--relays", str(count), "--topic", ROOM]
         assert main([*words, "--pattern", "/fleet/**", "--out", str(self.folder)]) == 0
-        Cluster(self.folder)
+        Cluster(self.folder, one_disk=True)
         self.token = (self.folder / "app.token").read_text().strip()
 
     def edit(self, number, old, new):

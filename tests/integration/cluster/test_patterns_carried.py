@@ -38,7 +38,7 @@ class Relays(Cluster):
     def __init__(self, folder, count, eventually):
         words = ["cluster", "init", "--relays", str(count), "--pattern", "/fleet/**"]
         assert main([*words, "--topic", ROOM, "--out", str(folder)]) == 0
-        super().__init__(folder)
+        super().__init__(folder, one_disk=True)
         self.token, self.eventually = (folder / "app.token").read_text().strip(), eventually
         self.numbers = range(1, count + 1)
         self.edit(r"\[sync\]", "[sync]\nrefill_wait_ms = 2000\nstart_wait_ms = 2000")

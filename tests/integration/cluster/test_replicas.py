@@ -264,7 +264,7 @@ def test_wrong_parameters_are_refused(relays: list[Relay], query: str) -> None:
     assert relays[0].post(f"/v1/messages?{query}", signed(b"x")[0].encode())[0] == 400
 
 
-def test_the_default_costs_no_signature_and_asks_no_peer(relays: list[Relay]) -> None:
+def test_one_replica_costs_no_signature_and_asks_no_peer(relays: list[Relay]) -> None:
     """Without replicas nothing of them runs; with them a relay signs once for a whole batch."""
     first, own = relays[0], [relays[0].id]
     signatures, requests = "luxrelay_storage_receipts_signed", "luxrelay_replica_requests"
@@ -294,7 +294,7 @@ def test_grpc(relays: list[Relay], port: str) -> None:
 
 
 def test_websocket(relays: list[Relay]) -> None:
-    """A type of its own, because an earlier release would ignore a member of ``publish``."""
+    """Storage receipts have a type of message of their own."""
     first, (message,), nonce = relays[0], signed(b""), bytes(range(16))
     entry = {"header": message.header.hex(), "parentId": message.parent.hex()}
     host, _, port = first.runtime.gateway.rpartition(":")

@@ -257,7 +257,7 @@ def test_publishes_overlap_up_to_a_limit_that_the_refusal_names(stand_with, dial
     client, messages = dial(stand), signed(b"replicated")
     first = client.start("publish", messages, replicas=1, nonce="ab" * 16)
     assert client.ask("publish", signed(b"plain"))["receipts"][0]["stored"]
-    client.start("publish", signed(b"second"), replicas=1)
+    client.start("publish", signed(b"second"), replicas=1, nonce="cd" * 16)
     refusal = client.ask("publish", signed(b"third"))["problem"]
     assert (refusal["code"], refusal["where"]) == ("gateway.busy", "gateway.socket_requests_max")
     go_on.set()

@@ -18,7 +18,7 @@ def test_a_relay_without_its_folder_yields_only_to_a_peer_that_serves(tmp_path, 
     folder = tmp_path / "cluster"
     assert main(["cluster", "init", "--relays", "2", "--topic", TOPIC, "--out", str(folder)]) == 0
     stores = {n: folder / f"relay-{n}" / "data" / "store" for n in (1, 2)}
-    with closing(Cluster(folder)) as cluster:
+    with closing(Cluster(folder, one_disk=True)) as cluster:
         cluster.start(1, 2)
         at = {n: read_runtime(stores[n].parent) for n in stores}
         eventually(lambda: all(map(is_ready, at.values())))

@@ -36,6 +36,7 @@ from luxrelay.bus._model.topics import ChangedLanes
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._policy_pages import PolicyPage, page_of
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest
+from luxrelay.bus._storage_receipt import MESSAGES_MAX
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
@@ -579,6 +580,9 @@ class Queries:
         limits["positionsMax"] = positions_max(parts.store.config.listed_heads_max())
         limits["envelopes"] = True  # its groups honour ids and delays
         limits["replicaRelays"] = list(parts.replicas.relays)
+        limits["defaultReplicas"] = parts.replicas.default_replicas
+        if parts.replicas.default_replicas > 1:
+            limits["publishItemsMax"] = min(limits["publishItemsMax"], MESSAGES_MAX)
         if parts.membership is not None and self._caller.scopes - {Scope.NOTHING}:
             limits |= firm_report(parts.membership, self._caller)
         return limits if self._caller.topics is None else user_limits(limits, self._caller)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import trio
 
@@ -50,6 +50,9 @@ from luxrelay.errors import GatewayError, LuxRelayError
 
 if TYPE_CHECKING:
     from luxrelay._relay.core.access.jwts import JwtVerifier
+
+if TYPE_CHECKING:
+    from luxrelay._relay.cluster.replicas.replicas import WantedReplicas
 
 _FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
@@ -217,10 +220,18 @@ class Relay:
         return valid
 
     async def publish(
-        self, caller: Caller, decode: Decode, size_bytes: int, *, prepaid: bool = False
+        self,
+        caller: Caller,
+        decode: Decode,
+        size_bytes: int,
+        replicas: Literal[1] | None = None,
+        *,
+        prepaid: bool = False,
     ) -> Sequence[Receipt]:
         """Return the receipts of `submit`, or raise its error; see `await_answer`."""
-        receipts: Sequence[Receipt] = await self._publish(caller, decode, size_bytes, None, prepaid)
+        receipts: Sequence[Receipt] = await self._publish(
+            caller, decode, size_bytes, replicas, prepaid
+        )
         return receipts
 
     async def publish_replicated(
@@ -243,7 +254,7 @@ class Relay:
         caller: Caller,
         decode: Decode,
         size_bytes: int,
-        replicas: ReplicaRequest | None,
+        replicas: WantedReplicas,
         prepaid: bool,
     ) -> Any:
         if not prepaid:
@@ -259,7 +270,7 @@ class Relay:
         size_bytes: int,
         done: Callable[[PublishOutcome], None],
         *,
-        replicas: ReplicaRequest | None = None,
+        replicas: WantedReplicas = None,
         prepaid: bool = False,
         hold: bool = True,
     ) -> PublishRequest:
@@ -271,7 +282,7 @@ class Relay:
                 so a large body does not block the loop.
             size_bytes: The size of the request.
             done: Gets a receipt for each message once they are durable, or the error.
-            replicas: The storage receipts that ``done`` waits for, and gets too.
+            replicas: What ``done`` waits for; it gets the storage receipts that this asks for.
             prepaid: The transport has charged the CPU time of the signatures already.
             hold: A relay that has just started delays the request instead of refusing it.
 
@@ -284,11 +295,10 @@ class Relay:
         request = CallerRequest(
             caller, self.rates, decode, size_bytes, done, prepaid=prepaid, hold=hold
         )
-        if replicas is not None:
-            # End users count as one caller, or two of them could leave the operator no slot.
-            owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
-            request.replicas = self.parts.replicas.open(replicas, owner, user=user)
-            request.replicated = replicas.replicas > 1
+        # End users count as one caller, or two of them could leave the operator no slot.
+        owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
+        request.replicas = wait = self.parts.replicas.open(replicas, owner, user=user)
+        request.replicated = wait is not None and wait.request.replicas > 1
         try:
             request.pay_in_advance()
             self._commits.submit(request)

@@ -175,6 +175,14 @@ def _check_ports(values: Mapping[str, Any], document: Document) -> None:
 
 def _check_peers(values: Mapping[str, Any], document: Document) -> None:
     peers = len(values["gossip.peers"])
+    if values["node.default_replicas"] > peers + 1:
+        document.report(
+            ConfigError(
+                f"this relay and its gossip.peers are only {peers + 1}",
+                where=document.where("node", "default_replicas"),
+                hint="lower it, or list more relays in gossip.peers",
+            )
+        )
     if peers >= values["gossip.connections_max"]:
         document.report(
             ConfigError(

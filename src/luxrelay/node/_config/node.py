@@ -16,6 +16,7 @@ from luxrelay._relay.core.provider.config import ProviderConfig
 from luxrelay._relay.net.config import NetConfig
 from luxrelay._relay.net.names import PEER_ADDRESS
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.limits import LimitConfig
 from luxrelay.gossip import GossipParams
 from luxrelay.node._config.addresses import (
@@ -102,6 +103,12 @@ class NodeConfig:
         reloadable=True,
     )
     """Log levels of single packages or modules, such as 'node.catch_up=debug'."""
+    default_replicas: int = setting(
+        0, key="node.default_replicas", unit="relays", high=REPLICAS_MAX
+    )
+    """Relays that must have synced a message before its receipt, unless the publisher gives
+    `replicas`. 0 means 2 at a relay with gossip.peers, and 1 at a lone relay, at a light node and
+    on the open network."""
     restart_modules: bool = setting(True, key="node.restart_modules")
     """Restart a failed module after a pause. If false, or after eight failed starts in a row, the
     node shuts down with exit code 1."""

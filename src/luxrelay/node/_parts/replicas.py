@@ -14,7 +14,7 @@ from luxrelay._relay.net.addresses import parse_peer_address
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.errors import GatewayError
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip import NodeRole, PeerId, peer_id_of
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of
 
@@ -57,11 +57,20 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
     peers = [host.peer_id, *(parse_peer_address(each)[1] for each in config.gossip_peers)]
     # Only a peer id that contains an Ed25519 key lets a client verify a receipt.
     relays = [peer_text(each[-32:]) for each in peers if peer_id_of(each[-32:]) == each]
-    return ReplicaCollector(
+    is_clustered = not config.peering.on_open_network and config.peering.role != NodeRole.LIGHT
+    collector = ReplicaCollector(
         signer,
         StorageLinks(host),
         relays,
         secrets.token_bytes,
         may_have,
         holds_back=lambda peer: base.roster is not None and base.roster.peers.holds_back(peer),
+        default=config.default_replicas or (None if is_clustered else 1),
     )
+
+    def met(peer: PeerId, _dialled: bool) -> None:
+        if (hello := base.gossip.hello_of(peer)) is not None and peer in peers:
+            collector.note_role(peer_text(peer[-32:]), is_light=hello.role == NodeRole.LIGHT)
+
+    base.gossip.met.subscribe(met)
+    return collector

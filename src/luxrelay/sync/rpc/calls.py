@@ -56,6 +56,7 @@ _GATEWAY: Final = {
     "gateway.rate": grpc.StatusCode.RESOURCE_EXHAUSTED,
     "gateway.busy": grpc.StatusCode.UNAVAILABLE,
     "gateway.impaired": grpc.StatusCode.UNAVAILABLE,
+    "gateway.replicas": grpc.StatusCode.UNAVAILABLE,
     "gateway.absent": grpc.StatusCode.NOT_FOUND,
     "gateway.range": grpc.StatusCode.OUT_OF_RANGE,
 }

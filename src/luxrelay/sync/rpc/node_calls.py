@@ -40,7 +40,7 @@ class NodeCalls(RelayConnection):
         self,
         items: Iterable[PublishItem],
         *,
-        replicas: int = 1,
+        replicas: int | None = None,
         trusted_relays: Sequence[str] = (),
         wait_s: float = TIMEOUT_MS / 1000,
     ) -> list[PublishReceipt]:
@@ -50,7 +50,7 @@ class NodeCalls(RelayConnection):
 
         Args:
             items: The signed messages.
-            replicas: Relays that must have synced each message, as `luxrelay.Publisher` takes it.
+            replicas: Relays that must have synced each message; by default the node decides.
             trusted_relays: The peer ids whose storage receipts count; by default those that the
                 node names.
             wait_s: How long the node waits for the replicas of each request, 30 s at most.
@@ -70,11 +70,7 @@ class NodeCalls(RelayConnection):
         checked = [_checked(item) for item in items]
         size = sum(len(item.header) + len(item.blob) + len(item.sidecar) for item in checked)
         rounds = 1 + len(checked) // config.publish_items + size // config.publish_bytes
-        try:
-            wanted = replica_request(replicas, trusted_relays, wait_s, secrets.token_bytes)
-        except ValueError as error:
-            raise SyncArgumentError(f"expected {error}", where="replicas") from None
-        if wanted is not None:
+        if (wanted := _wanted(replicas, trusted_relays, wait_s)) is not None:
             return self._publish_replicated(checked, wanted)
         with_sidecar = any(item.sidecar for item in checked)
         sent: list[int] = []
@@ -288,6 +284,20 @@ class NodeCalls(RelayConnection):
             )
         )
         return list(answer.holds.holds) if answer.HasField("holds") else None
+
+
+def _wanted(
+    replicas: int | None, trusted_relays: Sequence[str], wait_s: float
+) -> ReplicaRequest | None:
+    """Return the request for `PublishReplicated`, which alone can name a number, also 1."""
+    if replicas is None and not trusted_relays:
+        return None
+    try:
+        count = 1 if replicas is None else replicas
+        wanted = replica_request(count, trusted_relays, wait_s, secrets.token_bytes)
+    except ValueError as error:
+        raise SyncArgumentError(f"expected {error}", where="replicas") from None
+    return wanted or ReplicaRequest(replicas=1)
 
 
 def _checked(item: PublishItem) -> PublishItem:

@@ -260,7 +260,7 @@ class NodeServicer(RelayNodeServicer):
         call.pay(taken)
         try:
             receipts = publish(items)
-        except GatewayError:  # a rate limit or a full queue: no signature was checked
+        except GatewayError:  # no signature was checked, or the messages lack only their replicas
             call.settle(-len(items) * Price.SIGNATURE)
             raise
         # Refund the accepted messages: the senders' rates and quotas limit those.

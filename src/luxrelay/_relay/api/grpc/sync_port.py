@@ -54,7 +54,7 @@ class SyncPortPublisher:
         self._loop = LoopBridge()
 
     def publish(self, items: Sequence[PublishItem]) -> Sequence[PublishReceipt]:
-        """Return the receipts once the messages are durable."""
+        """Return the receipts once the messages are durable, with the relay's default replicas."""
         submit = partial(self._submit, items, None)
         receipts: Sequence[PublishReceipt] = self._loop.run(await_answer, submit)
         return receipts
@@ -79,7 +79,7 @@ class SyncPortPublisher:
             payer=PAYER.get() or Payer(UNKNOWN),
             size_bytes=sum(len(x.header) + len(x.blob) + len(x.sidecar) for x in items),
             names={each.topic for each in items},
-            replicas=None if replicas is None else self._replicas.open(replicas, self),
+            replicas=self._replicas.open(replicas, self),
         )
         try:
             self._commits.submit(request)

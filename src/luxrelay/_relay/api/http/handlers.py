@@ -39,6 +39,7 @@ from luxrelay._relay.core.relay import Relay
 from luxrelay.bus import Code, NamespaceId, topic_namespace
 from luxrelay.bus._model.fitness import Service
 from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
+from luxrelay.bus._storage_receipt import ReplicaRequest
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy_json import policy_to_json
 from luxrelay.bus.registry import PolicyRecord
@@ -87,8 +88,8 @@ class Handlers:
         wanted, fitness = request_of_query(request.values), self._relay.parts.fitness.current
         publisher = request.headers.get("luxrelay-publisher", "")
         with self._relay.repeats.attempt(caller.key, publisher, request.body) as corrected:
-            if wanted is None:
-                receipts = corrected(await self._relay.publish(caller, decode, size_bytes))
+            if not isinstance(wanted, ReplicaRequest):
+                receipts = corrected(await self._relay.publish(caller, decode, size_bytes, wanted))
                 members: dict[str, Any] = {"receipts": [each.to_json() for each in receipts]}
                 error = _refusal(receipts, fitness)
             else:

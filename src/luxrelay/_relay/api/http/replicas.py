@@ -8,6 +8,7 @@ from typing import Any, Final
 from luxrelay._relay.api.http.json_objects import JsonObject, json_field
 from luxrelay._relay.api.http.json_types import BOOLEAN, HEX, checked, unchecked
 from luxrelay._relay.api.http.parameters import Param, ParameterForm, hex_of, whole
+from luxrelay._relay.cluster.replicas.replicas import WantedReplicas
 from luxrelay.bus._storage_receipt import (
     NONCE_BYTES,
     PEER_ID_PATTERN,
@@ -31,7 +32,8 @@ REPLICA_PARAMS: Final = (
     Param(
         name="replicas",
         kind=whole(1, REPLICAS_MAX),
-        sentence="Answer when this many relays have signed a storage receipt for every message.",
+        sentence="Answer when this many relays have signed a storage receipt for every message. "
+        "Without it, defaultReplicas of /v1/limits applies; 1 alone gets no signatures.",
     ),
     Param(
         name="nonce",
@@ -52,7 +54,7 @@ REPLICA_PARAMS: Final = (
 )
 
 
-def request_of_query(values: Mapping[str, Any]) -> ReplicaRequest | None:
+def request_of_query(values: Mapping[str, Any]) -> WantedReplicas:
     """Return what the `REPLICA_PARAMS` ask for; None without them.
 
     Raises:
@@ -60,6 +62,8 @@ def request_of_query(values: Mapping[str, Any]) -> ReplicaRequest | None:
 
     """
     given = {p.name: values[p.name] for p in REPLICA_PARAMS if values[p.name] is not None}
+    if given == {"replicas": 1}:
+        return 1
     return _request({"replicas": None, **given}) if given else None
 
 
@@ -76,6 +80,14 @@ class ReplicaMembers(JsonObject):
     replicas: object = json_field(unchecked(), None)
     timeout_ms: object = json_field(unchecked(), TIMEOUT_MS)
     proof: bool = json_field(BOOLEAN, False)
+
+
+def wanted_of_json(members: Mapping[str, Any]) -> WantedReplicas:
+    """Return what the `ReplicaMembers` of a message ask for; raises as `request_of_json` does."""
+    if not members:
+        return None
+    request = request_of_json(members)
+    return 1 if request.replicas == len(members) == 1 else request
 
 
 def request_of_json(message: Mapping[str, Any]) -> ReplicaRequest:

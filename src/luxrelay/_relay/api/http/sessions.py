@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import trio
 
@@ -144,9 +144,9 @@ class WebSocketSession:
             raise GatewayError(f"an id is text of {_ID_MAX} characters at most", where="id")
         decode = partial(batch_of_json, value.get("messages"), relay.config.publish_items_max)
         if value["type"] == "publish":
-            if value.get("replicas", 1) != 1:  # earlier releases would ignore it, and succeed
+            if value.get("replicas", 1) != 1:
                 raise GatewayError("replicas need the type publishReplicated", where="type")
-            await self._publish(decode, size_bytes, given_id)
+            await self._publish(decode, size_bytes, given_id, 1 if "replicas" in value else None)
             return
         wanted = request_of_json(value)
         answer = await relay.publish_replicated(self._caller, decode, size_bytes, wanted)
@@ -159,8 +159,10 @@ class WebSocketSession:
             details = problem(error, **answer_json(answer, answer.receipts))
             await self._send({"type": "error", "id": given_id, "problem": details})
 
-    async def _publish(self, decode: Decode, size_bytes: int, given_id: object) -> None:
-        receipts = await self._relay.publish(self._caller, decode, size_bytes)
+    async def _publish(
+        self, decode: Decode, size_bytes: int, given_id: object, replicas: Literal[1] | None = None
+    ) -> None:
+        receipts = await self._relay.publish(self._caller, decode, size_bytes, replicas)
         self._counters.published += len(receipts)
         encoded = [receipt.to_json() for receipt in receipts]
         await self._send({"type": "receipts", "id": given_id, "receipts": encoded})

@@ -1,4 +1,7 @@
-"""Collects storage receipts for what a client publishes with ``replicas``.
+"""Collects storage receipts for what a client publishes.
+
+A request that names no ``replicas`` gets the relay's default, which is two in a cluster. Its client
+sees only the usual receipts, or an error without them.
 
 The batch is published as any other, with a `Claim`. This relay signs for the commit's claims in the
 thread that synced it, and each linked peer in its answer to the commit's frame. So the usual
@@ -18,7 +21,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import Final
+from typing import Final, Literal
 
 import trio
 
@@ -30,11 +33,12 @@ from luxrelay._relay.cluster.replicas.storage_signer import StorageSigner
 from luxrelay._relay.cluster.replicas.wire import Copy, Holding, copies
 from luxrelay._relay.core.commit.batch import Batch, Commit
 from luxrelay._relay.core.commit.claims import SEED_BYTES, Claim, CommitClaims
-from luxrelay._relay.core.commit.request import PublishRequest
+from luxrelay._relay.core.commit.request import CommitOutcome, PublishRequest
 from luxrelay._relay.net.guarded import Faults
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._storage_receipt import (
     MESSAGES_MAX,
+    NONCE_BYTES,
     ReplicaRequest,
     ReplicatedAnswer,
     StorageReceipt,
@@ -45,6 +49,13 @@ from luxrelay.errors import GatewayError, NetError
 from luxrelay.gossip import peer_id_of
 from luxrelay.sync import PublishReceipt, WireMessage
 
+WantedReplicas = ReplicaRequest | Literal[1] | None
+"""What a publisher asks for: storage receipts, this relay's disk alone, or the relay's default."""
+
+CLUSTER_REPLICAS: Final = 2
+"""The default of a cluster: any one disk may be lost, and any one relay of three may be away."""
+DEFAULT_WAIT_MS: Final = 2_000
+"""How long a request waits for the default replicas; its client may then try the next relay."""
 REQUESTS_MAX: Final = 1024
 """Requests that wait for replicas; one caller has half of them at most."""
 USER_REQUESTS_MAX: Final = 32
@@ -90,7 +101,11 @@ class _Collection:
         request: ReplicaRequest,
         claim: Claim,
         places: Sequence[Hashable],
+        *,
+        is_default: bool,
     ) -> None:
+        self.is_default = is_default
+        """Its client has not asked for storage receipts, and gets none."""
         self._collector, self.request, self.claim, self.places = collector, request, claim, places
         self.submitted: PublishRequest | None = None
         """Once it is stored."""
@@ -190,6 +205,7 @@ class ReplicaCollector:
         random: Returns so many unpredictable bytes.
         may_have: Whether a peer may learn anything of a topic; None if all may.
         holds_back: Whether a peer must get no copies for now.
+        default: The replicas of a request that names none; None for those of a cluster.
 
     """
 
@@ -202,12 +218,17 @@ class ReplicaCollector:
         may_have: Callable[[bytes, NamespaceId], bool] | None = None,
         *,
         holds_back: Callable[[bytes], bool] = lambda _: False,
+        default: int | None = 1,
     ) -> None:
         self._may_have, self._holds_back = may_have, holds_back
         self.counters = ReplicaCounters()
         self.signer = signer
         self.links = links
-        self.relays = tuple(dict.fromkeys(relays))
+        self._default = default
+        self._named = tuple(dict.fromkeys(relays))
+        self._light: set[str] = set()
+        self.relays = self._named
+        """Those whose receipts count, unless a request lists its own."""
         self.commits: Observers[Commit, CommitClaims | None] = Observers()
         """Notified of each commit with its claims, in the thread that wrote it."""
         self._random = random
@@ -215,6 +236,17 @@ class ReplicaCollector:
         self._waiting: dict[Claim, _Collection] = {}
         """Those that are stored, the oldest first."""
         self._sweeping = False
+
+    @property
+    def default_replicas(self) -> int:
+        """The number of disks that a receipt means if its publisher has named none."""
+        return self._default or min(CLUSTER_REPLICAS, len(self.relays))
+
+    def note_role(self, relay: str, *, is_light: bool) -> None:
+        """Leave out a named peer while it is a light node, which keeps messages for minutes."""
+        if relay in self._named[1:]:
+            (self._light.add if is_light else self._light.discard)(relay)
+            self.relays = tuple(each for each in self._named if each not in self._light)
 
     def committed(self, commit: Commit) -> None:
         """Have the links send a commit, and sign for its claims; any thread."""
@@ -227,15 +259,21 @@ class ReplicaCollector:
         if claims is not None:
             claims.add(self.relays[0], self.signer.sign_claims(claims.statements))
 
-    def open(self, request: ReplicaRequest, caller: Hashable, *, user: bytes = b"") -> _Collection:
+    def open(
+        self, wanted: WantedReplicas, caller: Hashable, *, user: bytes = b""
+    ) -> _Collection | None:
         """Return the wait for a request's replicas, which counts against limits until its `close`.
 
-        If ``caller`` stands for many untrusted ones, ``user`` says which of them this is.
+        None if this relay's disk is enough. If ``caller`` stands for many untrusted ones, ``user``
+        says which of them this is.
 
         Raises:
             GatewayError: this relay names too few peers, or too many requests wait.
 
         """
+        request = self._default_request() if wanted is None else wanted
+        if not isinstance(request, ReplicaRequest):
+            return None
         counted = tuple(dict.fromkeys(request.relays)) if request.relays else self.relays
         if len(counted) < request.replicas:
             raise GatewayError(
@@ -254,7 +292,16 @@ class ReplicaCollector:
         for place in limits:
             self._places[place] += 1
         claim = Claim(request.nonce, request.proof, counted, self._on_changed)
-        return _Collection(self, request, claim, list(limits))
+        return _Collection(self, request, claim, list(limits), is_default=wanted is None)
+
+    def _default_request(self) -> ReplicaRequest | None:
+        if (replicas := self.default_replicas) == 1:
+            return None
+        # With proofs, all requests of a commit share one signature of each relay.
+        nonce = self._random(NONCE_BYTES)
+        return ReplicaRequest(
+            replicas=replicas, nonce=nonce, timeout_ms=DEFAULT_WAIT_MS, proof=True
+        )
 
     def forget(self, collection: _Collection) -> None:
         """Stop counting a wait that has ended."""
@@ -299,8 +346,9 @@ class ReplicaCollector:
         self.counters.timed_out += bool(answer.shortfall)
         self.counters.replicated += bool(collection.claim.ids) and not answer.shortfall
         confirmed = answer.copies >= collection.request.replicas
+        outcome = _plain(answer, collection.request) if collection.is_default else answer
         try:
-            collection.submitted.answer(answer, confirmed=confirmed)
+            collection.submitted.answer(outcome, confirmed=confirmed)
         except Exception as fault:  # noqa: BLE001  the others must still be answered
             _FAULTS.note("publish", fault)
 
@@ -384,6 +432,17 @@ class ReplicaCollector:
             wanted = [] if self._holds_back(peer) else wanted
             if all(sent[at] for at in wanted):  # only a first copy goes at once
                 await trio.sleep_until(again_at)
+
+
+def _plain(answer: ReplicatedAnswer, request: ReplicaRequest) -> CommitOutcome:
+    """Return the receipts, or an error without them: a client would take them for success."""
+    if (error := shortfall_error(answer, request)) is None:
+        return answer.receipts
+    error.hint = (
+        "send the same bytes again, to any relay; check that the peers are up and carry the topic, "
+        "or accept one disk with replicas=1"
+    )
+    return error
 
 
 def shortfall_error(answer: ReplicatedAnswer, request: ReplicaRequest) -> GatewayError | None:

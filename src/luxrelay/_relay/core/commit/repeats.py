@@ -71,6 +71,12 @@ class RepeatedRequests:
         corrected = self.begin(caller, publisher, body)
         try:
             yield corrected
-        except GatewayError:  # refused before anything was stored
-            corrected(())
+        except GatewayError as error:
+            if stored_nothing(error):
+                corrected(())
             raise
+
+
+def stored_nothing(error: Exception) -> bool:
+    """Return whether a publish has failed before any of its messages was stored."""
+    return isinstance(error, GatewayError) and error.code != "gateway.replicas"

@@ -2,8 +2,8 @@
 
     WAITING ─▶ STORING ─▶ REPLICATING ─▶ ANSWERED
 
-`CommitQueue` takes it to the disk. Only a request that asks for replicas goes on to wait for them,
-and one that fails is answered from any state. A worker thread has it while it is stored; at all
+`CommitQueue` takes it to the disk. Only a request that needs replicas goes on to wait for them, and
+one that fails is answered from any state. A worker thread has it while it is stored; at all
 other times it belongs to the loop.
 """
 
@@ -20,7 +20,7 @@ from luxrelay._base.limits.cost import Payer
 from luxrelay._relay.core.commit.batch import Batch
 from luxrelay._relay.core.commit.scheduler import RequestKind
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._storage_receipt import ReplicatedAnswer
+from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError
 
@@ -43,6 +43,8 @@ class RequestState(Enum):
 
 class ReplicaWait(Protocol):
     """Collects the storage receipts for one request."""
+
+    request: ReplicaRequest
 
     def claim_for(self, batch: Batch) -> None:
         """Ask the commit of a batch for signatures; in the worker thread."""

@@ -237,7 +237,9 @@ class PublishMemo:
     def keep(self, text: bytes, frame: Publish, price_us: float) -> None:
         """Remember a frame that was decoded from the JSON of a binary message."""
         # Without nested objects, the only member named "id" is the frame's own.
-        plain = len(text) <= _MEMO_BYTES and not (frame.lanes or frame.replication)
+        plain = len(text) <= _MEMO_BYTES and not (
+            frame.lanes or frame.replication.keys() - {"replicas"}
+        )
         if plain and (found := _ID.search(text)):
             self._around = text[: found.start(1)], text[found.end(1) :]
             self._frame, self._price_us = frame, price_us

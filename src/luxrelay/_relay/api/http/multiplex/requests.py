@@ -21,16 +21,17 @@ from luxrelay._relay.api.http.messages import batch_of_bytes
 from luxrelay._relay.api.http.multiplex.frames import LaneEntry, Lanes, Publish
 from luxrelay._relay.api.http.multiplex.scheduler import Scheduler
 from luxrelay._relay.api.http.problem import problem
-from luxrelay._relay.api.http.replicas import answer_json, request_of_json
+from luxrelay._relay.api.http.replicas import answer_json, wanted_of_json
 from luxrelay._relay.api.http.request_bodies import batch_of_json
 from luxrelay._relay.api.http.stream_counters import StreamCounters
 from luxrelay._relay.cluster.replicas.replicas import shortfall_error
 from luxrelay._relay.core.access.auth import Caller
 from luxrelay._relay.core.commit.batch import Batch
+from luxrelay._relay.core.commit.repeats import stored_nothing
 from luxrelay._relay.core.commit.request import PublishOutcome, PublishRequest
 from luxrelay._relay.core.queries import LaneState
 from luxrelay._relay.core.relay import Relay
-from luxrelay.bus._storage_receipt import ReplicatedAnswer
+from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError, LuxRelayError
 
 DESCRIBED_BYTES: Final = 1024 * 1024
@@ -58,7 +59,7 @@ class _PublishCall:
         self._relay, self._body = relay, body
         self.caller, self.frame, self.reply = caller, frame, reply
         self._ready = relay.parts.fitness.current.ready  # before the heads that it vouches for
-        self.replicas = request_of_json(frame.replication) if frame.replication else None
+        self.replicas = wanted_of_json(frame.replication)
         if body is None:
             body = memoryview(ascii(frame.messages).encode() if frame.publisher else b"")
         self.corrected = relay.repeats.begin(caller.key, frame.publisher, body)
@@ -81,11 +82,11 @@ class _PublishCall:
     def outcome(self, answer: PublishOutcome) -> Outcome:
         """Return the relay's answer as that of the frame."""
         if isinstance(answer, Exception):
-            if isinstance(answer, GatewayError):  # refused before anything was stored
+            if stored_nothing(answer):
                 self.corrected(())
             return answer, {}
         if isinstance(answer, ReplicatedAnswer):
-            assert self.replicas is not None
+            assert isinstance(self.replicas, ReplicaRequest)
             members = answer_json(answer, self.corrected(answer.receipts))
             return shortfall_error(answer, self.replicas), members
         return None, {"receipts": [each.to_json() for each in self.corrected(answer)]}
