@@ -31,7 +31,7 @@ from typing import Final
 import luxrelay.sync.rpc  # noqa: F401  it sets a variable, which `BEFORE` has to have
 
 LOADED: Final = (
-    *(f"luxrelay.cli.{name}" for name in ("main", "node", "channel", "subscribe", "sync")),
+    *(f"luxrelay.cli.{name}" for name in ("main", "node", "channel", "pub", "sub", "sync")),
     "luxrelay.node.node",
 )
 """What the server imports."""

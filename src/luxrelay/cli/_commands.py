@@ -21,9 +21,9 @@ class Command(NamedTuple):
 _SECTIONS: Final = {
     "Every day": (
         Command("dev", "dev", "run a local relay and make it the current context"),
-        Command("pub", "pubsub", "publish messages and wait until they are stored"),
-        Command("sub", "pubsub", "print the messages of topics, stored ones first"),
-        Command("request", "pubsub", "send a request and print its reply"),
+        Command("pub", "pub", "publish messages and wait until they are stored"),
+        Command("sub", "sub", "print the messages of topics, stored ones first"),
+        Command("request", "request", "send a request and print its reply"),
         Command("topics", "_topics", "list a relay's topics with their counts and last activity"),
         Command("group", "group", "list and manage consumer groups; run a program on their jobs"),
         Command("logs", "_logs", "list and ship the records that logging handlers have left"),
@@ -51,8 +51,6 @@ _SECTIONS: Final = {
         Command("verify", "verify", "verify the proof of a message or of a period offline"),
     ),
     "For developers of clients and chains": (
-        Command("publish", "publish", "low-level pub: by namespace id, or over gRPC"),
-        Command("subscribe", "subscribe", "low-level sub: by namespace id, from any sequence"),
         Command("query", "query", "list the messages of one namespace in sequence order"),
         Command("head", "query", "show a relay's heads for a namespace and its lanes"),
         Command("header", "header", "encode, decode, sign and verify message headers"),

@@ -17,6 +17,7 @@ from luxrelay.bus._model.dead_letter import REFUSED_JOB, DeadLetter
 from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.bus._pack import rows_of
 from luxrelay.bus._retry import is_private_retry
+from luxrelay.cli._client_options import chosen_key
 from luxrelay.cli._envelope import labelled
 from luxrelay.cli._owners import add_owner, admitted, chosen_owners
 from luxrelay.cli._retried import PublishedLetter, RetryRecord, signer_of
@@ -25,10 +26,10 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable, table
 from luxrelay.cli.passphrase import add_passphrase_file
-from luxrelay.cli.pubsub import chosen_key
 from luxrelay.cli.quotas import add_fee, chosen_fee
 from luxrelay.client import Checks, Query
-from luxrelay.client.publisher import Publisher, PublisherConfig
+from luxrelay.client._config import PublisherConfig
+from luxrelay.client.client import Client
 from luxrelay.errors import (
     ClientRemoteError,
     InputError,
@@ -257,11 +258,10 @@ def _retry(arguments: argparse.Namespace) -> int:
     config, opened = PublisherConfig(remember=True), ExitStack()
 
     @cache
-    def publisher(*, is_withheld: bool) -> Publisher:
+    def client(*, is_withheld: bool) -> Client:
         key = _key_for_retries(arguments) if is_withheld else chosen_key(arguments)
         fee = chosen_fee(arguments, key)
-        made = Publisher(arguments.topic, key, relay=relays, fee=fee, config=config)
-        return opened.enter_context(made)
+        return opened.enter_context(Client(relays, key=key, fee=fee, config=config))
 
     try:
         with opened:
@@ -275,7 +275,8 @@ def _retry(arguments: argparse.Namespace) -> int:
                     continue
                 is_withheld = copies.is_shared and is_private_retry(blob)
                 # Published first, so that a crash repeats a retry and loses none.
-                publisher(is_withheld=is_withheld)._publish_blob(blob)  # noqa: SLF001
+                sender = client(is_withheld=is_withheld)
+                sender._call(sender._inner._publish_blob, arguments.topic, blob)  # noqa: SLF001
                 done.append(letters[0].id)
                 unrecorded += letters
                 if len(unrecorded) >= _RECORDED_TOGETHER:

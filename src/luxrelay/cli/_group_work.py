@@ -20,11 +20,12 @@ from typing import Final
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._model.groups import WAIT_MS_MAX, WINDOW_MAX
 from luxrelay.bus._model.record import Record
+from luxrelay.cli._client_options import relay_with_warnings
+from luxrelay.cli._group_options import add_group_settings, chosen_group
 from luxrelay.cli._owners import add_owner, chosen_owners
 from luxrelay.cli._watchdog import Watchdog
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway
-from luxrelay.cli.pubsub import add_group_settings, chosen_group, relay_with_warnings
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._workers import RETRY_DELAYS_S, JobRules, MayBeStopError
 from luxrelay.client.client import Client

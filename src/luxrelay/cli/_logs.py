@@ -35,8 +35,8 @@ from luxrelay.client._logs.stranded import (
     note_if_empty,
     spools_of_all_users,
 )
+from luxrelay.client._sender import make_sender
 from luxrelay.client.connection import Connection
-from luxrelay.client.publisher import _sender
 from luxrelay.errors import ClientFileError, InputError, KeyFileError, LuxRelayError, PublishError
 from luxrelay.keyfile import read_key_file
 
@@ -242,7 +242,9 @@ def _ship_spool(
         key, key_file = _key_of(spool, destination, arguments.key)
     address = "" if key is None else _address(key)
     destination = replace(destination, sender=address, key_file=key_file)
-    sender = _sender(key, replicas=destination.replicas, trusted_relays=destination.trusted_relays)
+    sender = make_sender(
+        key, replicas=destination.replicas, trusted_relays=destination.trusted_relays
+    )
     sender.fee = chosen_payer(arguments, sender.key)
     network = destination.bound_network if given & saved else relays.bound_network
     relays = replace(relays, withhold_topics=destination.withhold_topics, bound_network=network)

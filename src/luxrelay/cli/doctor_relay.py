@@ -156,7 +156,7 @@ def _chosen(
 
 
 def _positions(path: Path) -> dict[NamespaceId, int]:
-    """Return the positions that `sub`, `subscribe` or a Subscriber has saved."""
+    """Return the positions that a position file or a place file has."""
     try:
         saved, records = parse_log(read_bounded(path, _POSITIONS_BYTES_MAX))
         if records:

@@ -48,7 +48,7 @@ def register(commands: SubParsers) -> None:
         help="NAMESPACE:SEQ:HEADERHASH, with :STATE unless it is finalized: "
         + ", ".join(_STATES)
         + ". The three are header.namespaceId, header.seq and headerHash in the output of --json "
-        "of `luxrelay sub`, `subscribe` and `query`",
+        "of `luxrelay sub` and `query`",
     )
 
 

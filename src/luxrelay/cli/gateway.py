@@ -213,6 +213,7 @@ def chosen_relays(arguments: argparse.Namespace) -> Connection:
         connect_s=getattr(arguments, "connect_s", CONNECT_S) or math.inf,
         failover_s=getattr(arguments, "failover_s", FAILOVER_S),
         withhold_topics=getattr(arguments, "withhold_topics", False),
+        bound_network=getattr(arguments, "bound_network", None),
     )
     if files := _token_files(arguments):
         by_url = dict(zip(relays.urls, files if own else files * len(relays.urls), strict=False))

@@ -34,9 +34,9 @@ from luxrelay.client._logs.records import RecordEncoder
 from luxrelay.client._logs.reports import SHIPPING, report
 from luxrelay.client._logs.shipper import LogRoute
 from luxrelay.client._logs.spool import LogSpool
+from luxrelay.client._sender import make_sender
 from luxrelay.client.client import Relays, _connection
 from luxrelay.client.connection import Connection, RelayContext, Tokens
-from luxrelay.client.publisher import _sender
 from luxrelay.errors import ClientArgumentError
 
 _WAIT_S: Final = 8.0
@@ -106,7 +106,7 @@ class LogHandler(logging.Handler):
         self._block_s, self._wait_s = _limit(block_s, "block_s", 0), _limit(wait_s, "wait_s", 0)
         connection = _connect(relays, token)
         # Read now: a worker may have given up the right to read the key's file.
-        sender = _sender(key, fee=fee, replicas=replicas, trusted_relays=trusted_relays)
+        sender = make_sender(key, fee=fee, replicas=replicas, trusted_relays=trusted_relays)
         destination = LogDestination(
             topic=topic,
             relays=connection.urls,

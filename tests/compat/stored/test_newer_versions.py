@@ -36,7 +36,7 @@ COMMANDS = {
     "the file of positions": (
         "place.json",
         {"version": 9},
-        f"subscribe --gateway {{gateway}} --topic {TOPIC} --place place.json",
+        f"sub --gateway {{gateway}} {TOPIC} --position place.json",
     ),
     "the export": ("export.jsonl", {"formatVersion": 9}, "store import new export.jsonl"),
     "the proof": ("proof.json", {"format": "luxrelay-proof/9"}, "verify proof.json"),

@@ -105,13 +105,13 @@ def test_tokens_stay_when_one_is_added(stored, cli):
     assert stored.expected["tokens"]["app"] not in before
 
 
-def test_subscribe_goes_on_from_its_place(stored, relay, cli):
+def test_sub_goes_on_from_a_place_file(stored, relay, cli):
     """Every message once, over the release's run and two of today's."""
     read = list(stored.expected["read"]["place.json"])
     for count in (5, 5):
         printed = cli(
-            *("subscribe", "--gateway", relay.gateway, "--topic", TOPIC),
-            *("--place", "place.json", "--count", count, "--json"),
+            *("sub", "--gateway", relay.gateway, TOPIC),
+            *("--position", "place.json", "--count", count, "--json"),
         )
         headers = [
             row["header"] for row in map(json.loads, printed.splitlines()) if "header" in row
@@ -119,7 +119,7 @@ def test_subscribe_goes_on_from_its_place(stored, relay, cli):
         read += [[each["namespaceId"], each["seq"]] for each in headers]
 
     assert sorted(read) == stored.slots
-    assert json.loads(Path("place.json").read_text())["version"] == 1
+    assert json.loads(Path("place.json").read_text().splitlines()[0])["namespace"]
 
 
 @pytest.mark.parametrize(

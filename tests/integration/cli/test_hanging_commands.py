@@ -93,11 +93,9 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
     once = ["--connect-s", "1"]
     spark = ["--relay", address, "--out", str(folder / "archive"), "--tasks", "1"]
     words = {
-        ("publish",): [*relay, *of_topic, "--key", str(key), "hello"],
         ("query",): [*relay, *of_topic, "--lanes"],
         ("head",): [*relay, *of_topic],
         ("sync",): [*relay, "--config", str(config)],
-        ("subscribe",): [*gateway, *of_topic, *once],
         ("pub",): [TOPIC, "hello", *gateway, *once],
         ("sub",): [TOPIC, *gateway, *once],
         ("peers",): gateway,

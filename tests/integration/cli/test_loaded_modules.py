@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from publishing import over_sync_port
 
 from luxrelay.cli.main import main
 
@@ -58,7 +59,7 @@ def test_without_a_command_none_is_loaded(line: str, code: int) -> None:
     assert not loaded & {*OF_THE_NODE, *OF_A_CLIENT, "luxrelay.cli.arguments"}
 
 
-@pytest.mark.parametrize("command", ["pub", "subscribe", "channel", "namespace", "peers", "doctor"])
+@pytest.mark.parametrize("command", ["pub", "sub", "channel", "namespace", "peers", "doctor"])
 def test_a_command_of_clients_begins_without_the_node(command: str) -> None:
     """Its module imports none of the node's rooms and libraries."""
     ended, loaded = run(command, "--help")
@@ -84,9 +85,9 @@ def test_publisher_and_relay_load_what_they_need_and_no_more(
     log = node.folder / "log"
     when_ready = modules_in(log.read_text())
 
-    message = ["--key", str(key), "--topic", TOPIC, "hello"]
-    ended, loaded = run("publish", "--gateway", runtime.gateway, "--token-file", token, *message)
-    assert main(["publish", "--relay", runtime.sync, *message]) == 0
+    message = ["--key", str(key), TOPIC, "hello"]
+    ended, loaded = run("pub", "--gateway", runtime.gateway, "--token-file", token, *message)
+    assert over_sync_port(runtime.sync, TOPIC, b"hello")[0].stored
     for page in ("status", "metrics"):
         urllib.request.urlopen(f"http://{runtime.http}/{page}", timeout=10).close()
 

@@ -241,13 +241,12 @@ def test_commands_take_them_and_show_them_as_text(run, topic, module_node):
 
     lane = json.loads(printed)["namespaceId"]
     sync = read_runtime(module_node.folder / "data").sync
-    subscribe = ["subscribe", "--topic", topic, "--count", "1"]
-    for words in (subscribe, ["query", "--relay", sync, "--namespace", lane]):
-        line = next(each for each in run(*words)[1].split("\n") if "apples" in each)
-        assert json.loads(line.partition("apples")[2]) == expected | {"delayMs": 5000}
-        assert line.isprintable()
-    shown = json.loads(run(*subscribe, "--json")[1].splitlines()[-1])
-    assert b64decode(shown["blob"])[shown["envelope"]["bytes"] :] == b"apples"
+    query = ["query", "--relay", sync, "--namespace", lane]
+    line = next(each for each in run(*query)[1].split("\n") if "apples" in each)
+    assert json.loads(line.partition("apples")[2]) == expected | {"delayMs": 5000}
+    assert line.isprintable()
+    (shown,) = json.loads(run(*query, "--json")[1])["messages"]
+    assert bytes.fromhex(shown["blob"][2:])[shown["envelope"]["bytes"] :] == b"apples"
 
 
 @pytest.mark.parametrize(

@@ -590,9 +590,8 @@ def test_commands_and_contexts(pair: Pair, tmp_path: Path, monkeypatch: Any, cap
     assert connect().urls == tuple(urls.split(","))
     run(f"pub {topic} one")
     run("keys new k.pem")
-    run(f"publish --topic {topic} --key k.pem two --gateway {urls} --token-file token")
+    run(f"pub {topic} --key k.pem two --gateway {urls} --token-file token")
     assert sorted(run(f"sub {topic} --count 2").split()) == ["one", "two"]
-    assert "two" in run(f"subscribe --topic {topic} --count 2")
     run("peers")
     findings = json.loads(run(f"doctor --context both --topic {topic} --json", 1))
     failed = {each["found"].split(": ")[0] for each in findings if each["state"] == "fail"}

@@ -176,18 +176,18 @@ def test_one_topic_leaves_half_of_a_link(relay: Connection) -> None:
 
 
 def test_one_port_and_one_token(run: Run, node: Any) -> None:
-    """All four commands use a context; a topic that is not carried is told with those that are."""
+    """The commands use a context; a topic that is not carried is told with those that are."""
     relay = started(
         node, sync={"allow_publish": False}, gateway={"anonymous": "nobody", "publish_items_max": 2}
     )
     run("context", "add", "mine", relay.url, *token_file(relay.token))
     run("keys", "new", "key.pem")
-    run("publish", "--topic", ROOM, "--key", "key.pem", "a", "b", "c")
+    run("pub", ROOM, "--key", "key.pem", "a", "b", "c")
     Path("data").write_bytes(b"\xff\x00")
     assert (
         json.loads(run("pub", ROOM, "--key", "key.pem", "--file", "data", "--json"))["lastSeq"] == 4
     )
-    for words in (("sub", ROOM), ("subscribe", "--topic", ROOM)):
+    for words in (("sub", ROOM), ("sub", ROOM, "--ordered")):
         lines = run(*words, "--count", "4", "--json").splitlines()
         assert [json.loads(line)["blob"] for line in lines] == ["YQ==", "Yg==", "Yw==", "/wA="]
     told = f"does not carry /chat/1/rom (it carries 1: {ROOM})"

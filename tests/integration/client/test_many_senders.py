@@ -59,7 +59,7 @@ def test_the_command_does_not_write_its_file_for_each_of_many_senders(
     crowd(relay, topic, range(600))
     replaced, real = [], os.replace
     monkeypatch.setattr(os, "replace", lambda *x, **named: replaced.append(real(*x, **named)))
-    words = ["subscribe", "--gateway", relay.url, "--topic", topic, "--place", str(tmp_path / "p")]
+    words = ["sub", "--gateway", relay.url, topic, "--position", str(tmp_path / "p")]
     for count in ("599", "1"):
         assert main([*words, "--count", count]) == 0
     printed = [int(line.split()[-1]) for line in capsys.readouterr().out.splitlines()]

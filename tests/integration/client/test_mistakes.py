@@ -101,10 +101,10 @@ def test_commands_name_the_remedy(
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     gateway = "--gateway", relay.url
     text = said("pub", ROOM, "x", *gateway)
-    assert all(each in text for each in ("no token was sent", "--token-file", "1 not stored"))
+    assert all(each in text for each in ("no token was sent", "--token-file", "1 refused"))
     assert "queued" not in text
     monkeypatch.setenv("LUXRELAY_TOKEN", "lrt_wrong")
-    assert "in LUXRELAY_TOKEN was sent" in said("subscribe", "--topic", ROOM, *gateway)
+    assert "in LUXRELAY_TOKEN was sent" in said("sub", ROOM, *gateway)
     assert "no wildcards" in said("sub", "/chat/1/*", *gateway)
     with Contexts.changed() as contexts:
         contexts.put("stale", RelayContext(relay.url, "lrt_wrong"))

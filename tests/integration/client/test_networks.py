@@ -26,8 +26,8 @@ def test_sequences_are_remembered_for_one_network(run: Run, begin: Any, eventual
 
     def publish_at(name: str, log: str) -> int:
         relay = begin(["dev", "--dir", name, "--port", "0"], log, "ready;")
-        sync_port = eventually(lambda: read_runtime(Path(name, "data"))).sync
-        run("publish", "--topic", ROOM, "--key", "key.pem", "--relay", sync_port, "one")
+        eventually(lambda: read_runtime(Path(name, "data")))
+        run("pub", ROOM, "one", "--key", "key.pem")
         last_seq = json.loads(run("pub", ROOM, "two", "--key", "key.pem", "--json"))["lastSeq"]
         relay.kill()
         relay.wait()

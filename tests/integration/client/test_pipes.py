@@ -1,4 +1,4 @@
-"""`pub`, `publish`, `sub` and `channel chat` between pipes, with text as people have it."""
+"""`pub`, `sub` and `channel chat` between pipes, with text as people have it."""
 
 import io
 import json
@@ -50,10 +50,10 @@ def run(relay, monkeypatch):
     return command
 
 
-@pytest.fixture(params=["pub", "publish"])
-def publish(request, topic):
-    """The words of either command that publishes lines."""
-    return [*(["pub"] if request.param == "pub" else ["publish", "--topic"]), topic, "--key", "key"]
+@pytest.fixture
+def publish(topic):
+    """The words of the command that publishes lines."""
+    return ["pub", topic, "--key", "key"]
 
 
 @contextmanager
@@ -147,8 +147,8 @@ def test_a_sender_cannot_forge_a_line(run, relay, topic):
 def test_output_in_a_code_page(run, topic, monkeypatch):
     """A pipe gets UTF-8; who asks for the code page gets escapes for what it lacks."""
     monkeypatch.setenv("PYTHONIOENCODING", "cp1252")
-    code, out, _ = run("publish", "--topic", topic, "--key", "key", "é😀", encoding="cp1252")
-    assert (code, out.splitlines()[1][:3]) == (0, b"---")
+    code, out, _ = run("pub", topic, "--key", "key", "é😀", encoding="cp1252")
+    assert (code, out[:8]) == (0, b"1 stored")
     assert run("sub", topic, "--count", "1", encoding="cp1252")[1] == b"\xe9\\U0001f600\n"
     monkeypatch.delenv("PYTHONIOENCODING")
     assert run("sub", topic, "--count", "1", encoding="cp1252")[1] == "é😀\n".encode()
@@ -194,7 +194,7 @@ def test_pub_gives_up_while_the_pipe_stays_open(node, monkeypatch, capsys):
     assert "no message was stored for 1 s" in err
 
 
-@pytest.mark.parametrize("words", [["sub"], ["subscribe", "--topic"]])
+@pytest.mark.parametrize("words", [["sub"], ["sub", "--ordered"]])
 def test_a_reader_that_leaves_ends_the_command(relay, topic, words):
     """`| head -1` on a topic where nothing more comes."""
     put(relay, topic, "only")

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Publisher
+from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import TopicInfo
 from luxrelay.keyfile import read_or_create
-from luxrelay.node.folder import read_runtime
 
 from .conftest import started
 
@@ -34,7 +34,7 @@ def command(relay, monkeypatch, tmp_path, capsys):
 
 
 @pytest.mark.parametrize("withheld", [False, True])
-def test_each_way_to_publish_names_its_topic(relay, module_node, command, tmp_path, withheld):
+def test_each_way_to_publish_names_its_topic(relay, command, tmp_path, withheld):
     folder, flags = f"/ways/{withheld}", ["--withhold-topics"] * withheld
     connection, key = replace(relay, withhold_topics=withheld), tmp_path / "key.pem"
     read_or_create(key)
@@ -49,18 +49,14 @@ def test_each_way_to_publish_names_its_topic(relay, module_node, command, tmp_pa
         with Publisher(f"{folder}/publisher", key, relay=connection) as publisher:
             publisher.publish("on")
         command("pub", f"{folder}/pub", "on", *flags)
-        low_level = "publish", "--key", str(key), *flags, "--topic"
-        command(*low_level, f"{folder}/publish")
-        command(
-            *low_level,
-            f"{folder}/grpc",
-            at=("--relay", read_runtime(module_node.folder / "data").sync),
-        )
+        by_id = topic_namespace(f"{folder}/id").hex()
+        command("pub", "--namespace", by_id, *flags)
+        assert command("sub", "--namespace", by_id, "--count", "1").out == "on\n"
         found = client.topics(f"{folder}/*")
-    ways = [] if withheld else ["client", "grpc", "pub", "publish", "publisher"]
+    ways = [] if withheld else ["client", "pub", "publisher"]
     assert [(each.name, each.messages) for each in found] == [(f"{folder}/{x}", 1) for x in ways]
     assert all(isinstance(each, TopicInfo) for each in found)
-    assert unnamed() - before == 5 * withheld
+    assert unnamed() - before == 1 + 3 * withheld
 
 
 def test_the_command_lists_a_hostile_name_as_text(relay, command):

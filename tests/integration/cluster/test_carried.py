@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -18,6 +16,7 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
+from forked import run_command
 
 from luxrelay._base.proto import relay_gateway_pb2 as pb
 from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub
@@ -366,7 +365,7 @@ def test_too_many_new_topics_refuse_a_subscription_for_now(doors: Callable[..., 
 
 
 def test_a_reader_is_told_of_a_namespace_that_nothing_comes_of(
-    doors: Callable[..., Doors], eventually: Callable[..., Any], tmp_path: Path
+    doors: Callable[..., Doors],
 ) -> None:
     """WebSocket, gRPC, client and command say that the node does not carry it."""
     node = doors("relay").start()
@@ -381,15 +380,9 @@ def test_a_reader_is_told_of_a_namespace_that_nothing_comes_of(
             first = next(iter(events))
     assert isinstance(first, FollowedLive)
     assert first.not_carried == {other}
-    words = [sys.executable, "-m", "luxrelay", "subscribe", "--gateway", node.runtime.gateway]
-    with (tmp_path / "said").open("wb") as said:
-        process = subprocess.Popen([*words, "--namespace", other.hex()], stderr=said)
-    try:
-        line = f"the relay does not carry {other.hex()}: its messages may never arrive"
-        eventually(lambda: line in (tmp_path / "said").read_text(), seconds=60)
-    finally:
-        process.kill()
-        process.wait()
+    ran = run_command("sub", "--gateway", node.runtime.gateway, "--namespace", other.hex())
+    assert ran.returncode == 1
+    assert f"the relay does not carry {other.hex()}" in ran.stderr
 
 
 def test_an_open_node_takes_no_other_policy_and_nobody_s_lane(

@@ -157,11 +157,11 @@ def test_readers_get_what_was_signed_again(lone, kept):
         assert stands.signed_again == lanes
 
 
-def test_the_command_subscribe_resumes_with_what_was_signed_again(lone, tmp_path, capsys):
+def test_the_command_sub_resumes_with_what_was_signed_again(lone, tmp_path, capsys):
     """Its file has what it takes."""
     key = SigningKey.generate()
-    words = ["subscribe", "--gateway", lone.at.gateway, "--topic", TOPIC]
-    words += ["--place", str(tmp_path / "place")]
+    words = ["sub", "--gateway", lone.at.gateway, TOPIC]
+    words += ["--position", str(tmp_path / "place")]
     lone.forgetful(key, OLD)
     assert main([*words, "--count", "10"]) == 0
     lone.restore()
@@ -171,8 +171,8 @@ def test_the_command_subscribe_resumes_with_what_was_signed_again(lone, tmp_path
     assert main([*words, "--count", "2"]) == 0
 
     out, err = capsys.readouterr()
-    assert [line.partition("  ")[2] for line in out.splitlines()] == NEW[:2]
-    assert "was restarted after 0, your position was 10" in err
+    assert out.splitlines() == NEW[:2]
+    assert f"was restarted after 0, the position in {tmp_path / 'place'} was 10" in err
 
 
 def test_senders_with_a_key_file_go_on_behind_what_the_relay_lost(lone, tmp_path):
@@ -191,8 +191,7 @@ def test_senders_with_a_key_file_go_on_behind_what_the_relay_lost(lone, tmp_path
     unanswered = ["--channel", "c", "--wait-s", "3"]
     runs = [
         ["pub", TOPIC, *gateway, "text"],
-        ["publish", "--topic", TOPIC, *gateway, "text"],
-        ["publish", "--topic", TOPIC, "--relay", lone.at.sync, "--key", str(key), "text"],
+        ["pub", "--namespace", topic_namespace(TOPIC).hex(), *gateway, "text"],
         ["channel", "send", "--topic", TOPIC, *unanswered, *gateway, str(text)],
     ]
     for seq, words in enumerate(runs, 1101):

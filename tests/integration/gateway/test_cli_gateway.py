@@ -1,20 +1,17 @@
-"""The commands that speak to a gateway: subscribe, channel chat, channel send."""
+"""The commands that speak to a gateway: sub, channel chat, channel send."""
 
 from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ports import held_port  # in tests/support
 
 from luxrelay.cli.channel import PART_BYTES, _FilePart, _IncomingFiles, bar
 from luxrelay.cli.main import main
@@ -39,86 +36,48 @@ def speak(
     return ["--gateway", stand.address, "--topic", TOPIC]
 
 
-def test_subscribe_prints_and_goes_on_from_its_place(
-    stand: RunningGateway, speak: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A second call with the same place prints only what came since."""
+@pytest.mark.usefixtures("speak")
+@pytest.mark.parametrize("view", [[], ["--ordered"]])
+def test_sub_goes_on_from_a_place_file(stand, tmp_path, capsys, view):
+    """It is converted once; later runs print only what came since."""
     signer = stand.store_line(3)
-    place = str(tmp_path / "place.json")
-    arguments = ["subscribe", *speak, "--place", place]
+    place = tmp_path / "place.json"
+    place.write_text(json.dumps({"version": 1, signer.namespace_id.hex(): 1, "timestamps": {}}))
+    arguments = ["sub", TOPIC, "--gateway", stand.address, "--position", str(place), *view]
 
-    assert main([*arguments, "--count", "3", "--json"]) == 0
+    assert main([*arguments, "--count", "2", "--json"]) == 0
     first = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    stand.publish([signer.sign(b"later \x1b[31m", now_ms())])
+    stand.publish([signer.sign(b"later", now_ms())])
     assert main([*arguments, "--count", "1"]) == 0
-    second = capsys.readouterr().out
 
-    assert [each["header"]["seq"] for each in first] == [1, 2, 3]
-    assert second.count("\n") == 1
-    assert " 4  later ·[31m" in second
-    (tmp_path / "place.json").write_text("[]")
-    assert main(arguments) == 1
-    assert "no positions" in capsys.readouterr().err
-
-
-def test_subscribe_says_that_it_waits(
-    stand: RunningGateway, speak: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody there: said at once and once, and the wait goes on; the node comes, and so do they."""
-    stand.store_line(1)
-    port = held_port()
-    del monkeypatch
-    command = [sys.executable, "-m", "luxrelay", "subscribe", *speak, "--count", "1"]
-    command[command.index(stand.address)] = f"127.0.0.1:{port}"
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as run:
-        assert run.stderr is not None
-        first = run.stderr.readline()
-        target = stand.address.rpartition(":")
-        with _passage(port, (target[0], int(target[2]))):
-            told, said = run.communicate(timeout=120)
-
-    assert "cannot be reached: Connection refused" in first
-    assert first.endswith("trying again\n")
-    assert "cannot be reached" not in said
-    assert "reconnected" in said
-    assert "message 1" in told
+    assert [each["header"]["seq"] for each in first] == [2, 3]
+    assert capsys.readouterr().out == "later\n"
+    for damaged in ("[]", '{"no lane": 1}'):
+        place.write_text(damaged)
+        assert main(arguments) == 1
+        assert str(place) in capsys.readouterr().err
+        assert place.read_text() == damaged
 
 
-@contextmanager
-def _passage(port: int, target: tuple[str, int]) -> Iterator[None]:
-    """Lead one connection to the port on to a listener elsewhere."""
+@pytest.mark.usefixtures("speak")
+def test_sub_delays_what_exceeds_its_rate(stand, monkeypatch, capsys):
+    """By a clock that only sleeping moves: a burst of two, then two a second."""
+    stand.store_line(6)
+    slept = []
+    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
+    monkeypatch.setattr("luxrelay.cli.sub.time", clock)
 
-    def copy(source: socket.socket, sink: socket.socket) -> None:
-        with suppress(OSError):
-            while data := source.recv(65_536):
-                sink.sendall(data)
-        with suppress(OSError):
-            sink.shutdown(socket.SHUT_WR)
+    assert main(["sub", TOPIC, "--gateway", stand.address, "--max-rate", "2", "--count", "6"]) == 0
 
-    def lead() -> None:
-        stream, _ = listener.accept()
-        with stream, socket.create_connection(target) as onward:
-            back = threading.Thread(target=copy, args=(onward, stream))
-            back.start()
-            copy(stream, onward)
-            back.join()
-
-    with socket.create_server(("127.0.0.1", port)) as listener:
-        thread = threading.Thread(target=lead, daemon=True)
-        thread.start()
-        yield
-        thread.join(60)
+    assert len(capsys.readouterr().out.splitlines()) == 6
+    assert slept == [0, 0, 0.5, 0.5, 0.5, 0.5]
 
 
-def test_subscribe_names_what_is_wrong(
-    speak: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_sub_names_what_is_wrong(speak: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """A token that is none ends with one line."""
     os.environ["LUXRELAY_TOKEN"] = "lrt_00000000_" + "A" * 43
 
-    assert main(["subscribe", *speak]) == 1
+    assert main(["sub", TOPIC, *speak[:2]]) == 1
     assert "gateway.token" in capsys.readouterr().err
 
 

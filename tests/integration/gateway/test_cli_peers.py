@@ -61,7 +61,7 @@ def test_the_command_shows_each_term_of_a_score(
     assert main(revoke) == 1
     assert "`luxrelay node token list`" in capsys.readouterr().err
     pages = str(runtime.http)
-    assert main(["subscribe", "--gateway", pages, "--topic", "/chat/1/room"]) == 1
+    assert main(["sub", "--gateway", pages, "/chat/1/room"]) == 1
     told = capsys.readouterr().err
     assert "this is another service" in told
     assert "relay's code" not in told

@@ -164,7 +164,7 @@ def test_subscriber_passes_it_to_on_event_before_the_winner(stand: RunningGatewa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [["sub", TOPIC], ["subscribe", "--topic", TOPIC]])
+@pytest.mark.parametrize("command", [["sub", TOPIC], ["sub", TOPIC, "--ordered"]])
 def test_the_commands_report_it(stand: RunningGateway, command: list[str]) -> None:
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)

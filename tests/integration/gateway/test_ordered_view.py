@@ -153,11 +153,11 @@ def test_a_policy_that_is_not_in_force_is_refused(stand: RunningGateway, writer:
 def test_the_command_shows_it(
     stand: RunningGateway, writer: Writer, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`luxrelay subscribe --ordered --json`: messages, and what is refused, a line each."""
+    """`luxrelay sub --ordered --json`: messages, and what is refused, a line each."""
     bring(stand, writer.message(1, ms=0), writer.message(2, ms=-5))
 
     code = main(
-        ["subscribe", "--gateway", f"http://{stand.address}", "--namespace", writer.lane.hex(),
+        ["sub", "--gateway", f"http://{stand.address}", "--namespace", writer.lane.hex(),
          "--ordered", "--json", "--count", "1"]
     )  # fmt: skip
 

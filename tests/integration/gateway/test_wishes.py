@@ -148,18 +148,17 @@ def test_what_cannot_be_wished_is_refused(stand: RunningGateway) -> None:
 
 
 def test_the_command(stand: RunningGateway, capsys: pytest.CaptureFixture[str]) -> None:
-    """`luxrelay subscribe --sender HEX --blobs none --max-rate N`."""
+    """`luxrelay sub --namespace HEX --sender ADDRESS --max-rate N`."""
     keys = [SigningKey.generate() for _ in range(2)]
     for key in keys:
         stand.publish([LaneSigner(key, PARENT).sign(b"x", now_ms())])
 
     code = main(
-        ["subscribe", "--gateway", f"http://{stand.address}", "--namespace", PARENT.hex(),
-         "--sender", keys[0].public_field.hex(), "--blobs", "none", "--max-rate", "5", "--json",
+        ["sub", "--gateway", f"http://{stand.address}", "--namespace", PARENT.hex(),
+         "--sender", sender_address(keys[1].public_field).hex(), "--max-rate", "5", "--json",
          "--count", "1"]
     )  # fmt: skip
 
     assert code == 0
     (line,) = [json.loads(each) for each in capsys.readouterr().out.splitlines()]
-    assert MsgHeader.from_json(line["header"]).sender_pub_key == keys[0].public_field
-    assert line["blob"] is None
+    assert MsgHeader.from_json(line["header"]).sender_pub_key == keys[1].public_field

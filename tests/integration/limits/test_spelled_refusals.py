@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from luxrelay import Client
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import (
@@ -61,8 +62,8 @@ class Door:
             main(["keys", "new", str(key)])
         return subprocess.run(
             [
-                *(sys.executable, "-m", "luxrelay", "publish", "--relay", self.runtime.sync),
-                *("--topic", TOPIC, "--key", str(key), *words),
+                *(sys.executable, "-m", "luxrelay", "pub", "--gateway", self.runtime.gateway),
+                *("--token-file", str(self.token_file), TOPIC, "--key", str(key), *words),
             ],
             input=lines,
             capture_output=True,
@@ -156,7 +157,7 @@ def test_what_the_store_has_no_room_for_is_told_with_its_bytes(
         (taken,) = sync.publish(
             [PublishItem(header=message.header, blob=message.blob, parent_id=NAMESPACE)]
         )
-    ran = door.publish(lines="x" * 500 + "\n")
+    ran = door.publish("--wait-max-s", "1", lines="x" * 500 + "\n")
 
     told += [taken.reason, ran.stderr]
     for each in told:
@@ -181,28 +182,17 @@ def test_a_pipe_above_the_rate_is_stored_to_its_last_line(door: Door) -> None:
     lines = [f"line {n}" for n in range(1, 16)]
     done = door.publish("--json", lines="\n".join(lines) + "\n")
     assert done.returncode == 0
-    assert all("lines settled so far" in line for line in done.stderr.splitlines())
-    receipts = json.loads(done.stdout)
-    assert [each["seq"] for each in receipts] == list(range(1, 16))
-    assert all(each["stored"] for each in receipts)
-
-
-def test_what_was_not_stored_is_told_with_the_line_to_go_on_from(door: Door) -> None:
-    """Without waiting the rest is refused: the reason is in the row and on stderr."""
-    done = door.publish("--no-wait", lines="x\n" * 40)
-    assert done.returncode == 1
-    stored = done.stdout.count("accept")
-    assert BURST <= stored < 40
-    assert f"{40 - stored} of 40 not stored: {WORDS}" in done.stderr
-    assert f"send again from line {BURST + 1}" in done.stderr
-    assert WORDS in done.stdout
+    counts = json.loads(done.stdout)
+    assert (counts["stored"], counts["lastSeq"]) == (15, 15)
+    with Client(door.runtime.gateway, door.token) as client:
+        assert [each.payload.decode() for each in client.history(TOPIC)] == lines
 
 
 def test_nothing_to_publish_is_said(door: Door) -> None:
     """An empty standard input is no silent success."""
     done = door.publish()
     assert done.returncode == 0
-    assert "standard input is empty" in done.stderr
+    assert "nothing was given" in done.stderr
 
 
 def test_a_refused_time_says_direction_difference_and_tolerance(door: Door) -> None:
@@ -230,8 +220,8 @@ def test_a_place_above_what_the_node_holds_is_told(door: Door, tmp_path: Path) -
     place.write_text(json.dumps({lane.hex(): 3}))
     with subprocess.Popen(
         [
-            *(sys.executable, "-m", "luxrelay", "subscribe", "--gateway", door.runtime.gateway),
-            *("--token-file", str(door.token_file), "--topic", TOPIC, "--place", str(place)),
+            *(sys.executable, "-m", "luxrelay", "sub", "--gateway", door.runtime.gateway),
+            *("--token-file", str(door.token_file), TOPIC, "--position", str(place)),
             *("--count", "1"),
         ],
         stdin=subprocess.DEVNULL,
@@ -240,25 +230,14 @@ def test_a_place_above_what_the_node_holds_is_told(door: Door, tmp_path: Path) -
         text=True,
     ) as following:
         assert following.stderr is not None
-        assert f"this relay has {lane.hex()[:12]} up to 2, your position is 3" in next(
-            iter(following.stderr)
-        )
-        assert "live" in next(iter(following.stderr))
+        assert f"up to 2, the position in {place} is 3" in next(iter(following.stderr))
+        assert "waiting for new messages" in next(iter(following.stderr))
         assert door.publish("three", "four").returncode == 0
         shown, _ = following.communicate(timeout=120)
-    assert " 4  four" in shown
+    assert shown == "four\n"
     with door.client() as client:
         wanted = Subscribe(namespaces=[NAMESPACE], after=99_999)
         for event in subscribe(client, wanted):
             if isinstance(event, Beyond) and event.namespace_id == lane:
                 break
         assert (event.held, event.position) == (4, 99_999)
-
-
-def test_the_command_publishes_through_a_gateway_with_a_token_file(door: Door) -> None:
-    """Without the token the port refuses and says what it lacks."""
-    relay = ["--relay", door.runtime.grpc]
-    assert door.publish(*relay, "--token-file", str(door.token_file), "hello").returncode == 0
-    refused = door.publish(*relay, "hello")
-    assert refused.returncode != 0
-    assert "token" in refused.stderr

@@ -46,7 +46,7 @@ from .output import ROOT, ShownOutput
 pytestmark = pytest.mark.slow
 LUXRELAY = f"{shlex.quote(sys.executable)} -m luxrelay"
 OTHER_PORTS = '[http]\nlisten = "127.0.0.1:0"\n[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\n'
-ASKING = ("publish", "query", "head")
+ASKING = ("query", "head")
 """Commands that ask the relay of the usual port unless they are told another."""
 
 
@@ -233,12 +233,15 @@ def test_how_to_test_an_application(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_first_relay_from_a_profile(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """A node of its own making, a message published and read over the sync port."""
+    """A node of its own making, a message published, and read over the sync port."""
     terminal.type("luxrelay node init --profile messenger --topic /chat/1/room")
     terminal.move_listeners()
-    terminal.run_node("luxrelay node run --config relay.toml", terminal.folder, eventually)
-    terminal.type("luxrelay keys new alice.pem")
-    terminal.type("echo hello | luxrelay publish --key alice.pem --topic /chat/1/room")
+    terminal.type("luxrelay node token new alice --scope read --scope publish --out alice.token")
+    gateway = {"LUXRELAY_GATEWAY_LISTEN": "127.0.0.1:0", "LUXRELAY_GATEWAY_ADMIN_LISTEN": ""}
+    line = "luxrelay node run --config relay.toml"
+    runtime = terminal.run_node(line, terminal.folder, eventually, gateway)
+    relay = f"--gateway {runtime.gateway} --token-file alice.token"
+    terminal.type(f"echo hello | luxrelay pub /chat/1/room {relay}")
     assert "hello" in terminal.type("luxrelay query --topic /chat/1/room --lanes")
     terminal.type("luxrelay doctor")
 

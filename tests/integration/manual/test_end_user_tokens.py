@@ -74,7 +74,7 @@ def test_the_backend_s_jwt_opens_its_topics_at_the_default_rates(new_node, tmp_p
     Path("token").write_text(program["token_for"]("alice"))
     shown = ["--gateway", address, "--token-file", "token"]
     assert main(["pub", "/inbox/1/alice/mail", "hi", *shown]) == 0
-    assert main(["subscribe", "--topic", "/inbox/1/alice/mail", "--count", "1", *shown]) == 0
+    assert main(["sub", "/inbox/1/alice/mail", "--count", "1", *shown]) == 0
 
     signer = LaneSigner(SigningKey.generate(), topic_namespace("/chat/1/room"))
     with RelayClient(address, token=program["token_for"]("alice"), timeout_s=120) as client:

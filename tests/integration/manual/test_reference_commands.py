@@ -64,8 +64,8 @@ HERE = {
     "node run", "node check", "node init", "node id", "node token new", "node token list",
     "node token revoke", "keys new", "keys new-shared", "keys show", "keys export-public",
     "header encode",
-    "header decode", "header verify", "policy encode", "policy decode", "policy sign", "publish",
-    "subscribe", "query", "head", "sync", "channel chat", "store stats", "store verify",
+    "header decode", "header verify", "policy encode", "policy decode", "policy sign",
+    "query", "head", "sync", "channel chat", "store stats", "store verify",
     "store gc", "store export", "store repair", "store import", "sim run", "sim list",
     "vectors write", "doctor", "completion",
 }  # fmt: skip
@@ -158,16 +158,14 @@ def test_those_that_need_a_node(terminal: Terminal, eventually: Callable[..., An
     identity = token.split("_")[1]
     assert "phone" in terminal.type(EXAMPLES["node token list"])
     terminal.type("luxrelay keys new alice.pem")
-    terminal.type(EXAMPLES["publish"])
+    (folder / "alice.token").write_text(token)
+    (folder / "alice.token").chmod(0o600)  # one that others may open is refused
+    gateway = f"--gateway {runtime.gateway}"
+    terminal.type(f"{EXAMPLES['pub']} {gateway} --token-file alice.token --key alice.pem")
     lanes = terminal.type("luxrelay query --topic /chat/1/room --lanes --json")
     namespace = json.loads(lanes)["messages"][0]["header"]["namespaceId"].removeprefix("0x")
     assert terminal.type(re.sub(r"[0-9a-f]{40}", namespace, EXAMPLES["query"]))
     assert terminal.type(EXAMPLES["head"])
-    gateway = f"--gateway {runtime.gateway}"
-    quick = EXAMPLES["subscribe"].replace("--after latest", f"--after 0 --count 1 {gateway}")
-    assert terminal.type(quick)
-    (folder / "alice.token").write_text(token)
-    (folder / "alice.token").chmod(0o600)  # one that others may open is refused
     chat = f"{EXAMPLES['channel chat']} {gateway} --token-file alice.token"
     terminal.type(f"{chat} < /dev/null")
     assert identity in terminal.type(EXAMPLES["node token revoke"].replace("5f3a90c1", identity))

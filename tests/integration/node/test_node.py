@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from publishing import gateway_of, over_sync_port, with_gateway
 
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -35,8 +36,8 @@ def page(address: str, path: str) -> bytes:
 def test_publish_query_head_and_restart(
     new_node: Callable[[str], Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What the publish command stored is found by query and head, also after a restart."""
-    node = new_node("relay-1")
+    """What `pub` stored is found by query and head, also after a restart."""
+    node = with_gateway(new_node("relay-1"))
     sync = node.start().sync
     key = str(tmp_path / "alice.pem")
     assert main(["keys", "new", key]) == 0
@@ -45,14 +46,14 @@ def test_publish_query_head_and_restart(
     arguments = ["--relay", sync, "--topic", TOPIC]
     assert main(["head", *arguments]) == 0
     assert "nothing here" in capsys.readouterr().err
-    assert main(["publish", *arguments, "--key", key, "--json", "one", "two"]) == 0
-    receipts = json.loads(capsys.readouterr().out)
-    assert [(r["seq"], r["stored"]) for r in receipts] == [(1, True), (2, True)]
+    assert main(["pub", TOPIC, *gateway_of(node), "--key", key, "--json", "one", "two"]) == 0
+    counts = json.loads(capsys.readouterr().out)
+    assert (counts["stored"], counts["lastSeq"]) == (2, 2)
     assert node.stop() == 0
 
     arguments[1] = node.start().sync
-    assert main(["publish", *arguments, "--key", key, "--json", "x\udce9"]) == 0
-    assert json.loads(capsys.readouterr().out)[0]["seq"] == 3
+    assert main(["pub", TOPIC, *gateway_of(node), "--key", key, "--json", "x\udce9"]) == 0
+    assert json.loads(capsys.readouterr().out)["lastSeq"] == 3
     assert main(["query", *arguments]) == 0
     assert "--lanes shows what senders wrote" in capsys.readouterr().err
     assert main(["query", *arguments, "--lanes", "--json"]) == 0
@@ -78,33 +79,28 @@ def test_receipts_are_told_although_the_rest_fails(
     tmp_path: Path,
 ) -> None:
     """What was stored before a line that cannot be published is not kept back."""
-    sync = new_node("relay-1").start().sync
+    node = with_gateway(new_node("relay-1"))
+    sync = node.start().sync
     key = str(tmp_path / "alice.pem")
     main(["keys", "new", key])
     capsys.readouterr()
     lines = b"small\n" * 300 + b"x" * (MAX_BLOB_BYTES + 1) + b"\n"
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(lines)))
 
-    code = main(["publish", "--relay", sync, "--topic", TOPIC, "--key", key, "--json"])
+    code = main(["pub", TOPIC, *gateway_of(node), "--key", key, "--json"])
 
     told = capsys.readouterr()
     assert code == 1
-    assert told.err.count("\n") == 2  # the line to send again from, and the reason
+    assert told.err.count("\n") == 2  # how far the input has come, and the reason
     with RelaySyncClient(sync) as relay:
         (head,) = relay.list_heads(topic_namespace(TOPIC))
-    assert [each["seq"] for each in json.loads(told.out)] == list(range(1, head.messages + 1))
-    assert head.messages > 0
+    assert json.loads(told.out)["stored"] == head.messages == 300
 
 
-def test_pages_tell_the_truth(
-    new_node: Callable[[str], Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_pages_tell_the_truth(new_node: Callable[[str], Any]) -> None:
     """Metrics, status and health agree with what the node holds (21-46)."""
     runtime = new_node("relay-1").start()
-    key = str(tmp_path / "alice.pem")
-    main(["keys", "new", key])
-    main(["publish", "--relay", runtime.sync, "--topic", TOPIC, "--key", key, "a", "b"])
-    capsys.readouterr()
+    over_sync_port(runtime.sync, TOPIC, b"a", b"b")
 
     metrics = page(runtime.http, "/metrics").decode()
     status = json.loads(page(runtime.http, "/status"))
@@ -272,37 +268,38 @@ def test_messages_go_when_their_time_is_past(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A node forgets on time, counts it, and the next sequence still follows the last (21-10)."""
-    node = new_node("relay-1")
+    node = with_gateway(new_node("relay-1"))
     node.sections["store"] |= {"ttl_ms": 1500, "expire_interval_ms": 100}
     runtime = node.start()
     # The command dates its messages ahead, so that they cannot expire on their way.
     monkeypatch.setattr(time, "time_ns", lambda now=time.time_ns: now() + 25 * 10**9)
     key = str(tmp_path / "alice.pem")
     main(["keys", "new", key])
-    arguments = ["--relay", runtime.sync, "--topic", TOPIC, "--key", key]
-    assert main(["publish", *arguments, "one", "two"]) == 0
+    arguments = [TOPIC, *gateway_of(node), "--key", key]
+    assert main(["pub", *arguments, "one", "two"]) == 0
 
     eventually(lambda: json.loads(page(runtime.http, "/status"))["store"]["messages"] == 0)
 
     metrics = page(runtime.http, "/metrics").decode()
     assert "luxrelay_gc_messages_deleted_total 2.0" in metrics
     capsys.readouterr()
-    assert main(["publish", *arguments, "--json", "three"]) == 0
-    assert json.loads(capsys.readouterr().out)[0]["seq"] == 3
+    assert main(["pub", *arguments, "--json", "three"]) == 0
+    assert json.loads(capsys.readouterr().out)["lastSeq"] == 3
 
 
 def test_a_bound_network_takes_bound_signatures_only(
     new_node: Callable[[str], Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A node that signs bound refuses the literal mode and another network's name (H3, H4)."""
-    node = new_node("relay-1")
+    node = with_gateway(new_node("relay-1"))
     node.sections["node"] |= {"signing": "bound", "network": "closed"}
     runtime = node.start()
     key = str(tmp_path / "alice.pem")
     main(["keys", "new", key])
-    publish = ["publish", "--relay", runtime.sync, "--topic", TOPIC, "--key", key]
+    publish = ["pub", TOPIC, *gateway_of(node), "--key", key]
 
-    assert main([*publish, "hello"]) == 1
+    for name in ("", "devnet"):
+        assert not over_sync_port(runtime.sync, TOPIC, b"hello", bound_network=name)[0].stored
     assert main([*publish, "--bound", "devnet", "hello"]) == 1
     assert main([*publish, "--bound", "closed", "hello"]) == 0
 

@@ -5,13 +5,12 @@ import signal
 import time
 import urllib.request
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
+from publishing import over_sync_port
 
 from luxrelay.bus import topic_namespace
-from luxrelay.cli.main import main
 from luxrelay.sync import RelaySyncClient
 
 pytestmark = pytest.mark.slow
@@ -50,18 +49,12 @@ def test_modules_run_and_end_in_order(new_node: Callable[[str], Any]) -> None:
 
 
 def test_sighup_takes_over_what_can_change(
-    new_node: Callable[[str], Any],
-    eventually: Callable[..., Any],
-    tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
+    new_node: Callable[[str], Any], eventually: Callable[..., Any]
 ) -> None:
     """Rates and levels at once; what needs a restart is named; a broken file changes nothing."""
     node = new_node("relay-1")
     sync = node.start().sync
-    key = str(tmp_path / "alice.pem")
-    main(["keys", "new", key])
-    publish = ["publish", "--relay", sync, "--topic", TOPIC, "--key", key, "--json"]
-    assert main([*publish, *(f"m{n}" for n in range(50))]) == 0
+    assert all(each.stored for each in over_sync_port(sync, TOPIC, *[b"m"] * 50))
 
     def heard(event: str) -> list[dict[str, Any]]:
         return [line for line in told(node) if line["event"] == event]
@@ -75,10 +68,8 @@ def test_sighup_takes_over_what_can_change(
     assert set(line["changed"]) == {"limits", "log_levels"}
     (line,) = eventually(lambda: heard("these need a restart"))
     assert line["keys"] == ["ttl_ms"]
-    capsys.readouterr()
-    assert main([*publish, "--no-wait", *(f"n{n}" for n in range(20))]) == 1
-    receipts = json.loads(capsys.readouterr().out)
-    assert [r["code"] for r in receipts].count(1006) >= 15
+    receipts = over_sync_port(sync, TOPIC, *[b"n"] * 20)
+    assert [each.code for each in receipts].count(1006) >= 15
 
     node.config.write_text("[node]\nname = 5\n")
     node.process.send_signal(signal.SIGHUP)
@@ -88,9 +79,7 @@ def test_sighup_takes_over_what_can_change(
     assert node.stop() == 0
 
 
-def test_the_gateway_over_grpc_has_the_bounds_of_the_file(
-    new_node: Callable[[str], Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_gateway_over_grpc_has_the_bounds_of_the_file(new_node: Callable[[str], Any]) -> None:
     """A whole node hands its time to live and its rates on to the gateway, as to the sync port."""
     node = new_node("relay-1")
     node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
@@ -98,11 +87,7 @@ def test_the_gateway_over_grpc_has_the_bounds_of_the_file(
     node.sections["store"]["ttl_ms"] = 1_234_567
     node.sections["sync"]["out_bytes_per_s"] = 20_000
     runtime = node.start()
-    key = str(tmp_path / "alice.pem")
-    main(["keys", "new", key])
-    publish = ["publish", "--relay", runtime.sync, "--topic", TOPIC, "--key", key]
-    main([*publish, "x" * 48_000, "x" * 48_000, "x"])
-    capsys.readouterr()
+    over_sync_port(runtime.sync, TOPIC, b"x" * 48_000, b"x" * 48_000, b"x")
 
     with RelaySyncClient(runtime.grpc) as client:
         now_ms = time.time_ns() // 1_000_000

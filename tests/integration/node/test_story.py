@@ -35,6 +35,7 @@ from luxrelay.bus import (
     TFHECiphertext,
     TFHESidecar,
     lane,
+    sender_address,
 )
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.inclusion import InclusionProof
@@ -115,9 +116,9 @@ class Story:
 
     def publish(self, name: str, *words: object) -> list[object]:
         """Return the words of the command that publishes for somebody."""
-        return ["publish", "--relay", self.places["relay"].sync, "--namespace",
-                self.namespace.hex(), "--policy-hash", self.policy_hash, "--key", self.pem(name),
-                "--quota", self.folder / f"{name}.quota", "--bound", "test", "--json",
+        return ["pub", "--gateway", self.places["relay"].gateway, "--token-file",
+                self.folder / "relay.token", "--namespace", self.namespace.hex(), "--key",
+                self.pem(name), "--quota", self.folder / f"{name}.quota", "--json",
                 *words]  # fmt: skip
 
     def start(self, node: NodeProcess, **more: str | bool) -> RuntimeInfo:
@@ -280,8 +281,7 @@ def four_nodes_carry_it(story: Story, new_node: Callable[[str], NodeProcess]) ->
 def two_writers_publish(story: Story) -> None:
     """Alice by command, in two runs, and bob by the client, each paid by a quota."""
     for words in (["hello"], [f"hello {n}" for n in range(2, WRITES + 1)]):
-        receipts = json.loads(story.said(*story.publish("alice", *words)))
-        assert all(each["stored"] for each in receipts)
+        assert json.loads(story.said(*story.publish("alice", *words)))["stored"] == len(words)
     signer = story.signer("bob")
     with story.client("relay") as client:
         messages = [
@@ -305,8 +305,8 @@ def two_writers_publish(story: Story) -> None:
 
 
 def told(story: Story, node: str, count: int, *words: object) -> list[dict[str, Any]]:
-    """Return messages that `luxrelay subscribe` is told at a node."""
-    text = story.said("subscribe", "--gateway", story.places[node].gateway, "--namespace",
+    """Return messages that `luxrelay sub` is told at a node."""
+    text = story.said("sub", "--gateway", story.places[node].gateway, "--namespace",
                       story.namespace.hex(), "--bound", "test", "--json", "--count", count,
                       *words)  # fmt: skip
     return [json.loads(line) for line in text.splitlines()]
@@ -342,7 +342,9 @@ def a_validator_finalizes(story: Story) -> None:
 
 def a_light_node_reads_one_sender(story: Story) -> None:
     """Its user is told bob's messages and no others; the sidecar is kept at the store as well."""
-    seen = told(story, "light", WRITES, "--sender", story.key("bob").public_field.hex())
+    seen = told(
+        story, "light", WRITES, "--sender", sender_address(story.key("bob").public_field).hex()
+    )
     assert [b64decode(each["blob"]) for each in seen] == [b"bob %d" % n for n in range(WRITES)]
     header = MsgHeader.from_json(seen[1]["header"])
     assert header.tfhe_sidecar is not None
@@ -445,8 +447,8 @@ def post(story: Story, message: Outgoing) -> tuple[int, dict[str, Any]]:
 def the_command_refuses(story: Story) -> None:
     """An unlisted writer and a spent quota; its own stamps never go back."""
     out, errors = story.failed(*story.publish("stranger", "let me in"))
-    assert json.loads(out)[0]["code"] == Code.POLICY_VIOLATION
-    assert "(code 1003)" in errors
+    assert json.loads(out)["refused"] == 1
+    assert "(code 1003" in errors
     _, errors = story.failed(*story.publish("alice", "once more"))
     assert f"0 of {WRITES} messages" in errors
     assert "code 1007" in errors

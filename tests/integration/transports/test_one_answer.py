@@ -21,6 +21,7 @@ import pyarrow as pa
 import pytest
 from archives import archive_of
 from deltalake import write_deltalake
+from publishing import over_sync_port
 
 from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
 from luxrelay._base.proto import relay_node_pb2 as node_pb
@@ -52,7 +53,6 @@ from luxrelay.client import (
 )
 from luxrelay.client.calls import described
 from luxrelay.errors import SyncRemoteError
-from luxrelay.keyfile import create_key_file
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem, RelaySyncClient, SyncServerConfig, WireMessage
@@ -466,24 +466,19 @@ def test_a_head_is_one_value_at_every_door(
 
 
 def test_a_receipt_and_a_gap_are_one_value_at_every_door(
-    relay: Relay, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    relay: Relay, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The command adds which message a receipt is for, and what kind of line a gap is."""
-    create_key_file(key := tmp_path / "key.pem", SigningKey.generate(), None)
-    words = ["publish", "--relay", relay.at.sync, "--topic", "/chat/1/room", "--key", str(key)]
-    assert main([*words, "--json", "hello"]) == 0
-    (said,) = json.loads(capsys.readouterr().out)
+    """The command adds what kind of line a gap is."""
+    (receipt,) = over_sync_port(relay.at.sync, "/chat/1/room", b"hello")
     names = json_names(Receipt, node_pb.PublishReceipt) | {"codeName"}
-    assert set(said) == names | {"namespaceId", "seq"}
-    receipt = Receipt.of(said)
     with RelayClient(relay.at.gateway, token=relay.token) as client:
         assert client.receipt(receipt.digest) == receipt
         assert set(client.call(described(f"/v1/receipts/{receipt.digest.hex()}"))) == names
     with RelaySyncClient(relay.at.sync) as rpc:
         assert rpc.get_receipts([receipt.digest]) == [receipt]
-    words = ["subscribe", "--gateway", relay.at.gateway, "--after", "4", "--count", "1", "--json"]
+    words = ["sub", "--gateway", relay.at.gateway, "--ordered", "--count", "5", "--json"]
     assert main([*words, "--namespace", relay.lanes["skipped"].hex()]) == 0
-    gap = json.loads(capsys.readouterr().out.splitlines()[0])
+    gap = json.loads(capsys.readouterr().out.splitlines()[4])
     names = json_names(Gap, node_pb.FollowedGap, "expired", "coming", "evicted")
     assert set(gap) == names - {"newestMs", "erased"} | {"gap"}  # a skipped range has no date
     assert pairs([gap]) == KINDS["skipped"][0]

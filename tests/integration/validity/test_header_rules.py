@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from publishing import gateway_of, with_gateway
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, lane, topic_namespace
 from luxrelay.bus.header import sha3_commitment
 from luxrelay.bus.policy import default_policy
-from luxrelay.cli import publish as publishing
 from luxrelay.cli.main import main
 from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient
 
@@ -69,16 +69,17 @@ def test_a_clock_that_stepped_back_does_not_take_a_lane_with_it(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:
-    """`luxrelay publish` twice, 20 s back between them: both stored, in order."""
-    runtime = new_node("relay").start()
+    """`luxrelay pub` twice, 20 s back between them: both stored, in order."""
+    node = with_gateway(new_node("relay"))
+    runtime = node.start()
     key = tmp_path / "key.pem"
     assert main(["keys", "new", str(key)]) == 0
     real = time.time_ns
     place = ["--relay", runtime.sync, "--topic", ROOM]
 
     for offset_s, text in ((0, "before"), (-20, "after the clock stepped back")):
-        monkeypatch.setattr(publishing.time, "time_ns", lambda o=offset_s: real() + o * 10**9)
-        assert main(["publish", *place, "--key", str(key), text]) == 0
+        monkeypatch.setattr(time, "time_ns", lambda o=offset_s: real() + o * 10**9)
+        assert main(["pub", ROOM, *gateway_of(node), "--key", str(key), text]) == 0
     monkeypatch.undo()
 
     capsys.readouterr()

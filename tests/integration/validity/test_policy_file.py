@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from publishing import gateway_of, with_gateway
 
 from luxrelay.cli.main import main
 
@@ -34,7 +35,7 @@ def test_only_listed_writers_may_publish(
     signed = printed(
         "policy", "sign", policy, "--key", owner, "--network", "test", "--topic", TOPIC
     )
-    node = new_node("relay-1")
+    node = with_gateway(new_node("relay-1"))
     node.write_config()
     (node.folder / "room.policy").write_text(signed + "\n")
     with node.config.open("a") as config:
@@ -42,12 +43,11 @@ def test_only_listed_writers_may_publish(
     node.write_config = lambda: None
     printed("node", "check", "--config", str(node.config))
 
-    relay = ["--relay", node.start().sync, "--topic", TOPIC, "--json"]
-    bound = ["--policy-hash", printed("policy", "encode", policy, "--hash"), "hello"]
-    accepted = json.loads(printed("publish", *relay, "--key", owner, *bound))
-    main(["publish", *relay, "--key", stranger, *bound])
-    refused = json.loads(capsys.readouterr().out)
+    node.start()
+    pub = ["pub", TOPIC, "hello", *gateway_of(node), "--json", "--key"]
 
-    assert accepted[0]["stored"]
-    assert (refused[0]["stored"], refused[0]["code"]) == (False, 1003)
-    assert "write" in refused[0]["reason"]
+    assert json.loads(printed(*pub, owner))["stored"] == 1
+    assert main([*pub, stranger]) == 1
+    refusal = capsys.readouterr().err
+    assert "code 1003" in refusal
+    assert "write" in refusal

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 from forked import run_command
+from publishing import gateway_of, with_gateway
 
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
@@ -85,7 +86,7 @@ def charging(node: NodeProcess, said: Run, folder: Path, *, free: bool = False) 
     node.sections["fees"] = {"prepaid_issuers": [issuer[2:]], "free_tier": free}
     node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
     node.sections["gateway"]["grpc_listen"] = "127.0.0.1:0"
-    return node
+    return with_gateway(node)
 
 
 @contextmanager
@@ -96,9 +97,9 @@ def client_of(node: NodeProcess, place: RuntimeInfo) -> Iterator[RelayClient]:
         yield client
 
 
-def publish(place: RuntimeInfo, key: Path, *words: object) -> subprocess.CompletedProcess[str]:
+def publish(node: NodeProcess, key: Path, *words: object) -> subprocess.CompletedProcess[str]:
     """Run the command with a sender's key."""
-    return run_command("publish", "--relay", place.sync, "--topic", TOPIC, "--key", key, *words)
+    return run_command("pub", TOPIC, *gateway_of(node), "--key", key, *words)
 
 
 def now_ms() -> int:
@@ -112,17 +113,17 @@ def test_a_quota_from_the_issuer_to_the_last_message(
     issue: Callable[..., Path],
     tmp_path: Path,
 ) -> None:
-    """`fees issue`, `publish --quota`, `fees show`: spent is said before a sequence is used."""
+    """`fees issue`, `pub --quota`, `fees show`: spent is said before a sequence is used."""
     node = charging(new_node("relay"), said, tmp_path)
     place = node.start()
     quota, alice = issue("alice.quota", "--messages", 3, "--bytes", 100), tmp_path / "alice.pem"
 
-    free = publish(place, alice, "hello")
+    free = publish(node, alice, "hello")
     assert free.returncode == 1
     assert "needs a fee proof of kind 1" in free.stderr
-    assert "(code 1007)" in free.stderr
+    assert "(code 1007" in free.stderr
 
-    first = publish(place, alice, "--quota", quota, "one", "two")
+    first = publish(node, alice, "--quota", quota, "one", "two")
     assert first.returncode == 0, first.stderr
     (shown,) = json.loads(said("fees", "show", quota, "--gateway", place.gateway))
     assert shown["valid"]
@@ -132,14 +133,14 @@ def test_a_quota_from_the_issuer_to_the_last_message(
     }  # fmt: skip
 
     # Another process, which asks the node what is left, and a third that finds nothing.
-    second = publish(place, alice, "--quota", quota, "three", "four")
+    second = publish(node, alice, "--quota", quota, "three", "four")
     assert second.returncode == 1
-    assert "first line that is not known as stored: 2" in second.stderr
+    assert "1 stored, 1 refused" in second.stdout
     assert "0 of 3 messages and 89 of 100 bytes are left" in second.stderr
-    third = publish(place, alice, "--quota", quota, "four")
+    third = publish(node, alice, "--quota", quota, "four")
     assert "0 of 3 messages" in third.stderr
     more = issue("more.quota", "--messages", 1)
-    assert publish(place, alice, "--quota", quota, "--quota", more, "four").returncode == 0
+    assert publish(node, alice, "--quota", quota, "--quota", more, "four").returncode == 0
     lane = json.loads(said("namespace", "derive", "--topic", TOPIC, "--lane",
                            said("keys", "export-public", alice)))["lane"]  # fmt: skip
     with RelayClient(place.gateway) as client:
@@ -234,16 +235,15 @@ def test_a_policy_wants_what_is_free_elsewhere_prepaid(
     node.policy = said(
         "policy", "sign", form, "--key", alice, "--network", "test", "--topic", TOPIC
     )
-    place = node.start()
-    bound = ("--policy-hash", said("policy", "encode", form, "--hash"))
+    node.start()
 
-    free = publish(place, alice, *bound, "hello")
+    free = publish(node, alice, "hello")
     assert free.returncode == 1
     assert (
         "prepaid quota from one of 1 issuers, the message has a fee proof of kind 0" in free.stderr
     )
-    assert "(code 1007)" in free.stderr
-    paid = publish(place, alice, *bound, "--quota", issue("quota", "--messages", 1), "hello")
+    assert "(code 1007" in free.stderr
+    paid = publish(node, alice, "--quota", issue("quota", "--messages", 1), "hello")
     assert paid.returncode == 0, paid.stderr
 
 
@@ -470,7 +470,7 @@ def test_what_a_command_cannot_do_is_refused(
         (["fees", "show", alice], "alice.pem:1"),
         (["fees", "show", str(tmp_path / "none")], "it contains no quota"),
         (["fees", "show", str(tmp_path / "absent")], "cannot read it"),
-        (["publish", "--topic", TOPIC, "--key", alice, "--payer", alice, "x"], "no quota to pay"),
+        (["pub", TOPIC, "--key", alice, "--payer", alice, "x"], "no quota to pay"),
         ([*issued, "--network", "\u00e9", "--owner", "11" * 20], "a network name must have"),
         ([*issued, "--network", "test", "--owner", "11" * 21], "raw key"),
     ):
@@ -483,10 +483,12 @@ def test_a_spent_quota_stays_spent_over_a_backup(
 ) -> None:
     """Also when an older backup is imported after the newer one."""
     old, new = (charging(new_node(name), said, tmp_path) for name in ("old", "new"))
-    (quota,), at = read_quotas(issue("quota", "--messages", 2, "--bytes", 100)), old.start()
+    (quota,) = read_quotas(issue("quota", "--messages", 2, "--bytes", 100))
+    old.start()
     for name in ("older", "newer"):
         assert (
-            publish(at, tmp_path / "alice.pem", "--quota", tmp_path / "quota", name).returncode == 0
+            publish(old, tmp_path / "alice.pem", "--quota", tmp_path / "quota", name).returncode
+            == 0
         )
         said("store", "export", old.folder / "data", "--with-state", "--out", tmp_path / name)
     for name in ("newer", "older"):

@@ -331,14 +331,11 @@ def test_named_writers_are_resolved(relays: list[Relay], spread: Any) -> None:
     with pytest.raises(PublishError, match=r"named writers \(code 1003"):
         relays[0].publish(NAMED, other, b"x")
     read = run_command(
-        "subscribe",
+        "sub",
         "--gateway",
         relays[2].place.gateway,
-        "--topic",
         NAMED,
         "--ordered",
-        "--after",
-        0,
         "--count",
         5,
     )

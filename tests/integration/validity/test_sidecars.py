@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
+from publishing import gateway_of, with_gateway
 
 from luxrelay._base.proto.rpc_pb2 import RPC, Message
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -173,18 +174,16 @@ def test_a_sidecar_reaches_every_node_and_is_checked(
     """
     first, second, third = (stand.node(name) for name in ("first", "second", "third"))
     second.sections["sync"]["interval_ms"] = third.sections["sync"]["interval_ms"] = 3_600_000
-    here = first.start()
+    here = with_gateway(first).start()
     second.sections["gossip"]["peers"] = list(here.gossip)
     there = second.start()
     key, ciphertext = tmp_path / "alice.pem", tmp_path / "ciphertext"
     printed("keys", "new", key)
     ciphertext.write_bytes(SECRET.data)
     eventually(lambda: json.loads(page(there.http, "/status"))["peers"])
-    policy = ["--policy-hash", stand.policy_hash.hex(), "--bound", NETWORK]
-    relay = ["--relay", here.sync, "--topic", TOPIC]
 
-    (receipt,) = json.loads(
-        printed("publish", *relay, "--key", key, *policy, "--json",
+    receipt = json.loads(
+        printed("pub", TOPIC, *gateway_of(first), "--key", key, "--json",
                 "--sidecar", ciphertext, "--sidecar-type", "u64", "hello")
     )  # fmt: skip
 
@@ -344,19 +343,19 @@ def test_the_command_tells_why_a_sidecar_is_refused(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:
-    """Without `--bound` the answer has code and remedy; an operator may decide otherwise (H3)."""
+    """Without bound signatures it gives code and remedy; an operator may decide otherwise."""
     node = stand.node("relay", signing="literal")
-    place = node.start()
+    with_gateway(node).start()
     key, ciphertext = tmp_path / "alice.pem", tmp_path / "ciphertext"
     printed("keys", "new", key)
     ciphertext.write_bytes(b"opaque")
-    publish = ["publish", "--relay", place.sync, "--topic", TOPIC, "--key", str(key), "--json",
-               "--policy-hash", stand.policy_hash.hex(), "--sidecar", str(ciphertext)]  # fmt: skip
+    publish = ["pub", TOPIC, "--key", str(key), "--json", "--sidecar", str(ciphertext)]
+    publish += gateway_of(node)
 
     assert main([*publish, "hello"]) == 1
-    (receipt,) = json.loads(capsys.readouterr().out)
-    assert receipt["code"] == Code.SIDECAR_INVALID
-    assert 'node.signing = "bound"' in receipt["reason"]
+    refusal = capsys.readouterr().err
+    assert f"code {Code.SIDECAR_INVALID:d}" in refusal
+    assert 'node.signing = "bound"' in refusal
     assert main([*publish, "one", "two"]) != 0
     assert "one message" in capsys.readouterr().err
     ciphertext.write_bytes(b"")
@@ -365,10 +364,10 @@ def test_the_command_tells_why_a_sidecar_is_refused(
 
     node.stop()
     node.sections["node"]["unsigned_sidecars"] = True
-    publish[2] = node.start().sync
+    node.start()
+    publish[-4:] = gateway_of(node)
     ciphertext.write_bytes(b"opaque")
-    (receipt,) = json.loads(printed(*publish, "hello"))
-    assert receipt["stored"]
+    assert json.loads(printed(*publish, "hello"))["stored"] == 1
 
 
 def test_a_header_is_signed_with_its_sidecar_by_command(

@@ -34,8 +34,8 @@ from luxrelay.client._logs.records import as_repeated, drop_notice, dropped_in
 from luxrelay.client._logs.reports import ThrottledReport, report
 from luxrelay.client._logs.spool import LogSpool
 from luxrelay.client._logs.writer import SpoolWriter
+from luxrelay.client._sender import sender_key
 from luxrelay.client.connection import Connection
-from luxrelay.client.publisher import sender_key
 from luxrelay.errors import KeyFileError, PublishError
 
 SPOOL_KEY: Final = "key.pem"

@@ -1,7 +1,7 @@
 """`InlineLane`: a lane without a task, for a caller that reports failures instead of retrying.
 
-A `PublishLane` goes on trying in the background. A channel has its own retransmission and a command
-has to end, so they send each batch themselves. Both kinds use the same `Courier`.
+A `PublishLane` goes on trying in the background. A channel has its own retransmission, so it sends
+each batch itself. Both kinds use the same `Courier`.
 """
 
 from __future__ import annotations

@@ -1,0 +1,271 @@
+"""sub: print the messages of topics, stored ones first."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import sys
+import time
+from base64 import b64encode
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from luxrelay._base.parsing.text import json_text
+from luxrelay.bus._model.events import Displaced, Live, Refused, Waiting
+from luxrelay.bus._model.record import Record
+from luxrelay.bus._model.requests import LAST_MAX
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.constants import MAX_U64
+from luxrelay.cli._client_options import (
+    add_client,
+    add_unnamed_topic,
+    relay_with_warnings,
+    unnamed_topic,
+)
+from luxrelay.cli._dates import moment_ms
+from luxrelay.cli._group_options import add_group_settings, chosen_group
+from luxrelay.cli._owners import add_owner, chosen_owners
+from luxrelay.cli._place_file import convert_place_file
+from luxrelay.cli._stopping import READER_CHECK_S, reader_gone
+from luxrelay.cli.arguments import (
+    SubParsers,
+    add_command,
+    local_path,
+    whole_number,
+)
+from luxrelay.cli.gateway import add_withholding
+from luxrelay.cli.output import payload_line
+from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.event_log import EventLog
+from luxrelay.client._core.subscriptions.start import Last, Start
+from luxrelay.client._core.topics import UnnamedTopic, namespace_of
+from luxrelay.client.client import Client
+from luxrelay.client.subscriber import Subscriber, TopicMessage
+from luxrelay.client.values import Event
+from luxrelay.errors import UsageError
+
+_BURST_S: Final = 1.0
+"""Under --max-rate, the messages of so many idle seconds may come at once."""
+_ORDERED: Final = (
+    "; without --group, print the validators' view: only the next sequence of each "
+    "lane, with refused and awaited messages"
+)
+
+
+def register(commands: SubParsers) -> None:
+    """Add the command."""
+    parser = add_command(
+        commands,
+        "sub",
+        "print the messages of topics, stored ones first",
+        "luxrelay sub /chat/1/room",
+        _run,
+    )
+    topic = parser.add_argument(
+        "topic",
+        nargs="+",
+        metavar="TOPIC",
+        help="content topic, such as /chat/1/room; with several, each line starts with the "
+        "message's topic and a tab",
+    )
+    topic.required = False  # "*" would match nothing before an option, and refuse what follows it
+    parser.add_argument(
+        "--pattern",
+        action="append",
+        metavar="PATTERN",
+        help="in place of TOPIC: all topics that match, such as '/fleet/1/*' or '/fleet/**'; "
+        "repeatable",
+    )
+    add_unnamed_topic(parser)
+    add_client(parser)
+    add_withholding(parser)
+    _add_output(parser)
+    _add_start(parser)
+    parser.add_argument(
+        "--count",
+        type=whole_number(1, MAX_U64),
+        metavar="N",
+        help="exit after N messages; a pack is one",
+    )
+    parser.add_argument(
+        "--sender",
+        action="append",
+        metavar="ADDRESS",
+        help="print only the messages that this key has signed; repeat it (default: any key)",
+    )
+    add_owner(parser, "print only messages", several=True)
+    parser.add_argument(
+        "--max-rate",
+        type=whole_number(1, 1_000_000),
+        default=0,
+        metavar="N",
+        help="print N messages a second, after a burst of as many; the rest is delayed",
+    )
+    group = parser.add_argument_group("consumer group", "The relay keeps a group's settings.")
+    group.add_argument(
+        "--group",
+        metavar="NAME",
+        help="share the messages with the other members; a printed message is acknowledged",
+    )
+    add_group_settings(group, _ORDERED)
+
+
+def _add_output(parser: argparse.ArgumentParser) -> None:
+    forms = parser.add_mutually_exclusive_group()
+    forms.add_argument("--json", action="store_true", help="print JSON")
+    forms.add_argument(
+        "--raw",
+        action="store_true",
+        help="write the exact bytes of each message with nothing between them (default: one line "
+        "for each, with escapes for line breaks, control characters and what is not UTF-8)",
+    )
+    forms.add_argument(
+        "--attributes",
+        action="store_true",
+        help="put each message's id and attributes before it, as JSON and a tab",
+    )
+
+
+def _add_start(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--position",
+        type=local_path,
+        metavar="FILE",
+        help="save the position in FILE and resume from it on the next run",
+    )
+    start = parser.add_mutually_exclusive_group()
+    start.add_argument(
+        "--latest", action="store_true", help="without a saved position, print only new messages"
+    )
+    start.add_argument(
+        "--last",
+        type=whole_number(1, LAST_MAX),
+        metavar="N",
+        help="without a saved position, start with each topic's newest N messages",
+    )
+    start.add_argument(
+        "--since",
+        type=_moment,
+        metavar="TIME",
+        help="without a saved position, start at this time, such as 2026-12-24T18:00+01:00",
+    )
+
+
+def _moment(text: str) -> datetime:
+    try:
+        return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=moment_ms(text))
+    except OverflowError:
+        raise argparse.ArgumentTypeError(f"{text!r} is after the year 9999") from None
+
+
+def _start(arguments: argparse.Namespace) -> Start:
+    if arguments.last:
+        return Last(arguments.last)
+    return arguments.since or ("latest" if arguments.latest else "earliest")
+
+
+def _chosen_topics(arguments: argparse.Namespace) -> list[str]:
+    """Return the topics; none for a pattern."""
+    if sum(x is not None for x in (arguments.topic, arguments.pattern, arguments.namespace)) != 1:
+        raise UsageError("give either TOPIC or --pattern or --namespace")
+    if arguments.namespace is None:
+        return arguments.topic or []
+    if arguments.group is not None or arguments.owner:
+        raise UsageError("--group and --owner need the topic's name", where="--namespace")
+    return [unnamed_topic(arguments)]
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    topics = _chosen_topics(arguments)
+    as_validator = bool(arguments.ordered) and arguments.group is None
+    if as_validator:
+        arguments.ordered = None  # it is no group's setting then
+    group = chosen_group(arguments)
+    owners = chosen_owners(arguments, topics, arguments.pattern or ())
+    names = ", ".join(topics or arguments.pattern)
+    if arguments.position is not None and group is None:
+        convert_place_file(arguments.position, [namespace_of(each) for each in topics])
+
+    def tell(event: Event) -> None:
+        if isinstance(event, Live):
+            LOG.warning("waiting for new messages of %s at %s", names, arguments.gateway)
+        elif as_validator and arguments.json and (line := _event_json(event)):
+            print(json.dumps(line), flush=True)
+
+    with (
+        relay_with_warnings(arguments) as relay,
+        Client(relay, owners=owners, lazy=True) as client,
+        client.subscribe(
+            topics or None,
+            pattern=arguments.pattern,
+            position=arguments.position,
+            start=_start(arguments),
+            on_event=EventLog(names, tell),
+            group=group,
+            senders=arguments.sender,
+            ack="next",
+            ordered=as_validator,
+        ) as subscriber,
+    ):
+        if group is not None:
+            LOG.warning("joined the group %s of %s", arguments.group, names)
+        _print_messages(subscriber, arguments)
+    return 0
+
+
+def _print_messages(subscriber: Subscriber, arguments: argparse.Namespace) -> None:
+    count = 0
+    due = -math.inf
+    while count != arguments.count:
+        if (message := subscriber.receive(READER_CHECK_S)) is None:
+            if reader_gone():
+                raise BrokenPipeError
+            continue
+        if arguments.max_rate:
+            now = time.monotonic()
+            due = max(due, now - _BURST_S) + 1 / arguments.max_rate
+            time.sleep(max(0, due - now))
+        _write(message, arguments)
+        count += 1
+
+
+def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
+    if arguments.raw:
+        sys.stdout.buffer.write(b"".join(record.payload for record in message.records))
+        sys.stdout.buffer.flush()
+    else:
+        print("\n".join(_line(message, each, arguments) for each in message.records), flush=True)
+
+
+def _line(message: TopicMessage, record: Record, arguments: argparse.Namespace) -> str:
+    envelope = {"id": message.id, "attributes": record.attributes}
+    if arguments.json:
+        header, blob = message.header.to_json(), b64encode(record.payload).decode()
+        line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
+        line["contentId"] = f"0x{message.header.content_id.hex()}"
+        line["headerHash"] = f"0x{message.header.header_hash.hex()}"
+        return json.dumps(line | envelope | ({"index": record.index} if message.packed else {}))
+    several = arguments.pattern or len(arguments.topic or ()) > 1
+    topic = f"{payload_line(message.topic.encode())}\t" if several else ""
+    label = f"{json_text(envelope)}\t" if arguments.attributes else ""
+    return topic + label + payload_line(record.payload)
+
+
+def _event_json(event: Event) -> dict[str, Any]:
+    """Return an event that stands among the messages of the validators' view; else nothing."""
+    match event:
+        case Gap(name):
+            named = replace(event, topic=None) if isinstance(event.topic, UnnamedTopic) else event
+            return {"gap": "0x" + name.hex(), **named.to_json()}
+        case Refused(name, seq, content, code, reason):
+            shown = {"refused": "0x" + name.hex(), "seq": seq, "contentId": "0x" + content.hex()}
+            return {**shown, "code": code, "reason": reason}
+        case Waiting(name, first, last):
+            return {"waiting": "0x" + name.hex(), "first": first, "last": last}
+        case Displaced(name, seq, content, digest, winner):
+            ids = {"contentId": content, "digest": digest, "supersededBy": winner}
+            slot = {"displaced": "0x" + name.hex(), "seq": seq}
+            return slot | {key: "0x" + value.hex() for key, value in ids.items()}
+    return {}
