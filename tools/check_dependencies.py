@@ -5,7 +5,7 @@
 Four questions, none of which needs the network: is every installed package pinned, and at its
 version; did each come from an index, not from an address; are its files the ones that its maker
 recorded (hashes of the wheel's RECORD); may we use it by its licence. Whether a pinned version has
-a known weakness only an advisory service can say: `make audit` asks one.
+a known weakness only an advisory service can say: `make nightly PART=audit` asks one.
 
 ``--crates`` also checks origin and licence of each crate that luxrelay-speedups is built from.
 Cargo itself holds them to the versions and checksums of Cargo.lock.
@@ -29,7 +29,7 @@ from typing import Any, Final
 from zipfile import ZipFile
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-OURS: Final = frozenset({"luxrelay", "luxrelay-node", "luxrelay-speedups"})
+OURS: Final = frozenset({"luxrelay", "luxrelay-speedups"})
 UNPINNED: Final = frozenset({*OURS, "pip", "setuptools", "wheel"})
 """What an environment brings by itself."""
 OVERRIDDEN: Final = frozenset({("fastecdsa", "2.3.2"), ("fastecdsa", "4.0.0")})

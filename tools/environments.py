@@ -44,12 +44,11 @@ def output(command: Sequence[str | Path], folder: Path = Path(), *, code: int = 
     return done.stderr if code else done.stdout
 
 
-def build_wheels() -> tuple[Path, Path]:
-    """Run ``make wheel``; return the wheels of the base and of the node."""
+def build_wheel() -> Path:
+    """Run ``make wheel``, and return the wheel."""
     output(["make", "wheel", f"PYTHON={sys.executable}"], ROOT)
-    (base,) = ROOT.glob("dist/luxrelay-*.whl")
-    (node,) = ROOT.glob("dist/luxrelay_node-*.whl")
-    return base, node
+    (wheel,) = ROOT.glob("dist/luxrelay-*.whl")
+    return wheel
 
 
 def install(folder: Path, *wanted: str | Path, interpreter: str | Path = sys.executable) -> Path:

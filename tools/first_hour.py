@@ -1,4 +1,4 @@
-"""What somebody meets in the first hour, from installed wheels.
+"""What somebody meets in the first hour, from the installed wheel.
 
 ``make wheel`` builds both. For each Python the base is installed alone into a clean environment,
 without a compiler and within its limits, and both into another; first_hour_user.py plays a user
@@ -30,7 +30,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from zipfile import ZipFile
 
-from environments import ROOT, RUN_S, build_wheels, footprint, import_s, install, output
+from environments import ROOT, RUN_S, build_wheel, footprint, import_s, install, output
 
 ACCOUNTS = ("stored", "unaccounted")
 """What must be 0 of the broken messages."""
@@ -43,7 +43,7 @@ PACKAGES_BELOW, MEGABYTES_BELOW = 12, 42
 
 def main(words: Sequence[str]) -> int:
     """Build, install and run; say what took how long, and which Python was not tried."""
-    parser = argparse.ArgumentParser(description="the first hour, from installed wheels")
+    parser = argparse.ArgumentParser(description="the first hour, from the installed wheel")
     parser.add_argument("folder", nargs="?", type=Path, default=ROOT / "build" / "first-hour")
     parser.add_argument("--python", nargs="+", choices=PYTHONS, default=PYTHONS)
     parser.add_argument("--no-demo", action="store_true", help="leave the demonstrations out")
@@ -52,11 +52,11 @@ def main(words: Sequence[str]) -> int:
     shutil.rmtree(folder, ignore_errors=True)
     found = {version: interpreter(version) for version in (OWN, *arguments.python)}
     with timed("make wheel"):
-        wheels = build_wheels()
-    faults = wheel_faults(wheels)
+        wheel = build_wheel()
+    faults = wheel_faults(wheel)
     there = {version: path for version, path in found.items() if path}
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for more in pool.map(lambda each: prepare(folder / each, there[each], wheels), there):
+        for more in pool.map(lambda each: prepare(folder / each, there[each], wheel), there):
             faults += more
         list(pool.map(lambda each: play(folder, each), there))
     if not arguments.no_demo:
@@ -84,29 +84,27 @@ def interpreter(version: str) -> Path | None:
     return None
 
 
-def wheel_faults(wheels: Sequence[Path]) -> list[str]:
-    """Return what is wrong with the wheels: they are pure, and no source file is left out."""
-    names = []
-    for wheel in wheels:
-        with ZipFile(wheel) as files:
-            names += files.namelist()
-    faults = [f"{each.name} is not pure" for each in wheels if "py3-none-any" not in each.name]
+def wheel_faults(wheel: Path) -> list[str]:
+    """Return what is wrong with the wheel: it is pure, and no source file is left out."""
+    with ZipFile(wheel) as files:
+        names = files.namelist()
+    faults = [] if "py3-none-any" in wheel.name else [f"{wheel.name} is not pure"]
     missing = set(output(["git", "ls-files"], ROOT / "src").split()) - set(names)
-    return faults + [f"{name} is in no wheel" for name in sorted(missing)]
+    return faults + [f"{name} is not in the wheel" for name in sorted(missing)]
 
 
-def prepare(folder: Path, python: Path, wheels: Sequence[Path]) -> list[str]:
+def prepare(folder: Path, python: Path, wheel: Path) -> list[str]:
     """Make the environments of the Python that the folder is named for; return faults."""
     version = folder.name
     with timed(f"{version}: install luxrelay"):
-        client = install(folder / "base", "--only-binary", ":all:", wheels[0], interpreter=python)
+        client = install(folder / "base", "--only-binary", ":all:", wheel, interpreter=python)
     packages, megabytes = footprint(client)
     size = f"{version}: {packages} packages, {megabytes:.1f} MB"
     _, cpu_s = import_s(client, "luxrelay.client", runs=2)  # depends on the machine: not judged
     print(f"{'':10}{size}; import luxrelay.client in {cpu_s:.2f} s of CPU", flush=True)
     if version in NODE_PYTHONS:
-        with timed(f"{version}: install luxrelay-node"):
-            install(folder / "node", "--no-compile", *wheels, interpreter=python)
+        with timed(f"{version}: install luxrelay[node]"):
+            install(folder / "node", "--no-compile", f"{wheel}[node]", interpreter=python)
     small = packages < PACKAGES_BELOW and megabytes < MEGABYTES_BELOW
     return [] if small or sys.platform != "linux" else [f"the base is too large on {size}"]
 
@@ -134,7 +132,7 @@ def demonstrate(folder: Path, python: Path, extra: str, *, busy: int) -> list[st
     folder.mkdir()
     if extra:
         with timed(f"install the extra {extra}"):
-            install(python.parents[1], f"luxrelay-node[{extra}]")
+            install(python.parents[1], f"luxrelay[{extra}]")
         run([python, "-m", "luxrelay.archive.jars"], folder, "fetch the jars")
     work = folder / "work"
     work.mkdir()
@@ -153,7 +151,7 @@ def demonstrate(folder: Path, python: Path, extra: str, *, busy: int) -> list[st
     ]
     if (report["archive"] is not None) != bool(extra):
         faults.append(f"{folder.name}: the archive is {report['archive']}")
-    if not extra and "pip install 'luxrelay-node[archive]'" not in told:
+    if not extra and "pip install 'luxrelay[archive]'" not in told:
         faults.append(f"{folder.name}: nothing says how to get the archive")
     if not report["seconds"]["catch_up"]:
         faults.append(f"{folder.name}: catching up took no time at all")

@@ -64,10 +64,9 @@ class Hour:
 
     def missing_parts(self) -> None:
         """Ask each installation for what it lacks, and for what it has."""
-        assert "needs luxrelay-node," in typed("dev", code=1)
-        assert "luxrelay-node[archive]" in typed(
-            "archive query --out . --sql SELECT", self.node, code=1
-        )
+        wanted = "luxrelay[node]," if sys.version_info < (3, 14) else "Python 3.11,"
+        assert f"needs {wanted}" in typed("dev", code=1)
+        assert "luxrelay[archive]" in typed("archive query --out . --sql SELECT", self.node, code=1)
         typed("doctor")
         typed("sim run propagation --nodes 20", self.node)
 

@@ -23,7 +23,7 @@ from luxrelay.errors import ScenarioError
 FOLDER: Final = Path(__file__).parent / "scenarios"
 """Where the scenarios are."""
 SHORT: Final = ("calm", "loss-5", "short-cut", "catch-up-short")
-"""The ones of ``make netlab-short``."""
+"""The ones of ``make nightly PART=netlab SHORT=1``."""
 FILE_BYTES_MAX: Final = 64 * 1024
 RELAYS_MAX: Final = 12
 SECONDS_MAX: Final = 3_600.0

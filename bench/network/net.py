@@ -227,7 +227,7 @@ def network(
         return None, f"the {BUDGET_S} s of all networks were over"
     missing = [part for part in command if part.startswith(str(MADE)) and not Path(part).exists()]
     if missing or shutil.which(command[0]) is None:
-        return None, "not built, see make interop"
+        return None, "not built, see make nightly PART=interop"
     config = {
         "nodes": nodes,
         "messages": count,

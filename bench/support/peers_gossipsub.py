@@ -1,7 +1,8 @@
 """go-libp2p-pubsub as a peer of the benchmarks: one process a node, on loopback.
 
-The program is that of ``make interop``. All nodes are connected, have the library's defaults, and
-sign and verify each message. They store nothing, and take and deliver messages through pipes.
+The program is that of ``make nightly PART=interop``. All nodes are connected, have the library's
+defaults, and sign and verify each message. They store nothing, and take and deliver messages
+through pipes.
 """
 
 from __future__ import annotations

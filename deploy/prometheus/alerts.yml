@@ -1,5 +1,5 @@
 # Alert rules for relays, LP-6491's objectives first. `promtool check rules` and `promtool test rules`
-# run in `make operations`; the names of the metrics are compared with docs/reference/metrics.md.
+# run in `make test-all`; the names of the metrics are compared with docs/reference/metrics.md.
 groups:
   - name: luxrelay-objectives
     rules:

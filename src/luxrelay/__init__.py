@@ -4,8 +4,6 @@ This module exports the names that most programs need. Each is imported on first
 luxrelay`` is fast. The other public names are in the subpackages.
 """
 
-from os.path import isdir as _isdir
-
 TYPE_CHECKING = False  # importing typing would take longer than the rest of this module
 if TYPE_CHECKING:
     from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane
@@ -38,11 +36,8 @@ if TYPE_CHECKING:
         request_async,
     )
     from luxrelay.errors import LuxRelayError, PublishError, RequestFailedError, RequestTimeoutError
-    from luxrelay.gossip import GossipRouter
-    from luxrelay.store import RelayStore
-    from luxrelay.sync import RelaySyncClient
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "AsyncChannel",
@@ -56,7 +51,6 @@ __all__ = [
     "Client",
     "DeadLetter",
     "Gap",
-    "GossipRouter",
     "Group",
     "LaneSigner",
     "Last",
@@ -69,8 +63,6 @@ __all__ = [
     "Publisher",
     "Receipt",
     "RelayClient",
-    "RelayStore",
-    "RelaySyncClient",
     "Request",
     "RequestFailedError",
     "RequestTimeoutError",
@@ -108,14 +100,11 @@ _HOMES = {
     "Channel": "channel",
     "AsyncChannel": "channel",
     "AsyncRelayClient": "client",
-    "GossipRouter": "gossip",
     "LaneSigner": "client",
     "LuxRelayError": "errors",
     "MsgHeader": "bus",
     "NamespaceId": "bus",
     "RelayClient": "client",
-    "RelayStore": "store",
-    "RelaySyncClient": "sync",
     "SigningKey": "bus",
     "create_reliable_channel": "channel",
     "lane": "bus",
@@ -129,25 +118,13 @@ _HOMES = {
     "RequestTimeoutError": "errors",
 }
 
-# Without luxrelay-node, ``from luxrelay import *`` must not ask for its names.
-if not TYPE_CHECKING and not _isdir(f"{__path__[0]}/store"):  # noqa: PTH112  pathlib is slow
-    __all__ = [x for x in __all__ if _HOMES.get(x) not in {"gossip", "store", "sync"}]
-
 
 def __getattr__(name: str) -> object:
     """Import the package of a public name when the name is first used."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = f"{__name__}.{_HOMES[name]}"
-    try:
-        package = __import__(home, fromlist=(name,))  # importlib takes longer
-    except ModuleNotFoundError as error:
-        lacks_extra = _HOMES[name] == "sync" and error.name in {"google", "grpc", "numpy"}
-        if error.name != home and not lacks_extra:
-            raise
-        wanted = "luxrelay[spark]" if lacks_extra else "luxrelay-node"
-        # Not an ImportError: help() and hasattr() catch only AttributeError.
-        raise AttributeError(f"{name} needs {wanted}, which is not installed", name=name) from error
+    package = __import__(home, fromlist=(name,))  # importlib takes longer
     return getattr(package, name)
 
 

@@ -481,7 +481,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "sim.plots",
         "Plots cannot be drawn here.",
-        "Install the extra: in a clone of LuxRelay, uv pip install 'luxrelay-node[plots]'.",
+        "Install the extra: in a clone of LuxRelay, uv pip install 'luxrelay[plots]'.",
     ),
     ErrorEntry(
         "cli.usage",
@@ -495,8 +495,8 @@ _ENTRIES: Final = (
     ),
     ErrorEntry(
         "cli.not_installed",
-        "The command needs a distribution or an extra that is not installed.",
-        "Install luxrelay-node: in a clone of LuxRelay, make wheel && uv pip install dist/*.whl.",
+        "The command needs an extra that is not installed.",
+        "Install the relay: in a clone of LuxRelay, uv pip install '.[node]'.",
     ),
     ErrorEntry(
         "cli.demo",
@@ -944,7 +944,7 @@ class InputError(RemoteError):
 
 
 class NotInstalledError(ResourceError):
-    """A command needs a distribution or an extra that is not installed."""
+    """A command needs an extra that is not installed."""
 
     default_code = "cli.not_installed"
 

@@ -1,8 +1,8 @@
 """Headless Chromium, driven over its DevTools protocol with what the project has anyway.
 
-`make browser` needs Debian's chromium and, for the accessibility checker, npm's axe-core below
-.make/browser; a test whose tool is missing is skipped and says so. `make firefox` runs the chat's
-tests in Firefox instead.
+`make nightly PART=browser` needs Debian's chromium and, for the accessibility checker, npm's
+axe-core below .make/browser; a test whose tool is missing is skipped and says so. `make nightly
+PART=firefox` runs the chat's tests in Firefox instead.
 """
 
 from __future__ import annotations
@@ -173,7 +173,9 @@ def browser(tmp_path: Path) -> Iterator[Browser | Firefox]:
 def axe() -> str:
     """The accessibility checker's script."""
     if not AXE.exists():
-        pytest.skip("axe-core is not installed below .make/browser; make browser does it")
+        pytest.skip(
+            "axe-core is not installed below .make/browser; make nightly PART=browser does it"
+        )
     return AXE.read_text()
 
 

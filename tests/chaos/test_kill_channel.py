@@ -4,7 +4,7 @@ It is a process of its own with its state in SQLite, talks with two others over 
 delays and repeats, and is killed with SIGKILL in the midst of it, again and again. Its application
 keeps each event with its position in one transaction, as the documentation tells it to.
 
-LUXRELAY_CHANNEL_KILLS sets the rounds: 3 here, 50 in `make chaos`.
+LUXRELAY_CHANNEL_KILLS sets the rounds: 3 here, 50 in `make nightly PART=chaos`.
 
 Source: decisions C2, C7.
 """

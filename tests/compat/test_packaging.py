@@ -1,7 +1,5 @@
-"""Extras install the relay of the same source, and the artifacts work on another machine."""
+"""The wheel has the whole source, and asks no index for a package of our name."""
 
-import os
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -14,99 +12,56 @@ from packaging.requirements import Requirement
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
-NODE = ROOT / "packaging" / "node"
 
 
-def build(kind, source, out, **variables):
-    """Call a source tree's build backend as pip does, and return the artifact."""
-    backend = "backend" if (source / "packaging").is_dir() else "hatchling.build"
-    code = (
-        f"import sys; sys.path.insert(0, 'packaging'); import {backend};"
-        f"print({backend}.build_{kind}(sys.argv[1]))"
-    )
-    command = [sys.executable, "-c", code, out]
-    return (
-        out
-        / subprocess.check_output(
-            command, cwd=source, env=os.environ | variables, text=True
-        ).strip()
-    )
+def build(kind, source, out):
+    """Call the build backend as pip does, and return the artifact."""
+    code = f"import sys, hatchling.build; print(hatchling.build.build_{kind}(sys.argv[1]))"
+    name = subprocess.check_output([sys.executable, "-c", code, out], cwd=source, text=True)
+    return out / name.strip()
 
 
-def through_sdist(source, out):
-    """Return the wheel that is built from the sdist of a source tree."""
-    with tarfile.open(build("sdist", source, out)) as sdist:
-        assert all(member.isfile() for member in sdist)  # pip refuses a link that leads outside
-        sdist.extractall(out / "unpacked", filter="data")
-    (unpacked,) = (out / "unpacked").iterdir()
-    return build("wheel", unpacked, out)
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    return build("wheel", ROOT, tmp_path_factory.mktemp("wheel"))
 
 
-def ours(wheel):
-    """Return the version of a wheel, and what it requires of this project's distributions."""
+@pytest.fixture(scope="module")
+def metadata(wheel):
     with ZipFile(wheel) as files:
         (name,) = (each for each in files.namelist() if each.endswith("/METADATA"))
-        metadata = message_from_bytes(files.read(name))
-    required = map(Requirement, metadata.get_all("Requires-Dist"))
-    return metadata["Version"], [each for each in required if each.name.startswith("luxrelay")]
+        return message_from_bytes(files.read(name))
 
 
-def test_extras_of_a_checkout_name_its_relay(tmp_path):
-    """So ``pip install '.[archive]'`` asks no index for luxrelay-node."""
-    _, required = ours(build("wheel", ROOT, tmp_path))
-
-    assert {each.url for each in required} == {NODE.as_uri()}
-    for extra in ("archive", "connect", "dev", "plots", "traces"):
-        (found,) = (each for each in required if each.marker.evaluate({"extra": extra}))
-        assert (found.name, found.extras) == ("luxrelay-node", {extra})
-    assert not any(each.marker.evaluate({"extra": ""}) for each in required)
+def required(metadata, extra, python="3.13"):
+    environment = {"extra": extra, "python_version": python}
+    every = map(Requirement, metadata.get_all("Requires-Dist"))
+    return {each.name for each in every if not each.marker or each.marker.evaluate(environment)}
 
 
-@pytest.mark.parametrize(
-    ("origin", "named"),
-    [
-        ("https://me:secret@example.org:8443/a/b.git", "https://example.org:8443/a/b.git"),
-        ("ssh://git@example.org/a/b.git", "ssh://git@example.org/a/b.git"),
-        ("file:///srv/b", "file://localhost/srv/b"),
-    ],
-)
-def test_extras_of_a_git_installation_outlast_the_clone(origin, named, tmp_path):
-    """They name the repository and the commit, without a password; nothing is fetched."""
-    clone = tmp_path / "pip-req-build-x"
-    shutil.copytree(ROOT / "packaging", clone / "packaging", ignore=lambda *_: ["src", "speedups"])
-    for name in ("pyproject.toml", "README.md", "LICENSE", "src/luxrelay/__init__.py"):
-        (clone / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, clone / name)
-    commit = "-c user.name=a -c user.email=a@example.org commit -q --allow-empty -m a"
-    for line in ("init -q", f"remote add origin {origin}", commit, "rev-parse HEAD"):
-        head = subprocess.check_output(["git", *line.split()], cwd=clone, text=True).strip()  # noqa: S607
-
-    _, required = ours(build("wheel", clone, tmp_path))
-
-    assert {each.url for each in required} == {f"git+{named}@{head}#subdirectory=packaging/node"}
+@pytest.mark.parametrize("extra", ["node", "archive", "connect", "dev", "plots", "traces"])
+def test_these_extras_bring_the_relays_libraries(metadata, extra):
+    """Not by our own name, which an index could offer to pip."""
+    assert {"libp2p", "rocksdict"} <= required(metadata, extra)
+    assert "luxrelay" not in required(metadata, extra)
 
 
-@pytest.mark.parametrize("source", ["make wheel", "sdist", "sdist of the node"])
-def test_artifacts_require_a_version_that_no_public_index_has(source, tmp_path):
-    """And they name no folder of the machine that built them."""
-    if source == "make wheel":
-        wheel = build("wheel", ROOT, tmp_path, LUXRELAY_PORTABLE_BUILD="1")
-    else:
-        wheel = through_sdist(ROOT if source == "sdist" else NODE, tmp_path)
-
-    version, required = ours(wheel)
-
-    public, _, label = version.partition("+")
-    assert label
-    assert required
-    for each in required:
-        assert each.url is None
-        assert list(each.specifier.filter([public, version, "99"])) == [version]
+@pytest.mark.parametrize("extra", ["", "spark", "delta", "kzg", "completion"])
+def test_the_other_extras_do_not(metadata, extra):
+    assert not {"libp2p", "rocksdict", "pyspark"} & required(metadata, extra)
 
 
-def test_the_sdist_of_the_node_gives_the_wheel_of_the_checkout(tmp_path):
-    """With the same files, and the licence of the repository."""
-    direct = build("wheel", NODE, tmp_path / "direct")
+def test_python_3_14_is_asked_for_nothing_that_it_cannot_build(metadata):
+    assert not {"libp2p", "coincurve"} & required(metadata, "node", "3.14")
 
-    assert through_sdist(NODE, tmp_path).read_bytes() == direct.read_bytes()
-    assert (NODE / "LICENSE").read_bytes() == (ROOT / "LICENSE").read_bytes()
+
+def test_no_public_index_can_have_the_version(metadata):
+    assert metadata["Version"].endswith("+src")
+
+
+def test_the_sdist_gives_the_wheel_of_the_checkout(wheel, tmp_path):
+    with tarfile.open(build("sdist", ROOT, tmp_path)) as sdist:
+        sdist.extractall(tmp_path / "unpacked", filter="data")
+    (unpacked,) = (tmp_path / "unpacked").iterdir()
+
+    assert build("wheel", unpacked, tmp_path).read_bytes() == wheel.read_bytes()

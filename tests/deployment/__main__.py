@@ -3,7 +3,7 @@
 The relays run in namespaces, as their user, under their names, at a new address after each start.
 The sandbox has no route to anything else, so applications, browsers and the manual's `docker
 compose` and `kubectl` commands go through `run`. Every image is this checkout's environment unless
-`image` names another. It needs root and `make deployment-tools`.
+`image` names another. It needs root and `make .make/deployment/bin/kubectl`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _parser() -> argparse.ArgumentParser:
     ):
         each = actions.add_parser(name, help=summary)
         each.add_argument("name", metavar=noun)
-        each.add_argument("--venv", type=Path, help="a virtual environment that has luxrelay-node")
+        each.add_argument("--venv", type=Path, help="a virtual environment that has luxrelay[node]")
         each.add_argument("--env", action="append", default=[], metavar="NAME=VALUE")
     actions.add_parser("stop", help="kill all that runs in the sandbox")
     return parser

@@ -1,8 +1,8 @@
 """Builds the Containerfile with buildah, on a base that needs no image registry.
 
 The base stands in for ``python:3.12-slim``: Debian from debootstrap, with the CPython that runs
-this file. Chroot isolation needs root, but no cgroups. `make image` runs this in a mount namespace
-of its own, so that an interrupted build leaves nothing mounted.
+this file. Chroot isolation needs root, but no cgroups. `make nightly PART=image` runs this in a
+mount namespace of its own, so that an interrupted build leaves nothing mounted.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from .engine import SandboxError, wait_for
 
 _PACKAGE = "tests.deployment"
 TOOLS = Path(os.environ.get("DEPLOYMENT_TOOLS", ROOT / ".make" / "deployment" / "bin"))
-"""docker-compose, kubectl, etcd and the control plane; `make deployment-tools` installs them."""
+"""docker-compose, kubectl, etcd and the control plane; tools/setup.mk installs them."""
 
 
 class Sandbox:
@@ -35,7 +35,7 @@ class Sandbox:
         if self._daemon():
             raise SandboxError(f"the sandbox of {self.state} is running; stop it first")
         if os.geteuid() or not (TOOLS / "docker-compose").exists():
-            raise SandboxError("the sandbox needs root, and `make deployment-tools`")
+            raise SandboxError("the sandbox needs root, and `make .make/deployment/bin/kubectl`")
         if (self.state / "daemon.log").exists():
             shutil.rmtree(self.state)
         self.state.mkdir(mode=0o700, parents=True)

@@ -36,20 +36,20 @@ class Environment:
 
 def pip(python, *words):
     command = [sys.executable, "-m", "pip", "--python", python, "--quiet", *words]
-    variables = os.environ | {"LUXRELAY_PORTABLE_BUILD": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    variables = os.environ | {"PIP_DISABLE_PIP_VERSION_CHECK": "1"}
     subprocess.run(command, env=variables, timeout=WAIT_S, check=True)
 
 
-def build_wheels(source, out):
-    """Return the wheels of the client and of the relay, as ``make wheel`` builds them."""
+def build_wheels(out, *sources):
+    """Return the wheels of some source trees, as ``make wheel`` builds them."""
     options = "--no-deps", "--no-build-isolation", "--wheel-dir", out
-    pip(sys.executable, "wheel", *options, source, source / "packaging/node")
+    pip(sys.executable, "wheel", *options, *sources)
     return sorted(out.glob("*.whl"))
 
 
 @pytest.fixture(scope="session")
-def wheels(tmp_path_factory):
-    return build_wheels(ROOT, tmp_path_factory.mktemp("dist"))
+def wheel(tmp_path_factory):
+    return build_wheels(tmp_path_factory.mktemp("dist"), ROOT)[0]
 
 
 @pytest.fixture

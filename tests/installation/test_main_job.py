@@ -46,12 +46,14 @@ LIBRARIES = {
 """What the platform has beside PySpark; the first are the lower bounds of the extra ``spark``."""
 pytestmark = [
     pytest.mark.skipif(not DATA.exists(), reason=f"the chat messages are not at {DATA}"),
-    pytest.mark.skipif(not PYSPARK.exists(), reason="make installation fetches PySpark 4.1"),
+    pytest.mark.skipif(
+        not PYSPARK.exists(), reason="make nightly PART=installation fetches PySpark 4.1"
+    ),
 ]
 
 
 @pytest.fixture
-def platform(environment, wheels, libraries):
+def platform(environment, wheel, libraries):
     def installed():
         return {each.name for each in environment.packages.glob("*.dist-info")}
 
@@ -60,10 +62,10 @@ def platform(environment, wheels, libraries):
     environment.pip(*install, "py4j==0.10.9.9", *LIBRARIES[libraries])
     before = installed()
 
-    environment.pip(*install, f"{wheels[0]}[delta]")
+    environment.pip(*install, f"{wheel}[delta]")
 
     assert before <= installed()
-    assert not {x.split("-")[0] for x in installed()} & {"pyspark", "libp2p", "luxrelay_node"}
+    assert not {x.split("-")[0] for x in installed()} & {"pyspark", "libp2p"}
     environment.run("-m", "luxrelay.archive.jars")
     # Spark gives its Python ten seconds to start, which compiling a zipped PySpark may use up.
     environment.run("-c", LINK_HOME, home := environment.python.parents[1] / "spark-home")

@@ -1,4 +1,4 @@
-"""An upgrade in place over 0.5.0 keeps the files that the client's wheel has taken over."""
+"""An upgrade in place by the changelog's steps leaves the files of this release, and no others."""
 
 import io
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 from .conftest import ROOT, build_wheels
 
-RELEASE = "625272d3"
+RELEASE = "68c428c2"
 INSTALL = "install", "--no-deps", "--no-compile"
 
 
@@ -21,7 +21,9 @@ def released(tmp_path_factory):
         pytest.skip(f"needs a clone with the commit {RELEASE}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as packed:
         packed.extractall(folder, filter="data")
-    return build_wheels(folder, folder / "dist")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LUXRELAY_PORTABLE_BUILD", "1")
+        return build_wheels(folder / "dist", folder, folder / "packaging/node")
 
 
 def differences(environment, wheels):
@@ -35,38 +37,13 @@ def differences(environment, wheels):
     return sorted({name for name, _ in expected.items() ^ found.items()})
 
 
-@pytest.mark.parametrize("order", [1, -1], ids=["client first", "relay first"])
-def test_an_upgrade_and_a_rollback_leave_the_files_of_their_release(
-    environment, released, wheels, order
-):
+def test_an_upgrade_and_a_rollback_leave_the_files_of_their_release(environment, released, wheel):
     environment.pip(*INSTALL, *released)
-
-    for wheel in wheels[::order]:
-        environment.pip(*INSTALL, "--force-reinstall", wheel)
-    assert not differences(environment, wheels)
 
     environment.pip("uninstall", "--yes", "luxrelay", "luxrelay-node")
+    environment.pip(*INSTALL, f"{wheel}[node]")
+    assert not differences(environment, [wheel])
+
+    environment.pip("uninstall", "--yes", "luxrelay")
     environment.pip(*INSTALL, *released)
     assert not differences(environment, released)
-
-
-def test_the_manuals_command_upgrades_and_a_removed_relay_is_explained(
-    environment, released, wheels
-):
-    assert (
-        "`pip install --force-reinstall dist/*.whl`"
-        in (ROOT / "docs/how-to/upgrade.md").read_text()
-    )
-    environment.pip(*INSTALL, *released)
-
-    pinned = "--no-compile", "--constraint", ROOT / "constraints.txt"
-    environment.pip("install", "--force-reinstall", *wheels, *pinned)
-
-    assert not differences(environment, wheels)
-    environment.run("-c", "import luxrelay.node.assembly, luxrelay.archive")
-
-    environment.pip("uninstall", "--yes", "luxrelay-node")
-    said = environment.run("-m", "luxrelay", "head", "--help", code=1)
-    assert "--force-reinstall --no-deps" in said
-    environment.pip(*INSTALL, "--force-reinstall", wheels[0])
-    environment.run("-m", "luxrelay", "head", "--help")

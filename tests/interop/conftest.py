@@ -401,7 +401,7 @@ def lab() -> Lab:
     """Peers of three languages; their programs must be built."""
     missing = [path.name for path in (GO_PEER, JS_PEER) if not path.exists()]
     if missing:
-        pytest.fail(f"{' and '.join(missing)} missing: run `make interop`, which builds the peers")
+        pytest.fail(f"{' and '.join(missing)} missing: run `make .make/interop`")
     return Lab()
 
 

@@ -37,7 +37,8 @@ OPTIONS = {"causalHistorySize": 20, "repairConfig": {"tMin": 2_000, "tMax": 8_00
 pytestmark = [
     pytest.mark.interop,
     pytest.mark.skipif(
-        not PEER.exists() or shutil.which("node") is None, reason="`make interop` builds the peer"
+        not PEER.exists() or shutil.which("node") is None,
+        reason="`make nightly PART=interop` builds the peer",
     ),
 ]
 

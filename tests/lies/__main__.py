@@ -1,6 +1,6 @@
 """Run the table of lies against the clients; the exit code is 1 if a case fails.
 
-Usage: ``make lies ARGS="--only 'pattern, first' --clients python"``
+Usage: ``PYTHONPATH=tests/support python -m tests.lies --only 'pattern, first' --clients python``
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ async def run_all(chosen: Sequence[Case], relays: Relays, options: argparse.Name
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="make lies", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.lies", description=__doc__)
     add = parser.add_argument
     add("--clients", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
     add("--only", default="", help="a regular expression for 'CLIENT, LIST: NAME' of the cases")

@@ -1,4 +1,4 @@
-"""The short form of `make model`, and the shrunk histories that once had a difference."""
+"""The short form of the nightly `model`, and the shrunk histories that once had a difference."""
 
 from collections import Counter
 from functools import cache

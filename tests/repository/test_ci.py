@@ -29,8 +29,13 @@ def pytest_runs(*targets):
         text=True,
         check=True,
     )
-    lines = dry.stdout.replace("\\\n", " ").splitlines()
-    return [shlex.split(line) for line in lines if "/pytest " in line]
+    return runs_in(dry.stdout)
+
+
+def runs_in(script):
+    """Return the arguments of each run of pytest in some lines of shell."""
+    lines = script.replace("\\\n", " ").splitlines()
+    return [shlex.split(line) for line in lines if re.search(r"(^|[/ ])pytest ", line)]
 
 
 def selects(words, file, markers):
@@ -66,10 +71,9 @@ def test_ci_begins_with_the_readmes_commands():
 
 
 def test_every_test_runs_in_ci_or_at_night():
-    """A new folder of tests, or a new mix of markers, needs a target that runs it."""
-    parts = {word for name in nightly.PARTS for word in nightly.arguments_of(name)}
-    targets = {word for word in (*parts, *" ".join(CI).split()) if "=" not in word}
-    runs = pytest_runs(*sorted(targets))
+    """A new folder of tests, or a new mix of markers, needs a target or a part that runs it."""
+    scripts = "\n".join(part.run for part in nightly.read_parts().values())
+    runs = [*pytest_runs(*" ".join(CI).split()), *runs_in(scripts)]
 
     left_out = [kind for kind in kinds_of_tests() if not any(selects(run, *kind) for run in runs)]
 

@@ -1,7 +1,7 @@
-"""The base works without the node's distribution, and so do its extras for Spark.
+"""The client works without the relay's libraries, and so do the extras for Spark.
 
-The base is laid out here as its wheel would be, beside links to its requirements and nothing else.
-tools/first_hour.py does the same with real wheels, which needs a package index.
+The base is laid out here beside links to its requirements and nothing else.
+tools/first_hour.py does the same with the real wheel, which needs a package index.
 """
 
 from __future__ import annotations
@@ -16,12 +16,10 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from luxrelay import __version__
 from luxrelay.cli.installed import requirement_of
 
 ROOT = Path(__file__).resolve().parents[2]
 BASE = tomllib.loads((ROOT / "pyproject.toml").read_text())
-EXCLUDED = BASE["tool"]["hatch"]["build"]["targets"]["wheel"]["exclude"]
 NEED_MORE = {
     "cluster", "completion", "consortium", "demo", "dev", "head", "node", "query", "sim",
     "store", "sync", "vectors",
@@ -29,13 +27,12 @@ NEED_MORE = {
 """Commands that the base alone does not have."""
 IMPORT_ALL = """
 import importlib, pkgutil, pydoc, luxrelay
-of_extras = "cli.", "bus.structure_batch", "bus._merkle"
-of_extras += "archive.", "sync", "_proto.", "_limits.", "_http."
-for found in pkgutil.walk_packages(luxrelay.__path__, "luxrelay."):
-    if not found.name.removeprefix("luxrelay.").startswith(of_extras):
-        importlib.import_module(found.name)
+for part in ("bus", "channel", "client"):
+    package = importlib.import_module(f"luxrelay.{part}")
+    for found in pkgutil.walk_packages(package.__path__, f"luxrelay.{part}."):
+        if found.name not in ("luxrelay.bus.structure_batch", "luxrelay.bus._merkle"):
+            importlib.import_module(found.name)
 pydoc.render_doc(luxrelay)
-luxrelay.RelayStore
 """
 IMPORT_ARCHIVE = """
 import importlib, pkgutil, luxrelay.archive, luxrelay.cli.archive
@@ -45,11 +42,6 @@ for found in pkgutil.walk_packages(luxrelay.archive.__path__, "luxrelay.archive.
     except ImportError:
         print(found.name.removeprefix("luxrelay.archive."))
 """
-MOVED = [
-    f"src/luxrelay/{name}"
-    for name in ("_base/http", "_base/limits", "_base/proto", "archive", "sync")
-]
-"""What 0.5.0 had in the node's wheel alone."""
 
 
 def required(requirements: list[str]) -> set[str]:
@@ -68,10 +60,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def laid_out(folder: Path, more: list[str]) -> Path:
-    (folder / "luxrelay").mkdir()
-    for path in (ROOT / "src" / "luxrelay").iterdir():
-        if str(path.relative_to(ROOT)) not in EXCLUDED:
-            (folder / "luxrelay" / path.name).symlink_to(path)
+    (folder / "luxrelay").symlink_to(ROOT / "src" / "luxrelay")
     for package in map(distribution, required(BASE["project"]["dependencies"] + more)):
         for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
             if not (folder / name).exists():
@@ -91,32 +80,25 @@ def python(base: Path, *words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_node_has_what_the_base_leaves_out_and_what_has_moved() -> None:
-    """And it requires the base of its own version."""
-    node = tomllib.loads((ROOT / "packaging" / "node" / "pyproject.toml").read_text())
-
-    included = node["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
-    assert included == [*EXCLUDED, *MOVED, "src/pyspark_luxrelay"]
-    assert f"luxrelay=={__version__}+src" in node["project"]["dependencies"]
+def test_the_base_has_few_dependencies() -> None:
     assert len({"luxrelay"} | required(BASE["project"]["dependencies"])) < 12
 
 
-def test_every_module_of_the_base_imports_without_the_node(base: Path) -> None:
-    """A name of the node says where it is."""
-    told = python(base, "-c", IMPORT_ALL).stderr
+def test_the_format_the_client_and_channels_import_without_extras(base: Path) -> None:
+    done = python(base, "-c", IMPORT_ALL)
 
-    assert told.endswith("RelayStore needs luxrelay-node, which is not installed\n"), told
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.slow
-def test_only_restore_serve_and_charts_need_more_than_the_extra_delta(tmp_path: Path) -> None:
-    extras = BASE["tool"]["hatch"]["metadata"]["hooks"]["custom"]["extras"]
+def test_only_serve_and_charts_need_more_than_the_extra_delta(tmp_path: Path) -> None:
+    extras = BASE["project"]["optional-dependencies"]
     wanted = [x for x in extras["spark"] + extras["delta"] if not x.startswith("luxrelay")]
     assert not {"pyspark", "libp2p", "rocksdict"} & required(wanted)
 
     done = python(laid_out(tmp_path, [*wanted, "pyspark"]), "-c", IMPORT_ARCHIVE)
 
-    assert done.stdout.split() == ["query.charts", "query.serving", "upkeep.recovery"], done.stderr
+    assert done.stdout.split() == ["query.charts", "query.serving"], done.stderr
 
 
 def test_a_star_import_works_with_the_base_alone(base: Path) -> None:
@@ -159,8 +141,8 @@ def test_the_help_says_which_commands_need_more(base: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "wanted"),
     [
-        ("node run --config relay.toml", "luxrelay-node"),
-        ("keys vouch a.pem --peer x", "luxrelay-node"),
+        ("node run --config relay.toml", "luxrelay[node]"),
+        ("keys vouch a.pem --peer x", "luxrelay[node]"),
         ("archive query --out . --sql SELECT", "luxrelay[delta]"),
         ("head --topic /a/1/b", "luxrelay[spark]"),
         ("completion bash", "luxrelay[completion]"),
@@ -184,8 +166,8 @@ def test_commands_do_without_the_libraries_of_a_node(base: Path, line: str) -> N
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_broken_import_is_not_blamed_on_a_missing_distribution() -> None:
+def test_a_broken_import_is_not_blamed_on_a_missing_extra() -> None:
     """With the node installed, only the libraries of extras are expected to be missing."""
-    assert requirement_of(ModuleNotFoundError(name="pyarrow.parquet")) == "luxrelay-node[archive]"
+    assert requirement_of(ModuleNotFoundError(name="pyarrow.parquet")) == "luxrelay[archive]"
     with pytest.raises(ModuleNotFoundError):
         requirement_of(ModuleNotFoundError(name="luxrelay.misspelt"))

@@ -1,19 +1,32 @@
-"""The floors of the house, as import-linter sees them."""
+"""Packages import only from lower layers, and pure modules do no I/O."""
 
+import ast
 import os
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+PURE_PACKAGES = {
+    "bus": "_files",
+    "gossip": None,
+    "channel": "runtime",
+    "sync": "rpc",
+    "archive.source._ledger": None,
+}
+"""Packages that do no I/O, each with its subpackage that does."""
+IO_LIBRARIES = {
+    *("anyio", "asyncio", "trio", "threading", "subprocess", "socket", "ssl", "time", "random"),
+    *("logging", "grpc", "libp2p", "rocksdict", "sqlite3", "pyspark", "delta"),
+}
 
 
 @pytest.mark.slow
 def test_imports_go_down_only() -> None:
-    """Every contract of pyproject.toml is kept: floors, pure cores, one door a library."""
+    """Every contract of pyproject.toml is kept."""
     command = Path(sys.executable).with_name("lint-imports")
     done = subprocess.run(
         [command, "--no-cache"], cwd=ROOT, capture_output=True, text=True, check=False
@@ -42,19 +55,32 @@ def test_core_imports_without_extras(name: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_every_module_of_a_mixed_room_is_in_one_list() -> None:
-    """No module of a mixed room escapes the contract on cores, and none is in both."""
-    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    cores = next(c for c in settings["contracts"] if c["name"] == "Cores do no I/O")
-    pure, impure = set(cores["source_modules"]), set(cores["forbidden_modules"])
-    groups = [
-        f"archive.{name}" for name in ("source", "rows", "tables", "query", "upkeep", "_seals")
-    ]
-    for room in ("_base.limits", "store", "sync", "archive", "channel", *groups):
-        folder = ROOT.joinpath("src", "luxrelay", *room.split("."))
-        modules = {f"luxrelay.{room}.{p.stem}" for p in folder.glob("*.py") if p.stem != "__init__"}
-        modules |= {
-            f"luxrelay.{room}.{p.name}" for p in folder.iterdir() if (p / "__init__.py").exists()
-        }
-        assert not modules - pure - impure - {f"luxrelay.{group}" for group in groups}
-        assert not modules & pure & impure
+def is_pure(module):
+    """Return whether a module is in a pure package, or its docstring says that it does no I/O."""
+    name = f"{module.removeprefix('luxrelay.')}."
+    for package, exception in PURE_PACKAGES.items():
+        if name.startswith(f"{package}.") and name not in {"channel.", "sync."}:
+            return not name.startswith(f"{package}.{exception}.")
+    path = ROOT.joinpath("src", *module.split(".")).with_suffix(".py")
+    return path.exists() and declares_purity(path)
+
+
+def declares_purity(path):
+    return "Does no I/O." in (ast.get_docstring(ast.parse(path.read_text())) or "")
+
+
+@pytest.mark.slow
+def test_a_pure_module_imports_nothing_that_does_io():
+    """Neither such a library, nor one of our modules that imports one."""
+    graph = grimp.build_graph(
+        "luxrelay",
+        include_external_packages=True,
+        exclude_type_checking_imports=True,
+        cache_dir=None,
+    )
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    pure = set(filter(is_pure, imports))
+    impure = IO_LIBRARIES | {module for module in imports if imports[module] & IO_LIBRARIES}
+
+    assert {"luxrelay.gossip.router", "luxrelay._base.pause"} <= pure
+    assert not {(module, each) for module in pure for each in imports[module] & impure}

@@ -1,9 +1,10 @@
-"""The longer runs: each part is a target, none stops the others, and what failed is said."""
+"""The longer runs: no part stops the others, and what failed is said."""
 
 from __future__ import annotations
 
 import importlib.util
 import re
+import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -26,60 +27,94 @@ def nightly(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
-def test_each_part_is_a_target(nightly: ModuleType) -> None:
-    """What make is told is a target of the Makefile with a line of help."""
-    targets = set(re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE))
+def test_each_part_is_valid_shell_and_needs_what_make_can_install(nightly):
+    parts = nightly.read_parts().values()
+    scripts = "\n".join(part.script(short=True) for part in parts)
+    needs = {f".make/{each}" for part in parts for each in part.needs}
 
-    for name in nightly.PARTS:
-        assert {word for word in nightly.arguments_of(name) if "=" not in word} <= targets
+    subprocess.run(["sh", "-n"], input=scripts, text=True, check=True)  # noqa: S607
+    subprocess.run(["make", "--dry-run", *needs], cwd=ROOT, capture_output=True, check=True)  # noqa: S607
+    paths = set(re.findall(r"\b(?:tests|tools)/[\w/.]+(?![\w/.*])", scripts))
+    assert not {path for path in paths if not (ROOT / path).exists()}
 
 
-def test_the_list_describes_the_parts_and_runs_none(nightly, tmp_path, capsys):
-    assert nightly.main(["--list", "--folder", str(tmp_path / "logs"), "--short", "fuzz"]) == 0
+def test_every_workload_of_the_history_checker_is_in_some_part(nightly):
+    scripts = " ".join(part.run for part in nightly.read_parts().values())
+    named = {x for names in re.findall(r"--workloads (\S+)", scripts) for x in names.split(",")}
+    files = {path.stem for path in (ROOT / "tests/history/workloads").glob("[a-z]*.py")}
 
-    assert capsys.readouterr().out.splitlines() == [
-        "fuzz: every decoder survives coverage-guided fuzzing",
-        "    make fuzz FUZZ_S=150 FUZZ_S=3",
-    ]
-    assert not (tmp_path / "logs").exists()
+    assert files - named == {"progress"}  # the default
+
+
+TABLE = """
+[browser]
+checks = "pages"
+run = "echo said by browser"
+
+[mutants]
+checks = "defences"
+run = "echo said by mutants; exit 3"
+
+[fuzz]
+checks = "decoders"
+run = 'echo said by fuzz for $FUZZ_S s; test -z "$BROKEN"'
+size = { FUZZ_S = "150" }
+short = { FUZZ_S = "3" }
+core = true
+
+[strangers]
+checks = "budgets"
+run = "echo said by strangers"
+short = { SAMPLE = "4" }
+"""
 
 
 @pytest.fixture
-def maker(tmp_path: Path) -> str:
-    """A program in make's place: the part that is called mutants fails, the others do not."""
-    program = tmp_path / "maker"
-    program.write_text(
-        f"#!{sys.executable}\nimport sys\nprint('said by', sys.argv[2])\n"
-        "sys.exit(3 if 'mutants' in sys.argv else 0)\n"
-    )
-    program.chmod(0o700)
-    return str(program)
+def table(tmp_path):
+    """A table in which the part that is called mutants fails, and the others do not."""
+    (tmp_path / "table.toml").write_text(TABLE)
+    return str(tmp_path / "table.toml")
+
+
+@pytest.mark.parametrize(
+    ("words", "given", "seconds"), [([], None, 3), (["fuzz"], None, 150), (["fuzz"], "7", 7)]
+)
+def test_the_core_is_short_and_the_caller_overrides_a_size(
+    nightly, table, tmp_path, monkeypatch, *, words, given, seconds
+):
+    if given:
+        monkeypatch.setenv("FUZZ_S", given)
+
+    assert nightly.main(["--table", table, "--folder", str(tmp_path), *words]) == 0
+
+    (log,) = tmp_path.glob("*.log")
+    assert log.read_text().endswith(f"said by fuzz for {seconds} s\n")
 
 
 def test_a_part_that_fails_stops_no_other_and_is_told(
-    nightly: ModuleType, maker: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    nightly: ModuleType, table: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The exit code says so, and the summary has its last lines."""
     folder = tmp_path / "logs"
-    words = ["--make", maker, "--folder", str(folder), "browser", "mutants-1", "fuzz"]
+    words = ["--table", table, "--folder", str(folder), "browser", "mutants", "fuzz"]
 
     assert nightly.main(words) == 1
 
     told = (folder / "summary.txt").read_text()
     assert told in capsys.readouterr().out
     assert "2 of 3 parts passed" in told
-    assert re.search(r"^FAILED mutants-1 .*\(3\)$", told, re.MULTILINE)
+    assert re.search(r"^FAILED mutants .*\(3\)$", told, re.MULTILINE)
     assert "  said by mutants" in told
     assert "said by fuzz" in (folder / "fuzz.log").read_text()
-    assert nightly.main(["--make", maker, "--folder", str(folder), "browser"]) == 0
+    assert nightly.main(["--table", table, "--folder", str(folder), "browser"]) == 0
 
 
 def test_a_night_goes_on_where_it_was_ended(
-    nightly: ModuleType, maker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    nightly: ModuleType, table: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What held at the same commit with the same values is not run again, what failed is."""
     folder = tmp_path / "logs"
-    words = ["--make", maker, "--folder", str(folder), "--go-on", "browser", "mutants-1", "fuzz"]
+    words = ["--table", table, "--folder", str(folder), "--go-on", "browser", "mutants", "fuzz"]
     monkeypatch.setattr(nightly, "commit", lambda: "commit 1234567")
 
     def ran() -> set[str]:
@@ -89,46 +124,43 @@ def test_a_night_goes_on_where_it_was_ended(
         return {each.stem for each in folder.glob("*.log") if "said by" in each.read_text()}
 
     assert nightly.main(words) == 1
-    assert ran() == {"mutants-1"}
+    assert ran() == {"mutants"}
     assert "2 of 3 parts passed" in (folder / "summary.txt").read_text()
     words.append("strangers")
-    assert ran() == {"mutants-1", "strangers"}
+    assert ran() == {"mutants", "strangers"}
     words.append("--short")
-    assert ran() == {"mutants-1", "fuzz", "strangers"}  # the browser's settings are the same
-    assert ran() == {"mutants-1"}
+    assert ran() == {"mutants", "fuzz", "strangers"}  # the browser's settings are the same
+    assert ran() == {"mutants"}
     monkeypatch.setattr(nightly, "commit", lambda: "commit 1234567-dirty")
-    assert ran() == {"browser", "mutants-1", "fuzz", "strangers"}
+    assert ran() == {"browser", "mutants", "fuzz", "strangers"}
     monkeypatch.setattr(nightly, "commit", lambda: "commit 89abcde")
-    assert ran() == {"browser", "mutants-1", "fuzz", "strangers"}
+    assert ran() == {"browser", "mutants", "fuzz", "strangers"}
     (folder / f"fuzz{nightly.PASSED}").write_text("{")
-    assert ran() == {"mutants-1", "fuzz"}
+    assert ran() == {"mutants", "fuzz"}
 
 
-def test_runs_of_some_parts_add_up_and_the_last_result_counts(
-    nightly, maker, tmp_path, monkeypatch, capsys
-):
+def test_the_last_result_counts(nightly, table, tmp_path, monkeypatch):
     monkeypatch.setattr(nightly, "commit", lambda: "commit 1234567")
-    folder, broken = ["--folder", str(tmp_path / "logs")], ["--make", str(tmp_path / "nowhere")]
-    assert nightly.main([*folder, "--make", maker, "browser"]) == 0
-    assert nightly.main([*folder, "--make", maker, "fuzz"]) == 0
+    words = ["--folder", str(tmp_path / "logs"), "--table", table, "fuzz"]
+    assert nightly.main(words) == 0
+    monkeypatch.setenv("BROKEN", "1")
 
-    assert nightly.main([*folder, *broken, "--go-on", "browser", "fuzz"]) == 0
-
-    assert nightly.main([*folder, *broken, "fuzz"]) == 1
-    capsys.readouterr()
-    assert nightly.main([*folder, *broken, "--go-on", "browser", "fuzz"]) == 1
-    assert "1 of 2 parts passed" in capsys.readouterr().out
+    assert nightly.main([*words, "--go-on"]) == 0
+    assert nightly.main(words) == 1
+    assert nightly.main([*words, "--go-on"]) == 1
 
 
-def test_a_part_that_ran_over_two_commits_counts_for_neither(nightly, maker, tmp_path, monkeypatch):
+def test_a_part_that_ran_over_two_commits_counts_for_neither(nightly, table, tmp_path, monkeypatch):
     words, commits = ["--folder", str(tmp_path / "logs"), "fuzz"], ["commit 1234567", "commit 89a"]
     for at in commits:
         changing = iter(commits)
         monkeypatch.setattr(nightly, "commit", lambda each=changing: next(each, commits[-1]))
-        assert nightly.main([*words, "--make", maker]) == 0
+        monkeypatch.setenv("BROKEN", "")
+        assert nightly.main([*words, "--table", table]) == 0
+        monkeypatch.setenv("BROKEN", "1")
         monkeypatch.setattr(nightly, "commit", lambda at=at: at)
 
-        assert nightly.main([*words, "--go-on", "--make", str(tmp_path / "nowhere")]) == 1
+        assert nightly.main([*words, "--go-on", "--table", table]) == 1
 
 
 def test_a_part_that_hangs_is_ended_with_all_it_started(
@@ -138,7 +170,7 @@ def test_a_part_that_hangs_is_ended_with_all_it_started(
     hang = "import threading; threading.Event().wait()"
 
     ended = nightly.run_part("hangs", [sys.executable, "-c", hang], tmp_path, 0.2)
-    other = nightly.run_part("ends", [sys.executable, "-c", ""], tmp_path)
+    other = nightly.run_part("ends", [sys.executable, "-c", ""], tmp_path, 60)
 
     assert ended.code is None
     assert not ended.passed
@@ -148,7 +180,7 @@ def test_a_part_that_hangs_is_ended_with_all_it_started(
 
 def test_a_part_that_cannot_be_run_has_failed(nightly: ModuleType, tmp_path: Path) -> None:
     """Nothing is in its way but its own line."""
-    assert not nightly.run_part("lost", [str(tmp_path / "nowhere")], tmp_path).passed
+    assert not nightly.run_part("lost", [str(tmp_path / "nowhere")], tmp_path, 60).passed
 
 
 def test_an_unknown_part_is_refused(nightly: ModuleType) -> None:

@@ -1,6 +1,7 @@
 """How `make` sets up the environment, and what `make help` shows first."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -60,7 +61,7 @@ def python_of(path, minor):
     [(None, 14, None), (None, 10, None), (14, 12, 12), (13, 14, 13)],
 )
 def test_the_environment_has_a_python_that_the_relay_runs_on(tmp_path, existing, named, result):
-    for name in ("Makefile", "pyproject.toml", "packaging/node/pyproject.toml", "constraints.txt"):
+    for name in ("Makefile", "pyproject.toml", "tools/setup.mk", "constraints.txt"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     own = tmp_path / ".venv/bin/python"
@@ -76,10 +77,12 @@ def test_the_environment_has_a_python_that_the_relay_runs_on(tmp_path, existing,
         assert ("needs Python 3.11, 3.12 or 3.13" in done.stdout, own.exists()) == (True, False)
 
 
-def test_help_begins_with_a_dozen_targets():
-    heading, *targets = run("make", "RUST=").stdout.strip().split("\n\n")[0].splitlines()
+def test_the_help_lists_every_target_on_one_screen():
+    listed = [line.split()[1] for line in run("make", "RUST=").stdout.splitlines()]
+    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
 
-    assert (heading, len(targets)) == ("Everyday", 12)
+    assert listed == targets
+    assert len(targets) <= 16
 
 
 @pytest.mark.parametrize("target", ["demo", "test"])
@@ -103,18 +106,17 @@ def test_make_names_all_that_the_machine_lacks_before_it_installs(tmp_path, targ
 
 
 @pytest.mark.parametrize(("has_uv", "builder"), [(True, "uv build"), (False, "own -m pip wheel")])
-def test_wheels_are_built_in_an_environment_without_pip(tmp_path, has_uv, builder):
+def test_the_wheel_is_built_in_an_environment_without_pip(tmp_path, has_uv, builder):
     program(tmp_path / "wheel/bin/python", 'echo "own $*"')
     python = program(tmp_path / "python", '[ "$2" = venv ]')
     program(tmp_path / "bin/rm", "")
     if has_uv:
         program(tmp_path / "bin/uv", 'echo "uv $*"')
-    script, path = ROOT / "tools/build_wheels.sh", str(tmp_path / "bin")
+    script, path = ROOT / "tools/build_wheel.sh", str(tmp_path / "bin")
 
     done = run(shutil.which("sh"), script, python, "wheel", folder=tmp_path, PATH=path)
 
     assert (done.returncode, done.stdout.startswith(builder)) == (0, True)
-    assert "packaging/node" in done.stdout
 
 
 def test_the_image_and_the_clone_replace_libp2ps_pin_alike():

@@ -40,7 +40,9 @@ class ObjectStore:
 @contextmanager
 def object_store(folder: Path) -> Iterator[ObjectStore]:
     """Run a server in a folder, whose file system must have extended attributes."""
-    assert PROGRAM.exists(), "the S3 server of the tests is not built: run `make s3`, with Go"
+    assert PROGRAM.exists(), (
+        "the S3 server of the tests is not built: run `make .make/s3-server`, with Go"
+    )
     (folder / "objects" / BUCKET).mkdir(parents=True)
     access, secret = secrets.token_hex(8), secrets.token_hex(16)
     words = [PROGRAM, "--port", "127.0.0.1:0", "--quiet", "posix", folder / "objects"]

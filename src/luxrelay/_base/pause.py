@@ -4,6 +4,8 @@ All packages share this formula, so that no backoff overflows after a thousand f
 a limit.
 
 Source: architecture, rule 4.
+
+Does no I/O.
 """
 
 from __future__ import annotations

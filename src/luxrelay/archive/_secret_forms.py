@@ -1,4 +1,7 @@
-"""Recognises secrets in a text by their form alone. Pure."""
+"""Recognises secrets in a text by their form alone. Pure.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

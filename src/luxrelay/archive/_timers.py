@@ -1,4 +1,7 @@
-"""Decides which periodic job of a standing ingest is due. Pure."""
+"""Decides which periodic job of a standing ingest is due. Pure.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Times for people to read; needs none of the archive's libraries."""
+"""Times for people to read; needs none of the archive's libraries.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

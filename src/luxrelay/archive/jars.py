@@ -233,7 +233,7 @@ def _by_ivy(packages: _Packages, work: Path, _maven: str) -> str:
         from pyspark.errors import PySparkException  # noqa: PLC0415  # as above
         from pyspark.java_gateway import launch_gateway  # noqa: PLC0415  # as above
     except ImportError:
-        return f"Ivy: pyspark is not installed ({install_command('luxrelay-node[archive]')})"
+        return f"Ivy: pyspark is not installed ({install_command('luxrelay[archive]')})"
     except ArchiveError as error:
         return f"Ivy: {error}"
     log = work / "ivy.log"

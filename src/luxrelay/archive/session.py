@@ -69,7 +69,7 @@ _REACH_S: Final = 10
 _END_S: Final = 30
 """Longest wait for the JVM to end, seconds."""
 _LOG_TAIL: Final = 600
-_EXTRA: Final = "luxrelay-node[archive]"
+_EXTRA: Final = "luxrelay[archive]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -299,7 +299,7 @@ def _connect(config: SessionConfig) -> SparkSession:
         raise ArchiveError(
             f"Spark Connect needs more packages: {error}",
             where=sys.prefix,
-            hint=install_command("luxrelay-node[archive,connect]"),
+            hint=install_command("luxrelay[archive,connect]"),
         ) from None
     except PySparkException as error:
         lines = _hidden(str(error), config.master).strip().splitlines() or [type(error).__name__]

@@ -105,13 +105,13 @@ def _register_serve(actions: SubParsers) -> None:
 
 
 def _restore(arguments: argparse.Namespace) -> int:
-    from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile  # noqa: PLC0415  of luxrelay-node
+    from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile  # noqa: PLC0415  of the extra node
     from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
     from luxrelay.archive.rows.schema import TOPICS  # noqa: PLC0415  as above
     from luxrelay.archive.upkeep.recovery import restore  # noqa: PLC0415  as above
-    from luxrelay.node.folder import STORE_FOLDER, complete_folder  # noqa: PLC0415  of luxrelay-node
-    from luxrelay.store import RelayStore  # noqa: PLC0415  of luxrelay-node
-    from luxrelay.store.config import tool_config  # noqa: PLC0415  of luxrelay-node
+    from luxrelay.node.folder import STORE_FOLDER, complete_folder  # noqa: PLC0415  of the extra node
+    from luxrelay.store import RelayStore  # noqa: PLC0415  of the extra node
+    from luxrelay.store.config import tool_config  # noqa: PLC0415  of the extra node
 
     names = [hex_bytes(text, 20, "--namespace") for text in arguments.namespace or ()]
     reader, now_ms = ArchiveReader(arguments.out), time.time_ns() // 1_000_000

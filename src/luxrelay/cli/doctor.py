@@ -129,7 +129,7 @@ def _libraries() -> Iterator[Finding]:
         if importlib.util.find_spec(name) is not None:
             yield Finding(name, "ok", "installed")
         elif extra:
-            yield Finding(name, "note", "missing", install_command(f"{NODE}[{extra}]"))
+            yield Finding(name, "note", "missing", install_command(f"luxrelay[{extra}]"))
         else:
             yield Finding(name, "fail", "missing", install)
 
@@ -179,7 +179,7 @@ def _folder() -> Iterator[Finding]:
 
 
 def _java_and_jars() -> Iterator[Finding]:
-    if not (has_package("pyspark") and has_package("luxrelay.archive")):
+    if not has_package("pyspark"):
         yield Finding("java", "note", "not asked", "only the archive needs it")
         return
     from luxrelay.archive.jars import find_jars, jar_folders  # noqa: PLC0415  only with the extra

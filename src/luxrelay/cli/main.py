@@ -37,18 +37,19 @@ _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 def build_parser(only: str = "") -> argparse.ArgumentParser:
     """Return the parser of the whole command, or one that knows a single command of it."""
     parser, commands = _empty_parser()
-    homes = {name: command.module for name, command in COMMANDS.items()}
-    for name in dict.fromkeys([homes[only]] if only in homes else homes.values()):
-        try:
-            module = import_module(f"luxrelay.cli.{name}")
-        except ImportError as error:
-            if only in homes:
-                raise
-            for command in (each for each, home in homes.items() if home == name):
-                parser.missing[command] = requirement_of(error, command)
-                commands.add_parser(command, help=f"needs {parser.missing[command]}")
-        else:
-            module.register(commands)
+    if only in COMMANDS:
+        if wanted := missing_for(only):
+            raise not_installed(wanted)
+        import_module(f"luxrelay.cli.{COMMANDS[only].module}").register(commands)
+        return parser
+    modules = []
+    for name, command in COMMANDS.items():
+        if wanted := missing_for(name):
+            parser.missing[name] = wanted
+            commands.add_parser(name, help=f"needs {wanted}")
+        elif command.module not in modules:
+            modules.append(command.module)
+            import_module(f"luxrelay.cli.{command.module}").register(commands)
     return parser
 
 
@@ -130,9 +131,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             code = _run(arguments)
         sys.stdout.flush()
     except (LuxRelayError, ImportError) as error:
-        command = words[0] if words else ""
-        told = not_installed(error, command) if isinstance(error, ImportError) else error
-        print(f"luxrelay: {printable(str(told))}", file=sys.stderr)
+        print(f"luxrelay: {printable(_explained(error, words))}", file=sys.stderr)
         return 1
     except Terminated:
         print("luxrelay: terminated", file=sys.stderr)
@@ -171,6 +170,14 @@ def _warn_of_topics(arguments: argparse.Namespace) -> None:
         is_pattern = arguments.command == "resolved" and "*" in topic
         if not is_pattern and (warning := topic_warning(topic)):
             print(f"luxrelay: {printable(warning)}", file=sys.stderr)
+
+
+def _explained(error: LuxRelayError | ImportError, words: Sequence[str]) -> str:
+    """Return an error's text; that of a failed import says what to install."""
+    if isinstance(error, LuxRelayError):
+        return str(error)
+    wanted = requirement_of(error, words[0] if words else "")
+    return str(not_installed(wanted, f"no module {error.name}"))
 
 
 def _run(arguments: argparse.Namespace) -> int:

@@ -13,6 +13,8 @@ One writer at a time changes it, under the caller's lock; `get` needs no lock. T
 and `query.read_messages`.
 
 Source: LP-6421 §1.1, §8; decisions P30, P44, P45; 21-02.
+
+Does no I/O.
 """
 
 from __future__ import annotations

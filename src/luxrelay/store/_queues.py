@@ -1,4 +1,7 @@
-"""`QueueReleases`: which messages of a queue may be deleted to make room."""
+"""`QueueReleases`: which messages of a queue may be deleted to make room.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -18,6 +18,8 @@ as many entries as members. Changes here also concern `writing.eviction` and
 docs/explanation/store.md.
 
 Source: LP-6421 §1.1, "Why Per-Namespace Quotas?"; 21-31; decisions P13, P27, J6, J11.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ independently. It counts against the first, and is evicted only under the last. 
 the firm itself has is its own, apart from the bytes that partners have brought into it.
 
 Source: docs/development/link.md.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Held runs are disjoint, never adjacent, and sorted. There is at most one per stored message, so
 ``max_storage_bytes`` bounds their number. Adding costs O(log runs) and one list insertion.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The store looks them up by id for every message, so a name is matched once, when it is learnt.
 A topic whose name is not known may match any rule, and has the longest time to live meanwhile.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """`RelayStoreConfig`: the limits and options of the store, validated on construction.
 
 Source: LP-6421 §1.1; retention document, "Parameters"; decisions J2, P1, P2, P8, P14, P18, P22.
+
+Does no I/O.
 """
 
 from __future__ import annotations

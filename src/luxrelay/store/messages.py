@@ -1,6 +1,8 @@
 """The messages that go into and come out of the store, and the outcomes of a put.
 
 Source: LP-6421 §1.2; decisions P11, P14, P27, J6, J11.
+
+Does no I/O.
 """
 
 from __future__ import annotations

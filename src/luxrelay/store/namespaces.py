@@ -9,6 +9,8 @@ has lost or forgotten the lane, signs low sequences a second time. Such a messag
 floor and newer than all that was deleted.
 
 Source: LP-6421 §2.2, §2.3; retention document, "Edge Cases"; decisions P1, P2, P22, P25.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ shorter of TTL and retention window, so a rate of ``r`` messages a second needs
 with Ed25519 headers and 200 bytes of payload.
 
 Source: LP-6421 §8; retention document, "Metrics"; 21-46, 21-55; decisions P15, P31, P45.
+
+Does no I/O.
 """
 
 from __future__ import annotations

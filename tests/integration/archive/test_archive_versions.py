@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 def test_ingest_service_and_upkeep(version, storage, tmp_path, request):
     """Each version has jars of its own, for Delta and for S3."""
     pyspark = ROOT / ".make" / f"pyspark-{version}"
-    assert pyspark.is_dir(), "make archive-versions installs it"
+    assert pyspark.is_dir(), "make nightly PART=long-spark installs it"
     out = request.getfixturevalue("s3").root() if storage == "s3" else tmp_path / "archive"
     variables = os.environ | {
         "PYTHONPATH": str(pyspark),

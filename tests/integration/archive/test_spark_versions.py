@@ -46,7 +46,7 @@ def environment(folder, version=None):
     path = [hidden]
     if version:
         path.append(ROOT / ".make" / f"pyspark-{version}")
-        assert (path[-1] / "pyspark").is_dir(), "make spark-versions installs it"
+        assert (path[-1] / "pyspark").is_dir(), "make nightly PART=long-spark installs it"
     variables = os.environ | {
         "PYTHONPATH": os.pathsep.join(map(str, path)),
         "PYSPARK_PYTHON": sys.executable,

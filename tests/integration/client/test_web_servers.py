@@ -25,7 +25,7 @@ from .test_log_spool import assert_one_sequence
 
 pytestmark = pytest.mark.slow
 INSTALLED = os.environ.get("LUXRELAY_SERVERS", "")
-"""The folder with the servers that `make web-servers` installs."""
+"""The folder with the servers that `make nightly PART=web-servers` installs."""
 RECORDS = 5
 COMMON = f"""
 import logging, logging.config, os
@@ -100,7 +100,7 @@ HARM = r"SIG(SEGV|ABRT|KILL)|Fatal|TIMEOUT|Traceback|NO MERCY|DAMN|Segmentation|
 def command(server, framework, port):
     words = COMMANDS[server, framework].format(port=port).split()
     if "gunicorn" not in words and not INSTALLED:
-        pytest.skip("make web-servers installs this server")
+        pytest.skip("make nightly PART=web-servers installs this server")
     if server.startswith("uwsgi"):
         return [f"{INSTALLED}/bin/uwsgi", *words, "--virtualenv", sys.prefix]
     return [sys.executable, *words]

@@ -18,7 +18,7 @@ from luxrelay.cli.main import main
 pytestmark = pytest.mark.slow
 TOPIC = "/chat/1/room"
 FILE_BYTES = int(os.environ.get("LUXRELAY_FILE_BYTES", str(1024 * 1024)))
-"""Size of the file; `make chaos` sends 5 MiB."""
+"""Size of the file; `make nightly PART=chaos` sends 5 MiB."""
 
 
 def meshed(relays: list[Any]) -> None:

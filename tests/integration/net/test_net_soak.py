@@ -1,8 +1,8 @@
 """Memory of a relay over many messages and many connections, on real sockets.
 
-The short form counts Python's objects and runs in seconds. ``make soak`` runs 1,000,000 messages
-and 10,000 connects, compares the memory of the process after three tenths of them with the memory
-at the end, and prints both.
+The short form counts Python's objects and runs in seconds. ``make nightly PART=soak-gossip`` runs
+1,000,000 messages and 10,000 connects, compares the memory of the process after three tenths of
+them with the memory at the end, and prints both.
 """
 
 from __future__ import annotations

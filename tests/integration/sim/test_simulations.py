@@ -1,6 +1,7 @@
 """Each scenario that ships, at a small size.
 
-`LUXRELAY_SIM_NODES` sets the number of nodes; `make sim` runs all of them at full size.
+`LUXRELAY_SIM_NODES` sets the number of nodes; `make nightly PART=sim` runs all of them at full
+size.
 """
 
 import os

@@ -23,6 +23,8 @@ and are refused if the wait would be too long.
 *Bounds*: `ConnectionTableConfig`.
 
 Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23, P34.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -36,10 +36,12 @@ any cost, and a bucket is overdrawn by at most the requests that run concurrentl
 *Bounds*: `CostConfig`; the payer that has been idle longest is forgotten. The code that opens a
 share closes it, so the limits on connections and subscriptions also bound the shares.
 
-*Related code*: `metering` (lock, clock, machine speed) and ``make strangers``, which
+*Related code*: `metering` (lock, clock, machine speed) and ``make nightly PART=strangers``, which
 measures the cost that the prices do not cover.
 
 Source: decisions P33, P34; architecture, rule 4.
+
+Does no I/O.
 """
 
 from __future__ import annotations

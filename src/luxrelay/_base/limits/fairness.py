@@ -39,6 +39,8 @@ are milliseconds here (P32).
 *Related code*: `fair_queue` (the driver), ``sync/rpc/calls.py``.
 
 Source: LP-6421 §6.1, §6.2; decisions P32, P33, P34; 21-40 to 21-42.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ bidirectional marks, line separators, surrogates) is a dot, and the length is bo
 A core: no I/O, no clock.
 
 Source: docs/development/attacks.md.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ an error of its own, and nothing is sliced before its length is known to be ther
 *Varints*: groups of seven bits, lowest first, all but the last marked.
 *Hex*: digits in pairs of either case, with 0x before them or without, and nothing between them;
 each caller wraps `ValueError` in its own error.
+
+Does no I/O.
 """
 
 from __future__ import annotations

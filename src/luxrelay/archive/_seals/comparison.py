@@ -1,6 +1,8 @@
 """Compares the archive's messages of one topic and day with its seals. Pure.
 
 It applies the verifier's rules, but knows why the archive lacks some messages.
+
+Does no I/O.
 """
 
 from __future__ import annotations

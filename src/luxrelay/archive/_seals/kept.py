@@ -1,4 +1,7 @@
-"""Which of a signer's seals of one topic and day are kept, exported, and asked for again. Pure."""
+"""Which of a signer's seals of one topic and day are kept, exported, and asked for again. Pure.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Which days of which topics need seals, and when a service asks again. Pure.
 
 Days are counted from 1970-01-01.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ The tables keep the blob as it was signed, so no table changes and proofs verify
 catalog cannot call Python, and delta-rs takes no functions, so each engine gets the parser as an
 expression. Both accept exactly what `read_envelope` accepts, and only compare the first bytes of a
 plain message. What a message does not have is null. Positions count from 1, as in SQL.
+
+Does no I/O.
 """
 
 from __future__ import annotations

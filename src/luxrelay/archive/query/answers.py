@@ -1,6 +1,8 @@
 """The results of archive queries: sort keys, messages, pages, a namespace's range. Pure.
 
 Source: LP-6440; decisions P20, S16.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Data of a report's charts, with titles and units; `charts` draws them.
 
 Apart from `charts`, so that a page can be described where matplotlib is not installed.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -336,7 +336,7 @@ def _chart_sections(run: RunReport) -> list[str]:
         if error.name != "matplotlib":
             raise
         note = "The charts are drawn where matplotlib is installed: "
-        note += f"{install_command('luxrelay-node[plots]')}."
+        note += f"{install_command('luxrelay[plots]')}."
         return [_section("Charts", f'<p class="note">{html.escape(note)}</p>')]
     return [
         _chart_section(

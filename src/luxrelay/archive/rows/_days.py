@@ -7,6 +7,8 @@ relays count together.
 
 Relays keep these records for 30 days; the table ``days`` keeps the result. It does not know the
 archive's own gaps, which may still be filled: the audit adds those.
+
+Does no I/O.
 """
 
 from __future__ import annotations

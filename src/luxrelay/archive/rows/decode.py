@@ -22,6 +22,8 @@ tests/property/test_archive_decode.py states the rules row by row and checks thi
 them.
 
 Source: LP-6411 §1.2, §2.4, §2.8, §3.1; decisions H3, H11, J11, P39.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ These functions are the one definition of a row. They run on executors, in the p
 rows, so that Spark is handed nothing but messages (`_staging`).
 
 Source: 21-52; decisions J8, J11, P42.
+
+Does no I/O.
 """
 
 from __future__ import annotations

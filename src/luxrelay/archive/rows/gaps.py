@@ -11,6 +11,8 @@ When a lane begins again, only newer messages count for it. Earlier gaps stay, m
 ``superseded``.
 
 Source: decisions P23, P25; H18.
+
+Does no I/O.
 """
 
 from __future__ import annotations

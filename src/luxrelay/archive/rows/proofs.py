@@ -3,6 +3,8 @@
 `luxrelay.bus.inclusion` defines the tree and checks a path; it needs none of the archive.
 
 Source: LP-6440's proofs of inclusion; decision J11.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ sender, and the peaks of the day's Merkle tree. So a run reads the new messages 
 the day has. ``senders`` and ``roots`` are functions of these rows.
 
 Source: LP-6440; decision J11.
+
+Does no I/O.
 """
 
 from __future__ import annotations

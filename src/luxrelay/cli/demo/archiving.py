@@ -41,7 +41,7 @@ def missing_extra() -> str:
         return ""
     return (
         f"not made: its extra is not installed (there is no {', '.join(missing)}); "
-        f"{install_command('luxrelay-node[archive]')}, then python -m luxrelay.archive.jars"
+        f"{install_command('luxrelay[archive]')}, then python -m luxrelay.archive.jars"
     )
 
 

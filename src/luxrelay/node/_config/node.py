@@ -126,7 +126,7 @@ class NodeConfig:
         ),
     )
     """OTLP endpoint that receives a span for each batch of messages, such as http://127.0.0.1:4318;
-    empty disables tracing. Needs luxrelay-node[traces]."""
+    empty disables tracing. Needs luxrelay[traces]."""
     gossip_listen: tuple[str, ...] = setting(
         ("/ip4/127.0.0.1/tcp/9640",),
         key="gossip.listen",

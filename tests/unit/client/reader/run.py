@@ -1,6 +1,7 @@
 """Runs the reader's model: for each seed a plain history, and one with a consumer's load.
 
-Usage: ``make model-reader``, or ``python -m tests.unit.client.reader.run --seed 7 --count 1``
+Usage: ``make nightly PART=model-reader``, or ``python -m tests.unit.client.reader.run --seed 7
+--count 1``
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""A sample of the reader's model; `make model-reader` runs all of it."""
+"""A sample of the reader's model; `make nightly PART=model-reader` runs all of it."""
 
 import pytest
 

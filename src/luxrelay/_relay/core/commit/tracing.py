@@ -75,7 +75,7 @@ def open_traces(endpoint: str, node: str, version: str) -> Traces:
         raise ConfigError(
             "traces need an extra that is not installed",
             where="[node] traces",
-            hint=install_command("luxrelay-node[traces]"),
+            hint=install_command("luxrelay[traces]"),
         ) from error
     attributes = {
         "service.name": "luxrelay",

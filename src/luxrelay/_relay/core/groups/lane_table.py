@@ -9,6 +9,8 @@ Two timestamps stand for all dropped entries (`Forgotten`), beside the empty hea
 keeps on disk. What was deleted of a lane without an entry is no loss if it is dated up to the
 first; if it is also dated after the second, the group has finished it, and can tell a peer so.
 Neither makes this relay skip a stored message.
+
+Does no I/O.
 """
 
 from __future__ import annotations

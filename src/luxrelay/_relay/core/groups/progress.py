@@ -1,4 +1,7 @@
-"""`LaneProgress`: which sequences of one lane a group has read, and which it still has to."""
+"""`LaneProgress`: which sequences of one lane a group has read, and which it still has to.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Each lane with unread messages is here with a lower bound of its next timestamp. It is due, or
 paused because an ordered group has enough of its jobs, or asleep until its next job is due, or it
 waits for a missing message. Only those that are due delay the newer messages of other lanes.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -19,6 +19,8 @@ same sequence may have another content here. A peer's failed attempts count in t
 
 The driver passes no notice between `next_reads` and `read`, since a page that was read
 before the commit would close the slot again.
+
+Does no I/O.
 """
 
 from __future__ import annotations

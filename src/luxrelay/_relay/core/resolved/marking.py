@@ -1,4 +1,7 @@
-"""The mark that follows from a relay's table and from what its peer is owed; no I/O."""
+"""The mark that follows from a relay's table and from what its peer is owed; no I/O.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Lists of possible losses that stay within a limit by growing coarser; no I/O."""
+"""Lists of possible losses that stay within a limit by growing coarser; no I/O.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Turns a relay's resolved time into the doubts of a seal; no I/O."""
+"""Turns a relay's resolved time into the doubts of a seal; no I/O.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -12,6 +12,8 @@ full. It is stored all the same. `behind` names the topics that peers should fet
 also faster than waiting for a long queue.
 
 *Bounds*: `QUEUED_MAX` messages and `QUEUED_BYTES_MAX` bytes.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ were not checked and the peer may go on offering more, so a mark lasts ``mark_s`
 topic is not marked again for ten times as long, unless its policies change.
 
 *Bounds*: `TOPICS_MAX` topics, and of each the newest message of `LANES_MAX` lanes.
+
+Does no I/O.
 """
 
 from __future__ import annotations

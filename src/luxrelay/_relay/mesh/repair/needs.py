@@ -15,6 +15,8 @@ so half of that time is kept for needs that are *certain*: this relay has seen t
 comparison has left them unfinished, or any comparison has brought messages of their topic.
 
 *Bounds*: one entry for each connected peer, with `TOPICS_MAX` topics; `NETWORKS_MAX` budgets.
+
+Does no I/O.
 """
 
 from __future__ import annotations

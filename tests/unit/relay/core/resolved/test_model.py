@@ -1,4 +1,4 @@
-"""Samples of the histories; `make model-resolved` runs 10,000 of each kind."""
+"""Samples of the histories; `make nightly PART=model-resolved` runs 10,000 of each kind."""
 
 import pytest
 from tests.unit.relay.core.resolved.changes import ChangeHistory, EarlyChangeHistory

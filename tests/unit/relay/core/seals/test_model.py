@@ -1,4 +1,4 @@
-"""Samples of the histories; `make model-seals` runs 1,000."""
+"""Samples of the histories; `make nightly PART=model-seals` runs 1,000."""
 
 import pytest
 from tests.unit.relay.core.seals.histories import check, failure

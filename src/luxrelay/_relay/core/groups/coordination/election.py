@@ -22,6 +22,8 @@ then begin again, and need a new agreement.
 This is no consensus: relays that cannot reach each other have a coordinator each.
 
 A member is at most six links from the coordinator.
+
+Does no I/O.
 """
 
 from __future__ import annotations
