@@ -318,7 +318,7 @@ def measure_source(spark: SparkSession, ingest: Ingest) -> None:
     """Print the source against one that has its rows in memory, and ingest from a relay."""
     spark.dataSource.register(MemorySource)
     with relay() as address:
-        options = {"relays": address, "heads": "latest", "numPartitions": "2"}
+        options = {"relays": address, "rows": "raw", "heads": "latest", "numPartitions": "2"}
 
         def taken(way: str) -> Callable[[], None]:
             frame = spark.read.format("luxrelay").options(**options, deliver=way).load()

@@ -69,7 +69,7 @@ class Job:
         """Return the records of a step as the source reads them from some of the relays."""
         relays = ",".join(self.syncs[:listed])
         source = self.spark.read.format("luxrelay").options(relays=relays, rows="records")
-        return source.option("topics", f"/bench/1/{step.topic}").load()
+        return source.option("subscribe", f"/bench/1/{step.topic}").load()
 
     def plain_rows(self, step: Step) -> Any:
         """Return the same rows from Parquet files, which the first call writes."""

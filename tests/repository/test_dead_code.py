@@ -24,7 +24,6 @@ REASONS = {
     "archive/pipeline.py:ingest_segments": "public: `archive ingest --segments` for Python",
     "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "archive/source/_checkpoint/progress.py:stream_status": "public: the production guide",
-    "archive/source/_planning/stream_reader.py:RelayStreamReader.with_restarts": "public",
     "bus/_possession.py:prove_key": "public: docs/how-to/end-user-tokens.md",
     "bus/_possession.py:proven_sender": "public: docs/how-to/end-user-tokens.md",
     "bus/fee_verifiers.py:stake_allowance": "what a stake buys: of `StakeVerifier`'s user",

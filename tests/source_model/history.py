@@ -22,7 +22,7 @@ from luxrelay.bus._erasure import Order, OrderScope
 
 from . import seams
 from .law import Law
-from .relay import ALL_LIES, RELEASES, Relay, Setting
+from .relay import ALL_LIES, Relay, Setting
 from .spark import CHECKPOINTS, Killed, Query, read_batch
 from .world import START_MS, Lane, Violation, World, listed
 
@@ -38,7 +38,7 @@ SELECTIONS = {
     ("namespaces", "all"): {*TOPICS},
 }
 _HARMLESS = """outages kills interruptions tokens narrow_tasks narrow_tokens unequal_ttls long_topic
-unequal_topics late_cycles forgetting skew lag late_payloads returns older_relays old_checkpoint
+unequal_topics late_cycles forgetting skew lag late_payloads returns basic_relays old_checkpoint
 changed_relays changed_topics starts limits batch_reads"""
 _LOSSY = "stops slow_tasks eviction blob_ttl erasure skips restarts partitions no_payloads"
 FEATURES = {
@@ -177,14 +177,14 @@ class History:
         ttl_ms = self.ttl_ms * (rng.choice([1, 3, 10]) if "unequal_ttls" in self.has else 1)
         if self.kind == "liar" and name == "B":
             return Setting(ttl_ms, lying=True)
-        release = rng.choice([*RELEASES]) if chance("older_relays", 0.5) else ""
+        is_basic = chance("basic_relays", 0.3)
         has_tokens = not self.has.isdisjoint({"tokens", "narrow_tasks", "narrow_tokens"})
-        gateway = has_tokens and not release and rng.random() < 0.85
+        gateway = has_tokens and not is_basic and rng.random() < 0.85
         # The liar's word counts for a topic that no other relay offers, so the first has them all.
         may_lack = count > 1 and (name != "A" or self.kind != "liar")
         lacking = (rng.choice(TOPICS),) if may_lack and chance("unequal_topics", 0.6) else ()
         is_denied, longer = gateway and rng.random() < 0.4, rng.choice(["/audit/**", B])
-        forgets = not "" < release < "0.3" and (chance("forgetting", 0.9) or chance("stops", 0.3))
+        forgets = not is_basic and (chance("forgetting", 0.9) or chance("stops", 0.3))
         return Setting(
             ttl_ms,
             longer_ttls_ms=((longer, 20 * ttl_ms),) if chance("long_topic", 0.8) else (),
@@ -198,7 +198,7 @@ class History:
             lasting_heads_max=1 if forgets else None,
             forgotten_max=2 if forgets and chance("short_memory", 0.8) else 1_000_000,
             skew_ms=rng.randrange(-4_000, 4_000) if "skew" in self.has else 0,
-            release=release,
+            is_basic=is_basic,
         )
 
     def _draw_relays(self):
@@ -210,8 +210,8 @@ class History:
 
     def _draw_selection(self):
         """Return one that the relays can serve."""
-        # A relay of 0.1 knows no names, and a token must allow one of the named topics.
-        named = any(relay.setting.release == "0.1" for relay in self.world.relays)
+        # A basic relay knows no names, and a token must allow one of the named topics.
+        named = any(relay.setting.is_basic for relay in self.world.relays)
         possible = [
             selection
             for selection, topics in SELECTIONS.items()
@@ -354,7 +354,7 @@ class History:
         self.job = replace(self.job, relays=relays, selection=selection)
 
     def downgrade_checkpoint(self):
-        """Pretend that an earlier release has run the query so far."""
+        """Give the checkpoint one of the formats without a version."""
         self.settle()
         self.catch_up()
         if self.query.committed is None or self.query.logged is not None:

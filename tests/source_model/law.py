@@ -21,15 +21,14 @@ The exceptions, each for something that the source cannot know:
 - A sequence that was signed twice may repeat, and a wiped store's unseen messages leave no trace.
 - With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none,
   and rows that go between their task and the next planning may show as `missed`.
-- `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is an
-  older relay, the loss fails nothing; before 0.3 it may stay `missing`.
+- `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is a
+  basic relay, the loss fails nothing, and may stay `missing`.
 - So it may for an erasure or a deleted payload from before the start that the first batch has not
   reached, since no relay says when that happened. It fails nothing.
 - The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
 - A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
   and some relay cannot confirm it.
 - A message that a relay evicts and then gets again may lie in a reported loss.
-- A relay before 0.7 does not name the topic of a forgotten lane, so the longest retention counts.
 - A lane with missing messages stays until those cannot come, counted from when it passed them.
 - With startingTimestamp, `lost` may count the older messages of a lane that appears later.
 - An added relay's old message repeats, with a warning, if no other relay remembers its lane.
@@ -435,11 +434,11 @@ class Law:
         return self._was_wiped or any(x.setting.forgotten_max < 100 for x in self._ever_listed)
 
     def _has_older_part(self):
-        return bool(self.old_checkpoint) or any(x.setting.release for x in self._ever_listed)
+        return bool(self.old_checkpoint) or any(x.setting.is_basic for x in self._ever_listed)
 
     def _has_no_horizon(self):
-        """Return whether a listed relay is too old to say when a message can no longer come."""
-        return any("" < relay.setting.release < "0.3" for relay in self.job.relays)
+        """Return whether a listed relay cannot say when a message can no longer come."""
+        return any(relay.setting.is_basic for relay in self.job.relays)
 
     def _has_liar(self):
         return any(relay.setting.lying for relay in self._ever_listed)
@@ -524,8 +523,7 @@ class Law:
                 self._owing.add(lane)
                 continue
             ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
-            is_older = any(relay.setting.release for relay in self.job.relays)
-            if status.missing or is_older or self.last_lie_ms > lane.messages[0].sent_ms:
+            if status.missing or self.last_lie_ms > lane.messages[0].sent_ms:
                 # A relay that does not know a topic would keep it for its longest retention.
                 ttl_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
             age_ms = now_ms - max(lane.messages[-1].header.timestamp, self.last_lie_ms)

@@ -1,11 +1,8 @@
-"""A relay of the model: the real store and sync service, with a token, an age or lies."""
+"""A relay of the model: the real store and sync service, with a token, fewer calls or lies."""
 
-import json
 import shutil
 from contextvars import copy_context
 from dataclasses import dataclass, replace
-from functools import cache
-from pathlib import Path
 from types import SimpleNamespace
 
 import grpc
@@ -28,15 +25,15 @@ from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.calls import gateway_status
 from luxrelay.sync.rpc.faults import CallFault
 
-RELEASES = {
-    "0.1": "ba98f2a9",
-    "0.2": "f31dd203",
-    "0.3": "5c3ce7e3",
-    "0.5": "625272d3",
-    "0.6": "e0d429f9",
-}
 ALL_LIES = LIES | STALLS
-_SURFACES = Path(__file__).parents[1] / "compat" / "surfaces"
+_BASE_CALLS = {"SyncNamespace", "GetMessages", "GetNamespaceHead", "ListHeads", "GetBlob"}
+_BASE_CALLS |= {"GetBlobParts"}
+_LAST_BASE_FIELD = {
+    "NamespaceHeadResponse": 14,
+    "StoredMessage": 10,
+    "SyncRequest": 14,
+    "ListHeadsRequest": 3,
+}
 _METHODS = pb.DESCRIPTOR.services_by_name["RelaySync"].methods_by_name
 _CODES = grpc.StatusCode
 
@@ -61,8 +58,8 @@ class Setting:
     lasting_heads_max: int | None = None
     forgotten_max: int = 1_000_000
     skew_ms: int = 0
-    release: str = ""
-    """It has only the calls and fields of this earlier release."""
+    is_basic: bool = False
+    """It only serves heads and messages, as an archive or another implementation does."""
     lying: bool = False
 
     def store_config(self):
@@ -207,15 +204,15 @@ class Relay:
         raise CallFault(_CODES.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
     def _serve(self, name, request, metadata):
-        if release := self.setting.release:
-            if f"grpc lux.relay.v1.RelaySync.{name}" not in _surface(release):
+        if is_basic := self.setting.is_basic:
+            if name not in _BASE_CALLS:
                 raise CallFault(_CODES.UNIMPLEMENTED, "Method not found!")
-            _keep_fields_of(release, request)
+            _keep_base_fields(request)
         if self.setting.gateway and (instead := self._check_token(name, request, metadata)):
             return instead
         found = getattr(self._server.servicer, name)(request, _Context())
         frames = [*found] if _METHODS[name].server_streaming else [found]
-        return [_keep_fields_of(release, x) for x in _decoded(name, frames)] if release else frames
+        return [_keep_base_fields(x) for x in _decoded(name, frames)] if is_basic else frames
 
     def _check_token(self, name, request, metadata):
         """Do what a gateway does before its servicer; return the frames to send instead, if any."""
@@ -303,18 +300,12 @@ def _decoded(name, frames):
     return [kind.FromString(each) if isinstance(each, bytes) else each for each in frames]
 
 
-@cache
-def _surface(release):
-    return json.loads((_SURFACES / f"{RELEASES[release]}.json").read_text())
-
-
-def _keep_fields_of(release, message):
-    """Clear the fields that a release did not have, and return the message."""
-    known = _surface(release)[f"grpc {message.DESCRIPTOR.full_name}"]["has"].split()
+def _keep_base_fields(message):
+    """Clear the later extensions of a message, and return it."""
     for field, value in message.ListFields():
-        if f"{field.name}={field.number}" not in known:
+        if field.number > _LAST_BASE_FIELD.get(message.DESCRIPTOR.name, field.number):
             message.ClearField(field.name)
         elif field.message_type:
             for each in [value] if hasattr(value, "ListFields") else value:
-                _keep_fields_of(release, each)
+                _keep_base_fields(each)
     return message

@@ -64,7 +64,8 @@ each = messages.writeStream.foreachBatch(lambda rows, _: write(rows, "/each"))
 query = each.outputMode("update").trigger(availableNow=True).start()
 query.awaitTermination()
 seen["query"] = query.id
-spark.sql(f"CREATE TABLE raw USING luxrelay OPTIONS (relays '{relays}', topics '/in')")
+of_raw = f"relays '{relays}', subscribe '/in', 'rows' 'raw'"
+spark.sql(f"CREATE TABLE raw USING luxrelay OPTIONS ({of_raw})")
 seen["table"] = outcome(lambda: spark.sql("SELECT count(header) FROM raw").collect()[0][0])
 job = spark.sql("SELECT 'job' AS payload, map('k', 'v') AS attributes, 'one' AS id, 1.5 AS delay_s")
 names = {"attributesColumn": "attributes", "idColumn": "id", "delayColumn": "delay_s"}

@@ -68,6 +68,6 @@ def last_offset(checkpoint):
     return json.loads((checkpoint / "offsets" / str(batch)).read_text().splitlines()[-1])
 
 
-def without_dates(offset):
-    """Return an offset without the lanes' dates, which signed messages give where relays differ."""
-    return {key: value for key, value in offset.items() if not key.startswith("at:")}
+def lanes_of(offset):
+    """Return the last sequence of each lane in an offset."""
+    return dict(Position.parse(offset).lasts)

@@ -4,8 +4,7 @@ A relay that knows of an archive keeps expired messages until the watermark of t
 passed them. Each run therefore first announces itself, with a hold on its topics. After its last
 batch is committed it moves the lanes' watermarks to the checkpoint, or to below the first gap that
 the relay may still fill. The next run sends a watermark that could not be sent, or that the relay
-has lowered for a contested sequence. A relay before 0.3.0 keeps no holds, and gets a watermark
-of 0 for each topic that it has.
+has lowered for a contested sequence.
 
 With ``--handoff``, the progress reported to a relay stays below a gap until the gap is older than
 the relay's time to live and the relay has nothing of it.
@@ -27,7 +26,6 @@ from luxrelay.archive.source._relays.restarts import as_planned
 from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
-from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import Watermark
@@ -124,8 +122,8 @@ def _send_watermarks(
         marks = watermarks(heads, offsets(relay, heads))
         try:
             with connect(relay, options) as client:
-                if not options.namespaces and client.set_holds(_holds(options)) is None:
-                    marks += _parent_watermarks(heads, options.parents)
+                if not options.namespaces:
+                    client.set_holds(_holds(options))
                 for first in range(0, len(marks), BATCH):
                     client.set_watermarks(marks[first : first + BATCH])
         except (SyncUnreachableError, SyncRemoteError) as error:
@@ -138,16 +136,6 @@ def _send_watermarks(
 def _holds(options: SourceOptions) -> list[str]:
     patterns = (f"pattern:{text}" for text in sorted(options.pattern_texts))
     return [*patterns, *(f"parent:{parent.hex()}" for parent in options.parents)] or ["all"]
-
-
-def _parent_watermarks(heads: Sequence[PeerHead], named: Sequence[bytes]) -> list[Watermark]:
-    """Return a watermark of 0 for each parent that has lanes alone and none yet.
-
-    It is what keeps the lane of a new sender until the next run has seen it.
-    """
-    parents = {head.parent_id for head in heads} | set(map(NamespaceId, named))
-    parents -= {h.namespace_id for h in heads if h.latest_seq or h.watermark is not None}
-    return [Watermark(namespace_id=name, parent_id=name, seq=0) for name in sorted(parents)]
 
 
 def watermarks(heads: Sequence[PeerHead], offsets: Mapping[str, int] | None) -> list[Watermark]:

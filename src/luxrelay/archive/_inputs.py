@@ -96,7 +96,7 @@ class RelayInput:
         self._tokens = TokenCheck(self._surveyor)
 
     def _options(self) -> dict[str, str]:
-        chosen = {"topicPattern": json.dumps(list(self.patterns))} if self.patterns else {}
+        chosen = {"subscribePattern": json.dumps(list(self.patterns))} if self.patterns else {}
         if not chosen or self.namespaces != "all":
             chosen["namespaces"] = self.namespaces
         if self.network:
@@ -133,7 +133,7 @@ class RelayInput:
         run.folder, start = resume(run.folder, self._checked)
         folder = run.folder
         if folder.mixed:
-            folder.mark_mixed()  # an earlier version has not
+            folder.mark_mixed()  # the checkpoint of the segments may be the only sign
         if folder.marker.checkpoints > recorded_generation(folder):
             nothing = run.spark.createDataFrame(PASSED.arrow().empty_table())
             append(nothing, folder, PASSED, Txn(GENERATION, folder.marker.checkpoints))

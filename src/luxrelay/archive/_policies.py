@@ -155,7 +155,7 @@ def _ask_all(chains: Chains, options: SourceOptions) -> dict[str, _FetchedChains
 
 def _after_refusal(error: SyncRemoteError, chains: Chains) -> _FetchedChains:
     if error.unimplemented:
-        return _FetchedChains(chains, "a relay of an earlier release does not pass versions on")
+        return _FetchedChains(chains, "the server does not pass versions on")
     if is_denied(error):
         return _FetchedChains(chains, "a gateway does not pass versions on; a sync port does")
     return _FetchedChains({}, error.what)

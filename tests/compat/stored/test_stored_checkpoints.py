@@ -61,8 +61,8 @@ def test_the_offsets_of_a_topic_and_a_pattern_go_on_and_shrink(stored, eventuall
     monkeypatch.chdir("fleet")
     monkeypatch.setenv("LUXRELAY_TOKEN", stored.expected["fleet"]["tokens"]["app"])
     streams = (
-        stream_of("topic-checkpoint", topics=JOBS),
-        stream_of("pattern-checkpoint", topicPattern="/fleet/**"),
+        stream_of("topic-checkpoint", subscribe=JOBS),
+        stream_of("pattern-checkpoint", subscribePattern="/fleet/**"),
     )
     sizes = [(len(each.position.lasts), len(each.position.dates)) for each in streams]
     assert sizes == ([(19, 0), (20, 0)] if stored.release == "f31dd203" else [(4, 4), (5, 5)])

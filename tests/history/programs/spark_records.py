@@ -18,7 +18,7 @@ def take(batch, _):
 
 if __name__ == "__main__":
     tell("opened")
-    options = {"relays": SETTINGS["sync"], "topics": SETTINGS["topic"], "rows": "records"}
+    options = {"relays": SETTINGS["sync"], "subscribe": SETTINGS["topic"], "rows": "records"}
     # A wiped relay may take with it a planned message that nobody had acknowledged.
     options["failOnDataLoss"] = str(SETTINGS.get("strict", False))
     options |= {"lateColumn": "true", "holePatienceMs": "5000"}

@@ -332,11 +332,11 @@ def test_the_format_serves_plain_spark_reads(
     spark: ArchiveSession, pair: tuple[Relay, Relay]
 ) -> None:
     """Users read relays with options alone, one relay a range if they like."""
-    reader = spark.spark.read.format("luxrelay").option("relays", pair[0].address)
+    reader = spark.spark.read.format("luxrelay").options(relays=pair[0].address, rows="raw")
 
     rows = reader.option("namespaces", f"parent:{A.hex()}").load()
     either = spark.spark.read.format("luxrelay").options(
-        relays=",".join(relay.address for relay in pair), readMode="any"
+        relays=",".join(relay.address for relay in pair), readMode="any", rows="raw"
     )
 
     assert sorted(row.seq for row in rows.collect()) == [1, 2, 3, 4]

@@ -115,7 +115,7 @@ def test_messages_are_read_between_a_time_and_an_offset(
     assert read() == expected
     assert read(endingOffsets=f'{{"{BUSY.hex()}": 3}}') == expected[:2]
     with pytest.raises(Exception, match="no relay has a message of topic '/typo'"):
-        read(topics="/typo")
+        read(subscribe="/typo")
 
 
 def test_a_windowed_count_is_whole_over_a_backlog_and_a_restart(
@@ -126,6 +126,7 @@ def test_a_windowed_count_is_whole_over_a_backlog_and_a_restart(
         relay.put(*range(5 * second + 1, 5 * second + 6), ago_ms=1_000 * (12 - second))
         relay.put(second + 1, lane=QUIET, ago_ms=1_000 * (12 - second))
     options = {"relays": relay.address, "timeType": "timestamp", "maxRowsPerTrigger": "20"}
+    options["rows"] = "raw"
     rows = spark.spark.readStream.format("luxrelay").options(**options).load()
     counts = rows.withWatermark("received_at", "1 second")
     counts = counts.groupBy(f.window("received_at", "1 second")).count()

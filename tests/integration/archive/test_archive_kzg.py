@@ -40,7 +40,7 @@ def test_2_mib_reach_the_archive_and_come_back(
     create_views(spark.spark, out)
     assert spark.spark.sql("SELECT text FROM chat WHERE seq = 3").collect()[0].text == "small\0"
     source = spark.spark.read.format("luxrelay")
-    rows = source.options(relays=relays[0], topics=TOPIC, rows="messages").load().collect()
+    rows = source.options(relays=relays[0], subscribe=TOPIC, rows="messages").load().collect()
     assert [each.payload for each in sorted(rows, key=lambda each: each.seq)] == PAYLOADS
     assert '"small\\u0000"' in archive("query", "--json", "--sql", "SELECT text FROM chat")
 

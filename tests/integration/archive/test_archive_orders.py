@@ -45,7 +45,7 @@ def retry(topic, seq):
 
 def test_a_stream_passes_erasures_if_it_may_and_still_stops_at_a_loss(tmp_path):
     with bare_relay(tmp_path / "relay") as relay:
-        options = {"relays": relay.address, "topics": ROOM, "rows": "messages"}
+        options = {"relays": relay.address, "subscribe": ROOM, "rows": "messages"}
         relay.publish([ROOM], 1)
         (strict := PlannedStream(options)).run()
         passing = PlannedStream(options | {"passErasures": "true"}, strict.offset)

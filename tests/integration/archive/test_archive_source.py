@@ -138,7 +138,9 @@ def test_a_schema_is_served_or_refused_at_planning(own: SparkSession, new_relay:
     relay = new_relay("one")
     began_s = time.time()
     relay.take(*said(1, 2, 3))
-    reader = own.read.format("luxrelay").options(relays=relay.address, timeType="timestamp")
+    reader = own.read.format("luxrelay").options(
+        relays=relay.address, rows="raw", timeType="timestamp"
+    )
     own.conf.set("spark.sql.python.filterPushdown.enabled", "true")
 
     frame = reader.schema("Received_At TIMESTAMP, seq BIGINT NOT NULL").load()
@@ -253,7 +255,12 @@ def test_rows_that_the_sink_packs_come_back_as_records(
     sink = relay.options | {"topic": ROOM, "pack": "true", "attributesColumn": "labels"}
     rows.write.format("luxrelay").options(**sink).mode("append").save()
 
-    source = {"relays": relay.sync, "topics": ROOM, "rows": "records", "includeAttributes": "true"}
+    source = {
+        "relays": relay.sync,
+        "subscribe": ROOM,
+        "rows": "records",
+        "includeAttributes": "true",
+    }
     found = own.read.format("luxrelay").options(**source).load().collect()
 
     found.sort(key=lambda row: (row["seq"], row["index"]))
@@ -283,7 +290,7 @@ def test_no_token_is_in_a_plan_a_log_a_checkpoint_or_the_archive(
     own_words = {"/freight/": "/chat/", "relay.toml": str(node.config), "carrier.token": str(file)}
     assert main([own_words.get(word, word) for word in typed.split()]) == 0
     files = json.dumps({runtime.grpc: str(file)})
-    options = {"relays": runtime.grpc, "topicPattern": "/chat/**", "tokenFile": files}
+    options = {"relays": runtime.grpc, "subscribePattern": "/chat/**", "tokenFile": files}
     monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
     access = ["--relay", runtime.grpc, "--token-file", f"{runtime.grpc}={file}"]
 

@@ -523,7 +523,7 @@ def test_a_fee_or_sidecar_that_cannot_be_used_is_named(relay, topic, options, wo
 
 
 def test_the_sources_envelope_columns_are_not_dropped_in_silence(relay, topic, caplog):
-    options = {"relays": "127.0.0.1:1", "topics": topic, "rows": "messages"}
+    options = {"relays": "127.0.0.1:1", "subscribe": topic, "rows": "messages"}
     copied = LuxRelaySource(options | {"includeAttributes": "true"}).schema()
 
     with pytest.raises(ArchiveArgumentError, match="attributesColumn=attributes, idColumn=id"):

@@ -46,7 +46,7 @@ with ArchiveSession(SessionConfig(master=master, options=options)) as session:
     numbers = spark.range(0, int(rows), 1, 2).selectExpr("CAST(id AS STRING) AS payload")
     numbers.write.format("luxrelay").options(**sink, topic="/in").mode("append").save()
     source = spark.readStream.format("luxrelay")
-    source = source.options(relays=relays, topics="/in", rows="messages")
+    source = source.options(relays=relays, subscribe="/in", rows="messages")
     copy = source.load().select("payload").mapInArrow(dying, "payload BINARY").writeStream
     copy = copy.format("luxrelay").options(**sink, topic="/out", checkpointLocation=checkpoint)
     query = copy.trigger(availableNow=True).start()

@@ -80,7 +80,7 @@ def test_a_topic_that_no_relay_serves_fails_the_stream_after_the_timeout(world, 
 
 
 def test_a_run_that_is_to_end_reads_the_rest_and_waits_for_that_topic(world, clock, monkeypatch):
-    stream = with_partner(world, topicPattern="/fleet/*")
+    stream = with_partner(world, subscribePattern="/fleet/*")
     world.lie("unavailable")
     with pytest.raises(SyncUnreachableError, match="retried for 300 s"):
         available_now(stream)
@@ -140,7 +140,7 @@ def test_a_relay_that_lists_messages_and_does_not_show_them_is_away(world):
 
 
 def test_a_repeated_batch_commits_nothing_that_only_a_later_one_could_correct(world, clock):
-    stream = world.begun(topicPattern="/fleet/*")
+    stream = world.begun(subscribePattern="/fleet/*")
     world.publish("/fleet/c", 1, at=[world.behind])
     world.publish("/fleet/c", 2)
     end, reader = stream.plan(), stream.reader()
@@ -216,14 +216,16 @@ def test_the_state_folder_stops_no_replay(world, corrections, monkeypatch, caplo
 
 
 def test_a_stream_still_waits_for_a_first_message_when_a_relay_dies(world):
-    stream = PlannedStream(world.options(topics=A, failOnUnknown="false", outageTimeoutMs=0))
+    stream = PlannedStream(world.options(subscribe=A, failOnUnknown="false", outageTimeoutMs=0))
     stream.run()
     world.lie("unavailable")
 
     assert stream.run() == []
 
 
-@pytest.mark.parametrize("selection", [{"topics": B}, {"topicPattern": "/fleet/*"}, {}], ids=str)
+@pytest.mark.parametrize(
+    "selection", [{"subscribe": B}, {"subscribePattern": "/fleet/*"}, {}], ids=str
+)
 def test_a_batch_read_is_not_empty_because_a_relay_is_away(world, clock, selection):
     world.publish(A, 1, at=[world.honest])
     world.wait(TTL_MS + 60_000)
@@ -390,10 +392,10 @@ def test_expired_lanes_do_not_make_a_batch_read_empty(world, caplog, start):
     world.lie("unavailable")
 
     with pytest.raises(SyncUnreachableError, match="no relay that can be read serves"):
-        batch(world.options(topics=A, **start))
-    assert batch(world.options(topics=A, **LENIENT)) == []
+        batch(world.options(subscribe=A, **start))
+    assert batch(world.options(subscribe=A, **LENIENT)) == []
     caplog.clear()  # beside a topic with messages, A looks like a quiet topic of a cluster
-    assert batch(world.options(topics=f"{A},{B}")) == said(B, 1)
+    assert batch(world.options(subscribe=f"{A},{B}")) == said(B, 1)
     assert f"relay {world.liar.address} cannot be read" in caplog.text
 
 
@@ -427,7 +429,7 @@ def test_ingest_names_a_topic_for_as_long_as_its_only_relay_is_away(world, patte
 def test_an_interrupted_first_batch_waits_for_the_relay_with_its_start(world, clock):
     world.publish(A, 1, 2, at=[world.behind])
     world.publish(A, 3)
-    stream = PlannedStream(world.options(topics=A))
+    stream = PlannedStream(world.options(subscribe=A))
     end = stream.plan()
     world.lie("unavailable")
     clock.meanwhile = world.lie
@@ -438,7 +440,7 @@ def test_an_interrupted_first_batch_waits_for_the_relay_with_its_start(world, cl
 @pytest.mark.parametrize("case", ["later batch", "first batch", "partly counted", "only carrier"])
 def test_what_expires_from_an_interrupted_batch_fails_or_is_counted_once(world, case):
     at = [world.behind] if case == "only carrier" else None
-    stream = PlannedStream(world.options(topics=A))
+    stream = PlannedStream(world.options(subscribe=A))
     world.publish(A, 1, at=at)
     read = [] if case == "first batch" else stream.run()
     world.publish(A, 2, at=at)
@@ -470,7 +472,7 @@ def test_a_hole_stays_owed_when_the_limit_in_bytes_cuts_another_lane(world):
     assert stream.run() == said(A, 3)
 
 
-@pytest.mark.parametrize("selection", [{"topicPattern": "/fleet/*"}, {}], ids=str)
+@pytest.mark.parametrize("selection", [{"subscribePattern": "/fleet/*"}, {}], ids=str)
 def test_a_liar_cannot_take_over_a_lane_while_the_honest_relay_is_away(world, selection):
     stream = world.begun(**selection)
     world.publish(A, 3)

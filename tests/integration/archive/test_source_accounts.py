@@ -134,17 +134,17 @@ def test_an_added_relay_with_a_longer_retention_repeats_nothing(world, has_retur
 def test_what_an_added_relay_has_deleted_earlier_is_no_loss(world):
     world.publish(B, 1, 2, at=[world.behind])
     world.publish(A, 1, at=[world.honest])
-    stream = PlannedStream(world.options(relays=world.honest.address, topicPattern="/fleet/*"))
+    stream = PlannedStream(world.options(relays=world.honest.address, subscribePattern="/fleet/*"))
     stream.run()
     world.wait(EXPIRED)
     world.publish(B, 3, at=[world.behind])
-    stream.options = world.options(topicPattern="/fleet/*")
+    stream.options = world.options(subscribePattern="/fleet/*")
 
     assert (stream.run(), stream.status.lost, stream.status.missing) == (said(B, 3), 0, 0)
 
 
 def test_sources_that_change_places_warn(world, caplog):
-    streams = [PlannedStream(world.options(topics=topic)) for topic in (A, B)]
+    streams = [PlannedStream(world.options(subscribe=topic)) for topic in (A, B)]
     for topic, stream in zip((A, B), streams, strict=True):
         world.publish(topic, 1)
         stream.run()
@@ -181,7 +181,7 @@ def test_a_run_that_ends_before_a_gap_says_what_it_leaves(world, caplog):
 def test_a_run_of_one_batch_fails_without_a_topics_only_relay(world):
     world.publish(A, 1, at=[world.honest])
     world.publish(B, 1, at=[world.behind])
-    stream = PlannedStream(world.options(topics=f"{A},{B}", outageTimeoutMs=1))
+    stream = PlannedStream(world.options(subscribe=f"{A},{B}", outageTimeoutMs=1))
     stream.run()
     world.lie("unavailable")
 
@@ -223,12 +223,12 @@ def test_the_unread_end_of_a_lane_shows_although_its_sender_has_begun_again(worl
 
 
 def test_a_new_pattern_excuses_no_loss_in_a_topic_that_was_read_before(world):
-    stream = world.begun(topicPattern="/fleet/*")
+    stream = world.begun(subscribePattern="/fleet/*")
     world.wait(120_000)
     for relay in world.relays:
         publish_as_new_sender(relay, 1)
     world.wait(EXPIRED)
-    stream.options["topicPattern"] = "/**"
+    stream.options["subscribePattern"] = "/**"
 
     with pytest.raises(ArchiveError, match="sequences 1 to 1"):
         stream.run()
@@ -256,10 +256,10 @@ def test_a_claim_from_the_future_makes_one_batch(world):
 
 
 def test_a_topic_that_is_removed_during_a_batch_is_counted_and_fails_nothing(world):
-    stream = world.begun(topics=f"{A},{B}")
+    stream = world.begun(subscribe=f"{A},{B}")
     for topic in (A, B):
         world.publish(topic, 3)
     end = stream.plan()
-    stream.options["topics"] = A
+    stream.options["subscribe"] = A
 
     assert (stream.replay(end), stream.status.lost) == (said(A, 3), 1)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 A, B = "/fleet/a", "/fleet/b"
 TTL_MS, PATIENCE_MS = 600_000, 1_000
 EXPIRED = TTL_MS + 60_000
-SELECTIONS = [{"topics": f"{A},{B}"}, {"topicPattern": "/fleet/*"}, {}]
+SELECTIONS = [{"subscribe": f"{A},{B}"}, {"subscribePattern": "/fleet/*"}, {}]
 BAD_COPIES = {"invented row", "row of another key", "rows replaced", "false signatures"}
 BAD_COPIES |= {"false payloads", "forged rivals"}
 
@@ -173,7 +173,7 @@ def test_raw_rows_of_a_bound_network_need_no_name(world, monkeypatch):
 
 @pytest.mark.parametrize("lie", ["all expired", "start deleted", "some rows", "false payloads"])
 def test_what_the_liar_hides_while_the_honest_relay_is_down_is_read_later(world, lie):
-    stream = world.begun(topics=f"{A},{B}")
+    stream = world.begun(subscribe=f"{A},{B}")
     world.publish(A, 3, 4, 5)
     world.honest.stop()
     world.lie(lie, *["some rows"] * (lie == "start deleted"))
@@ -188,7 +188,7 @@ def test_what_the_liar_hides_while_the_honest_relay_is_down_is_read_later(world,
 
 @pytest.mark.parametrize("alone", [False, True], ids=["other relay down", "only relay"])
 def test_what_was_read_under_heads_without_dates_is_not_read_again(world, alone):
-    stream = world.begun(topics=f"{A},{B}", **({"relays": world.liar.address} if alone else {}))
+    stream = world.begun(subscribe=f"{A},{B}", **({"relays": world.liar.address} if alone else {}))
     world.publish(A, 3, 4)
     world.honest.stop()
     world.lie("no dates")
@@ -299,7 +299,7 @@ def test_what_expired_before_the_first_run_is_no_loss_when_a_relay_returns(world
     world.wait(EXPIRED)
     world.publish(B, 2)
     world.lie("unavailable")
-    stream = PlannedStream(world.options(topics=f"{A},{B}"))
+    stream = PlannedStream(world.options(subscribe=f"{A},{B}"))
     assert stream.run() == said(B, 2)
 
     world.lie()

@@ -52,7 +52,7 @@ def holes_are_due(relay, monkeypatch):
 
 
 def options_of(*relays, **more):
-    named = {"relays": ",".join(each.address for each in relays), "topicPattern": "/fleet/*"}
+    named = {"relays": ",".join(each.address for each in relays), "subscribePattern": "/fleet/*"}
     return {key: value for key, value in (named | more).items() if value is not None}
 
 
@@ -79,7 +79,7 @@ def wait(time_ms, *relays):
         relay.wait(time_ms)
 
 
-@pytest.mark.parametrize("options", [{}, {"topicPattern": None}], ids=["pattern", "all"])
+@pytest.mark.parametrize("options", [{}, {"subscribePattern": None}], ids=["pattern", "all"])
 def test_the_offset_and_the_names_follow_the_lanes_that_are_alive(relay, options, monkeypatch):
     monkeypatch.setattr(survey, "NAMES_SLACK", 5)
     stream, sizes = Stream(relay, **options), []
@@ -121,7 +121,7 @@ def test_a_lane_stays_while_a_relay_is_down_or_has_a_message_of_it(relays):
 
 
 @pytest.mark.parametrize("told", [True, False], ids=["horizon", "relay down"])
-def test_a_checkpoint_of_an_earlier_release_goes_on_and_shrinks(relays, told, monkeypatch):
+def test_a_checkpoint_without_dates_goes_on_and_shrinks(relays, told, monkeypatch):
     """Beyond the limit it shrinks even without the word of all relays."""
     monkeypatch.setattr(forgetting, "NAMESPACES_MAX", 100)
     relays[0].publish([A], 1, 2)
@@ -145,7 +145,7 @@ def test_an_entry_without_a_date_is_repeated_when_all_relays_are_behind_it(relay
 
 
 def test_ingest_merges_all_that_a_refill_brings_back_of_a_dropped_lane(relay):
-    """The checkpoint is of an earlier release, and its relay is empty at first."""
+    """The checkpoint has no dates, and its relay is empty at first."""
     relay.now_ms += 10
     stream = Stream(relay, deliver="tasks", rows="raw")
     reader, start = stream.reader(), {lane_of(A).hex(): 4, "pattern:/fleet/*": 0}
@@ -294,7 +294,7 @@ def test_a_batch_that_is_read_again_has_the_same_rows(relays):
 
 
 @pytest.mark.parametrize("wiped", [False, True], ids=["remembered", "forgotten"])
-@pytest.mark.parametrize("options", [{}, {"topicPattern": None, "topics": A}])
+@pytest.mark.parametrize("options", [{}, {"subscribePattern": None, "subscribe": A}])
 @pytest.mark.usefixtures("holes_are_due")
 def test_a_dropped_lane_goes_on_without_a_loss(relay, wiped, options):
     stream = begun(relay, **options)
@@ -390,7 +390,7 @@ def test_an_offset_that_is_copied_into_options_keeps_working(relay):
     relay.wait(10)
     relay.reopen(wiped=True)
     relay.publish([A], 1, payload=b"new")
-    copied = {"startingOffsets": json.dumps(stream.offset), "topicPattern": None}
+    copied = {"startingOffsets": json.dumps(stream.offset), "subscribePattern": None}
 
     source = LuxRelaySource(options_of(relay, rows="messages", **copied))
     batch = source.reader(source.schema())
@@ -421,7 +421,7 @@ def test_pyspark_4_0_finds_a_restart_after_its_own(relay, monkeypatch, seqs, tim
     assert (run(), run()) == (said("new", *seqs), [])
 
 
-@pytest.mark.parametrize("options", [{}, {"topicPattern": None}], ids=["pattern", "all"])
+@pytest.mark.parametrize("options", [{}, {"subscribePattern": None}], ids=["pattern", "all"])
 def test_a_hold_keeps_topics_that_appear_later_and_outlasts_a_restart(relay, options):
     announce(Surveyor(SourceOptions.parse(options_of(relay, **options))))
     stream = Stream(relay, handoff="true", **options)
@@ -470,7 +470,7 @@ def test_the_watermark_of_earlier_messages_does_not_release_those_after_a_restar
     assert relay.store.watermark(lane_of(A)) == 4
 
 
-NAMED = {"topicPattern": None, "topics": A}
+NAMED = {"subscribePattern": None, "subscribe": A}
 
 
 def lose(relay, *seqs):
@@ -486,13 +486,13 @@ def as_of_0_2_0(stream):
     stream.offset = {x: y for x, y in stream.offset.items() if len(x) == 40 or "scope:" in x}
 
 
-@pytest.mark.parametrize("shape", ["known lane", "dropped lane", "checkpoint of 0.2.0"])
+@pytest.mark.parametrize("shape", ["known lane", "dropped lane", "undated checkpoint"])
 def test_a_loss_in_a_named_topic_fails_every_start_until_it_is_accepted(relay, shape):
     stream = begun(relay, **NAMED)
     if shape == "dropped lane":
         relay.wait(OVER)
         assert (stream.run(), stream.position.lasts) == ([], {})
-    if shape == "checkpoint of 0.2.0":
+    if shape == "undated checkpoint":
         as_of_0_2_0(stream)
     lose(relay, 4, 5)
 
@@ -537,10 +537,10 @@ def test_a_quiet_topic_beside_busy_ones_never_fails(relays, late_copy):
 
 def test_what_a_topic_lost_before_it_was_added_fails_no_stream(relay):
     relay.publish([B], 1)
-    stream = Stream(relay, topicPattern=None, topics=B)
+    stream = Stream(relay, subscribePattern=None, subscribe=B)
     stream.run()
     lose(relay, 1)
-    stream.options["topics"] = f"{A},{B}"
+    stream.options["subscribe"] = f"{A},{B}"
 
     assert stream.run() == []
 
@@ -560,9 +560,3 @@ def test_a_checkpoint_of_0_2_0_warns_only_when_its_lanes_are_forgotten(relay, ti
 
     assert bool(stream.position.missed) == (time_ms is None)
     assert ("arrived before 20" in caplog.text) == (time_ms is None)
-
-
-@pytest.mark.parametrize("given", [None, "raw", "messages"])
-def test_a_read_without_the_option_rows_warns(relay, given, caplog):
-    Stream(relay, rows=given).reader()
-    assert ("give rows=records" in caplog.text) == (given is None)

@@ -1,4 +1,4 @@
-"""``topicPattern`` against real stores; needs no JVM."""
+"""``subscribePattern`` against real stores; needs no JVM."""
 
 import json
 from contextlib import ExitStack
@@ -23,7 +23,7 @@ def relays(tmp_path):
 
 
 def options_of(relays, **more):
-    named = {"relays": ",".join(each.address for each in relays), "topicPattern": "/fleet/*"}
+    named = {"relays": ",".join(each.address for each in relays), "subscribePattern": "/fleet/*"}
     return {key: value for key, value in (named | more).items() if value is not None}
 
 
@@ -87,13 +87,13 @@ def test_a_topic_matches_once_any_relay_knows_its_name(relays):
     query = Query(relays)
     assert query.run() == []
     assert survey_of(SourceOptions.parse(options_of(relays))).unnamed == 1
-    assert Query(relays, topicPattern=None).batch() == [("", 1), ("", 2)]
+    assert Query(relays, subscribePattern=None).batch() == [("", 1), ("", 2)]
 
     relays[1].names.learn(["/fleet/1"])
 
     assert (
         query.run()
-        == Query(relays, topicPattern=None).batch()
+        == Query(relays, subscribePattern=None).batch()
         == [("/fleet/1", 1), ("/fleet/1", 2)]
     )
     assert survey_of(SourceOptions.parse(options_of(relays))).unnamed == 0
@@ -127,7 +127,7 @@ def test_messages_that_expire_unread_are_a_loss_although_their_name_goes_too(rel
 def test_a_changed_pattern_neither_repeats_nor_misses_nor_mourns_what_it_has_dropped(relays):
     relay, both = relays[0], '["/fleet/*", "/shop:1/**"]'
     relay.publish(["/fleet/1", "/shop:1/a"], 1)
-    query = Query(relays, topicPattern=both)
+    query = Query(relays, subscribePattern=both)
     assert len(query.run()) == 2
 
     relay.publish(["/shop:1/a"], 2)
@@ -136,7 +136,7 @@ def test_a_changed_pattern_neither_repeats_nor_misses_nor_mourns_what_it_has_dro
     assert query.restart().run() == []
 
     relay.publish(["/shop:1/a"], 3)
-    assert query.restart(topicPattern=both).run() == [("/shop:1/a", 3)]
+    assert query.restart(subscribePattern=both).run() == [("/shop:1/a", 3)]
     assert "lost" not in query.offset
 
 
@@ -168,11 +168,14 @@ def test_a_pattern_needs_a_relay_that_knows_names(relays):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"topicPattern": "/fleet/a*"}, "whole part"),
-        ({"topicPattern": "[]"}, "1 to 16"),
-        ({"topics": "/a"}, "either topicPattern or topics"),
+        ({"subscribePattern": "/fleet/a*"}, "whole part"),
+        ({"subscribePattern": "[]"}, "1 to 16"),
+        ({"subscribe": "/a"}, "either subscribe or subscribePattern"),
         ({"failOnUnknown": "true"}, "no topic with messages matches '/fleet/\\*'"),
-        ({"topicPattern": None, "topics": "/fleet/*"}, "belongs in the option topicPattern"),
+        (
+            {"subscribePattern": None, "subscribe": "/fleet/*"},
+            "belongs in the option subscribePattern",
+        ),
     ],
 )
 def test_a_mistake_is_named(relays, options, words):

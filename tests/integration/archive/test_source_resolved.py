@@ -25,7 +25,7 @@ from .test_source_beside_liar import TTL_MS, A, B, said, world  # noqa: F401  a 
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow
-UNKNOWN = Resolution(state="unknown", reason="it runs 0.5.0")
+UNKNOWN = Resolution(state="unknown", reason="it is on the open network")
 LOSS = PossibleLoss("carrier", A, 1_000, 2_000, "deleted")
 
 
@@ -102,7 +102,7 @@ def test_a_period_that_may_lack_rows_fails_unless_that_is_accepted(world, state,
         (until_ms, {"losses": (LOSS,)}, "messages of carrier in /fleet/a"),
         (until_ms, {"expired": True}, "has expired"),
         (until_ms, {"state": "unknown", "reason": "no records"}, "no records"),
-        (None, {}, "it runs 0.5.0"),
+        (None, {}, "it is on the open network"),
     ):
         state(time_ms, **more)
         with pytest.raises(ArchiveError, match=words):

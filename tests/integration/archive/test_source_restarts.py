@@ -42,7 +42,7 @@ def test_what_expires_while_the_tokens_lack_its_topic_is_a_loss(world, tmp_path,
     (token := tmp_path / "token").write_text("a-token")
     with type(world.liar)(world.honest.address) as other:
         relays = f"{other.address},{world.liar.address}"
-        stream = world.begun(relays=relays, topics=f"{A},{B}", tokenFile=token, **options)
+        stream = world.begun(relays=relays, subscribe=f"{A},{B}", tokenFile=token, **options)
         world.liar.lies = other.lies = [without_topic_a]
         for relay in world.relays:
             publish_as_new_sender(relay, 1)

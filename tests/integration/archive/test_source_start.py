@@ -41,7 +41,7 @@ def test_older_messages_of_a_relay_that_was_away_at_the_start_come_later(world):
     world.honest.wait(TTL_MS + 60_000)
     world.publish(A, 3, at=[world.honest])
     world.lie("unavailable")
-    stream = PlannedStream(world.options(topics=A))
+    stream = PlannedStream(world.options(subscribe=A))
     assert (stream.run(), stream.status.missing) == (said(A, 3), 2)
 
     world.lie()
@@ -54,11 +54,11 @@ def test_a_stream_that_begins_reads_the_messages_that_a_later_one_has_overtaken(
     world.publish(A, 1, at=world.relays if case == "a time" else [world.honest])
     world.wait(10 if case == "a time" else TTL_MS + 60_000)
     start = {"startingTimestamp": world.honest.now_ms} if case == "a time" else {}
-    stream = PlannedStream(world.options(topics=B if case == "added topic" else A, **start))
+    stream = PlannedStream(world.options(subscribe=B if case == "added topic" else A, **start))
     world.publish(A, 4, at=[world.honest])
     if case == "added topic":
         stream.run()
-        stream.options["topics"] = f"{A},{B}"
+        stream.options["subscribe"] = f"{A},{B}"
     assert (stream.run(), stream.status.missing > 0) == (said(A, 4), True)
 
     world.publish(A, 3, at=[world.honest])
@@ -69,7 +69,7 @@ def test_a_stream_that_begins_reads_the_messages_that_a_later_one_has_overtaken(
 
 def test_a_start_that_turns_out_to_have_expired_is_no_loss(world):
     world.publish(A, 3)
-    stream = PlannedStream(world.options(topics=A))
+    stream = PlannedStream(world.options(subscribe=A))
     assert stream.run() == said(A, 3)
     world.wait(TTL_MS + 60_000)
 
@@ -80,10 +80,10 @@ def test_a_batch_read_warns_of_a_start_that_may_still_come_but_not_of_an_expired
     world.publish(A, 1)
     world.wait(TTL_MS + 60_000)
     world.publish(A, 2)
-    assert (batch(world.options(topics=A)), caplog.text) == (said(A, 2), "")
+    assert (batch(world.options(subscribe=A)), caplog.text) == (said(A, 2), "")
 
     world.publish(B, 3)
-    assert batch(world.options(topics=B)) == said(B, 3)
+    assert batch(world.options(subscribe=B)) == said(B, 3)
     assert "the first being 1 to 2" in caplog.text
 
 
@@ -91,7 +91,7 @@ def test_a_late_start_does_not_overtake_the_backlog_of_another_lane(world):
     world.publish(B, 1, 2, 3, 4)
     world.wait(10)
     world.publish(A, 3)
-    stream = PlannedStream(world.options(topics=f"{A},{B}", maxRowsPerTrigger=1))
+    stream = PlannedStream(world.options(subscribe=f"{A},{B}", maxRowsPerTrigger=1))
     reader = stream.reader()
     reader.initialOffset()
     world.publish(A, 1, 2)
@@ -105,7 +105,7 @@ def test_a_late_start_does_not_overtake_the_backlog_of_another_lane(world):
 def test_a_hole_before_a_starting_time_is_not_waited_for(world, caplog):
     world.publish(A, 1, 3)
     world.wait(10)
-    stream = PlannedStream(world.options(topics=A, startingTimestamp=world.honest.now_ms))
+    stream = PlannedStream(world.options(subscribe=A, startingTimestamp=world.honest.now_ms))
     world.publish(A, 4)
 
     assert (stream.run(), stream.status.missing, caplog.text) == (said(A, 4), 0, "")
@@ -133,11 +133,11 @@ def test_ingest_asks_for_older_messages_that_a_relay_has_later(world, tmp_path, 
         world.publish(topic, 3)
     world.lie(*["unavailable"] * is_away)
     more = {"one row": {"maxRowsPerTrigger": 1}, "latest": {"startingOffsets": "latest"}}
-    given, start = world.options(topics=f"{A},{B}", rows="raw", **more.get(case, {})), None
+    given, start = world.options(subscribe=f"{A},{B}", rows="raw", **more.get(case, {})), None
     with writing(tmp_path / "archive") as folder:
         prepare_tables(folder)
         if case == "added topics":
-            start = ingest_batch(folder, given | {"topics": "/fleet/c"})
+            start = ingest_batch(folder, given | {"subscribe": "/fleet/c"})
         ingest_batch(folder, given, start)
 
     world.lie()
@@ -152,16 +152,16 @@ def test_ingest_asks_for_older_messages_that_a_relay_has_later(world, tmp_path, 
 @pytest.mark.parametrize("was_read", [False, True], ids=["new", "read before"])
 def test_an_added_topic_gets_what_lies_between_deleted_and_newer_messages(world, was_read):
     world.publish(A, 1, 2)
-    stream = PlannedStream(world.options(topics=f"{A},{B}" if was_read else B))
+    stream = PlannedStream(world.options(subscribe=f"{A},{B}" if was_read else B))
     if was_read:
         world.publish(B, 1)
         assert sorted(stream.run()) == sorted(said(A, 1, 2) + said(B, 1))
-        stream.options["topics"] = B
+        stream.options["subscribe"] = B
     world.wait(EXPIRED)
     world.publish(B, 2)
     world.publish(A, 6)
     assert stream.run() == said(B, 2)
-    stream.options["topics"] = f"{A},{B}"
+    stream.options["subscribe"] = f"{A},{B}"
     assert stream.run() == said(A, 6)
 
     world.publish(A, 3, 4, 5)
@@ -174,7 +174,7 @@ def test_ingest_without_its_checkpoint_asks_for_the_start_of_a_new_lane(world, t
     world.wait(EXPIRED)
     world.publish(A, 6)
     world.publish(B, 1)
-    given = world.options(topics=f"{A},{B}", rows="raw")
+    given = world.options(subscribe=f"{A},{B}", rows="raw")
     with writing(tmp_path / "archive") as folder:
         prepare_tables(folder)
         offsets = _resume._start(folder, SourceOptions.parse(given)).offset()
@@ -196,7 +196,7 @@ def test_what_may_have_expired_before_the_start_is_no_loss_but_a_later_gap_is(wo
         world.wait(EXPIRED)
     start = {"startingTimestamp": world.honest.now_ms} if case == "a time" else {}
     world.publish(A, 6)
-    stream = PlannedStream(world.options(topics=A, **start))
+    stream = PlannedStream(world.options(subscribe=A, **start))
     assert (stream.run(), stream.status.missing) == (said(A, 6), 3)
     world.publish(A, 8)
     world.wait(2_000)
@@ -223,7 +223,7 @@ def listed(monkeypatch):
 
 def test_a_start_that_does_not_come_leaves_the_stream_idle(world, listed):
     world.publish(A, 3)
-    stream = PlannedStream(world.options(topicPattern="/fleet/*", relays=world.honest.address))
+    stream = PlannedStream(world.options(subscribePattern="/fleet/*", relays=world.honest.address))
     reader = stream.reader()
     assert stream.run(reader=reader) == said(A, 3)
     listed.clear()
@@ -243,7 +243,7 @@ def test_a_batch_lists_no_more_of_a_large_late_start_than_it_needs(
 ):
     monkeypatch.setattr(arrivals, "CHUNK_ALONE", 10)
     world.publish(A, 201)
-    stream = PlannedStream(world.options(topics=A))
+    stream = PlannedStream(world.options(subscribe=A))
     reader = stream.reader()
     read = stream.run(reader=reader) if has_read else reader.initialOffset() and []
     world.publish(A, *range(1, 201))

@@ -80,7 +80,7 @@ def expire_unread(own, partner, **selection):
     return stream
 
 
-@pytest.mark.parametrize("selection", [{}, {"topics": f"{TOPIC},{OTHER}"}], ids=str)
+@pytest.mark.parametrize("selection", [{}, {"subscribe": f"{TOPIC},{OTHER}"}], ids=str)
 def test_a_deletion_that_the_other_relay_cannot_confirm_is_lost_at_the_horizon(
     relays, caplog, selection
 ):

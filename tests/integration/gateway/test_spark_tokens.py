@@ -80,7 +80,7 @@ def read(*, stream=False, **options):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.parametrize("selection", [{"topics": SHARED}, {"topicPattern": "/*/1/*"}, {}])
+@pytest.mark.parametrize("selection", [{"subscribe": SHARED}, {"subscribePattern": "/*/1/*"}, {}])
 @pytest.mark.parametrize("limit", [{"topics": [SHARED]}, {"topic_prefixes": ["/freight/"]}])
 def test_a_limited_token_reads_its_topics_and_no_other(relay, limit, selection, stream):
     partner = relay(replace(CONFIG, heads_max=1))
@@ -110,7 +110,7 @@ def test_each_relay_is_read_with_its_own_token_for_what_that_allows(
         stream=stream,
         relays=relays,
         tokenFile=json.dumps(files),
-        topics=f"{PRIVATE},{SHARED}",
+        subscribe=f"{PRIVATE},{SHARED}",
         readMode=mode,
     )
 
@@ -132,7 +132,7 @@ def test_both_messages_of_a_contested_sequence_are_read_with_a_limited_token(rel
 
 def test_a_stream_waits_for_a_topic_under_its_prefix_that_the_relay_does_not_know(relay):
     partner, topic = relay(), "/freight/1/later"
-    options = {"relays": partner.grpc, "topics": topic, "rows": "messages"}
+    options = {"relays": partner.grpc, "subscribe": topic, "rows": "messages"}
     file = token_file(partner, topic_prefixes=["/freight/"])
     stream = PlannedStream(options | {"tokenFile": file, "failOnUnknown": "false"})
 
@@ -159,7 +159,7 @@ def test_a_stored_token_has_the_budget_of_the_operator_and_a_jwt_that_of_a_user(
     meter = SharedMeter(CostConfig(stranger_us_per_s=1, stranger_burst_us=30_000))
     partner = relay(replace(CONFIG, **issuer.settings), meter)
     expected = store([partner], SHARED, busy_senders())
-    options = {"relays": partner.grpc, "topics": SHARED}
+    options = {"relays": partner.grpc, "subscribe": SHARED}
 
     found = read(**options, tokenFile=token_file(partner, topics=[SHARED]))
 
@@ -228,7 +228,12 @@ def test_a_task_waits_for_a_late_token(relay, tmp_path, state):
     partner = relay(replace(CONFIG, **issuer.settings))
     expected = store([partner], SHARED, SMALL)
     file = Path(token_file(partner, valid := issuer.token(topics=[SHARED])))
-    options = {"relays": partner.grpc, "topics": SHARED, "rows": "records", "tokenFile": str(file)}
+    options = {
+        "relays": partner.grpc,
+        "subscribe": SHARED,
+        "rows": "records",
+        "tokenFile": str(file),
+    }
     source = LuxRelaySource(options | {"outageTimeoutMs": "60000"})
     reader = source.reader(source.schema())
     parts = reader.partitions()
@@ -265,7 +270,7 @@ def test_a_task_whose_token_does_not_allow_the_topic_fails(relay):
     partner = relay()
     store([partner], SHARED, SMALL)
     file, token = token_file(partner), partner.token("read", topics=[PRIVATE])
-    source = LuxRelaySource({"relays": partner.grpc, "topics": SHARED, "tokenFile": file})
+    source = LuxRelaySource({"relays": partner.grpc, "subscribe": SHARED, "tokenFile": file})
     reader = source.reader(source.schema())
     parts = reader.partitions()
     assert Path(file).read_bytes().strip() not in pickle.dumps((reader, parts))
@@ -373,7 +378,7 @@ def test_some_topics_that_the_relay_has_forgotten_are_checked_with_each_token(re
         stream.run(reader=reader)
 
 
-@pytest.mark.parametrize("selection", [{"topics": SHARED}, {"topicPattern": "/*/1/*"}, {}])
+@pytest.mark.parametrize("selection", [{"subscribe": SHARED}, {"subscribePattern": "/*/1/*"}, {}])
 def test_a_limited_token_polls_without_learning_of_other_topics(relay, selection):
     partner = relay()
     store([partner], SHARED, SMALL)
@@ -391,7 +396,7 @@ def test_a_limited_token_polls_without_learning_of_other_topics(relay, selection
     assert len(surveyor.survey().reach) == len(first.reach) + 1
 
     Path(path).write_text(partner.token("read", topics=[PRIVATE]))
-    if "topics" in selection:
+    if "subscribe" in selection:
         with pytest.raises(SyncUnreachableError, match="PERMISSION_DENIED"):
             surveyor.survey()
     else:

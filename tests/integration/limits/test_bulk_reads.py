@@ -63,7 +63,7 @@ def filled(node, shapes, **sync):
 
 
 def planned(relay, **options):
-    source = LuxRelaySource({"relays": relay, "topics": TOPIC, "rows": "records"} | options)
+    source = LuxRelaySource({"relays": relay, "subscribe": TOPIC, "rows": "records"} | options)
     reader = source.reader(source.schema())
     return reader, reader.partitions()
 

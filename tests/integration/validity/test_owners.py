@@ -158,7 +158,7 @@ def test_spark_leaves_out_what_a_relay_adds_and_never_goes_back(new_node, tmp_pa
     publish(connect(liar.at.gateway, liar.token), OUTSIDER, TOPIC, "pay 99")
     (token := tmp_path / "token").write_text(home.new_token(["read"], topics=[TOPIC]))
     token.chmod(0o600)
-    options = {"relays": f"{liar.at.sync},{home.at.grpc}", "topics": TOPIC, "rows": "messages"}
+    options = {"relays": f"{liar.at.sync},{home.at.grpc}", "subscribe": TOPIC, "rows": "messages"}
     options |= {"tokenFile": json.dumps({home.at.grpc: str(token)}), "outageTimeoutMs": "0"}
     owners = {"owners": json.dumps({TOPIC: address(OWNER).hex()})}
 
@@ -176,7 +176,7 @@ def test_spark_leaves_out_what_a_relay_adds_and_never_goes_back(new_node, tmp_pa
     reader = source.reader(source.schema())
     marked = (x for task in reader.partitions() for y in reader.read(task) for x in y.to_pylist())
     assert {(x["payload"], bool(x["refused"])) for x in marked} == {(b"pay 10", 0), (b"pay 99", 1)}
-    for wrong in ({"rows": "raw"}, {"topics": "/other"}, {"owners": "12"}):
+    for wrong in ({"rows": "raw"}, {"subscribe": "/other"}, {"owners": "12"}):
         with pytest.raises(LuxRelayError, match="owners"):
             batch(**owners | wrong)
 
@@ -202,7 +202,7 @@ def test_spark_refuses_nothing_while_the_relay_with_the_version_is_away(new_node
     other.topics, other.sections["gateway"] = [TOPIC], {"listen": "127.0.0.1:0"}
     at = other.start()
     token, _ = TokenFile(other.folder / "data", 10).new("app", ["publish", "read"], now_ms())
-    options = {"relays": f"{at.sync},{home.at.sync}", "topics": TOPIC, "rows": "messages"}
+    options = {"relays": f"{at.sync},{home.at.sync}", "subscribe": TOPIC, "rows": "messages"}
     options |= {"owners": json.dumps({TOPIC: address(OWNER).hex()}), "outageTimeoutMs": "0"}
     publish(connect(at.gateway, token), OWNER, TOPIC, "pay 1")
     stream = PlannedStream(options)

@@ -118,11 +118,11 @@ class MemoryClient:
             raise SyncUnreachableError("the relay does not answer", where=self._relay)
 
     def _list_displaced(self, *_: object, **__: object) -> None:
-        raise SyncRemoteError("a relay of an earlier release has no such list", where=self._relay)
+        raise SyncRemoteError("the base protocol has no such list", where=self._relay)
 
     def _changed_heads(self, *_: object, **__: object) -> None:
         self._check()
-        error = SyncRemoteError("a relay of an earlier release", where=self._relay)
+        error = SyncRemoteError("the base protocol has no such call", where=self._relay)
         error.unimplemented = True
         raise error
 
@@ -155,7 +155,7 @@ class MemoryClient:
     def iter_lanes(
         self, lanes: Sequence[LaneRange], *, max_bytes: int, held: bool, flow: object = None
     ) -> Iterator[LanePage]:
-        """Yield pages of several ranges; like an old relay, with blobs whatever the flow asks."""
+        """Yield pages of several ranges, with blobs whatever the flow asks."""
         del flow
         for lane in lanes:
             for page in self.iter_pages(

@@ -7,7 +7,7 @@ from typing import Any
 
 from luxrelay.archive._paced import OnceReader, PacedReader
 from luxrelay.archive.source._planning.older_stream import OlderStreamReader
-from luxrelay.archive.source.data_source import RelayStreamReader
+from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.sync import WireMessage
 

@@ -12,6 +12,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from deltalake import CommitProperties, Transaction, write_deltalake
+from planned_stream import lanes_of
 
 from luxrelay.archive._resume import resume, resume_offsets
 from luxrelay.archive.rows.schema import MAX_I64, PASSED
@@ -108,7 +109,7 @@ def test_any_other_is_replaced(
     with writing(tmp_path) as folder:
         resumed, offsets = resume(folder, OPTIONS)
 
-    assert offsets == {NS.hex(): 6}
+    assert lanes_of(offsets) == {NS.hex(): 6}
     assert resumed.marker == open_folder(tmp_path).marker
     assert (resumed.checkpoint != checkpoint, resumed.marker.checkpoints) == (True, 2)
     assert "is replaced" in caplog.text
@@ -127,7 +128,7 @@ def test_an_old_marker_with_its_checkpoint_is_replaced(checkpoint: Path, tmp_pat
         assert resume(resumed, OPTIONS) == (resumed, None)
 
     assert (resumed.checkpoint != checkpoint, resumed.marker.checkpoints) == (True, 4)
-    assert offsets == {NS.hex(): 6}
+    assert lanes_of(offsets) == {NS.hex(): 6}
 
 
 def test_nothing_is_replaced_while_no_relay_answers(
@@ -145,7 +146,8 @@ def test_latest_applies_to_the_first_run_only(checkpoint: Path, tmp_path: Path) 
     """After a lost checkpoint it would skip all that came since the last run."""
     shutil.rmtree(checkpoint)
     with writing(tmp_path) as folder:
-        assert resume(folder, SourceOptions(relays=("a:1",), starting="latest"))[1] == {NS.hex(): 6}
+        _, offsets = resume(folder, SourceOptions(relays=("a:1",), starting="latest"))
+        assert lanes_of(offsets) == {NS.hex(): 6}
         assert resume(folder, OPTIONS)[1] is None
 
 

@@ -75,7 +75,7 @@ def registration(out: Root, schema: str) -> dict[str, str]:
 
 
 def _present(folder: ArchiveFolder) -> list[Table]:
-    """Return the tables that exist; an older archive gets the others with its next ingest."""
+    """Return the tables that exist; the next ingest adds the others."""
     return [table for table in TABLES if folder.has_table(table)]
 
 

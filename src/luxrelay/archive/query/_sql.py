@@ -102,7 +102,7 @@ def _views(folder: ArchiveFolder, statement: str, steps: int, size: BatchSize) -
     }
     if not views:
         return []
-    empty = {  # of an older archive, and a reader changes nothing
+    empty = {  # for tables that do not exist yet, since a reader changes nothing
         table.name: f"SELECT X'' AS {table.names[0]}, '' AS {table.names[1]} LIMIT 0"
         for table in (TOPICS, PEOPLE)
         if not folder.has_table(table)

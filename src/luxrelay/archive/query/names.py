@@ -263,7 +263,7 @@ def create_views(spark: SparkSession, out: Root) -> None:
     for table in TABLES:
         if folder.has_table(table):
             frame = read_table(spark, folder, table)
-        else:  # an older archive, and a reader changes nothing
+        else:  # a reader changes nothing
             frame = spark.createDataFrame([], table.plain_ddl())
         frame.createOrReplaceTempView(table.name)
     for name, query in _VIEWS_IN_SPARK.items():

@@ -158,7 +158,7 @@ def sealed_page(
     """
     seal = CursorSeal(_CURSOR_KEY, json.dumps(question).encode(), b"")
     try:
-        # The first release gave bare positions, which are shorter than any sealed cursor.
+        # A saved cursor may be a bare position, which is shorter than any sealed one.
         position = cursor if len(cursor) == PLACE_BYTES else seal.open(cursor)
     except SyncArgumentError:
         raise ArchiveArgumentError(

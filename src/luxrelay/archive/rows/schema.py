@@ -5,8 +5,8 @@
 ``PASSED`` get the rows of batches, ``ACCOUNT`` their plans, ``DERIVED`` are made from them. All
 times are Unix milliseconds in UTC.
 
-Columns may be added to a table and none may change its meaning or go: an archive of an older
-version gets new columns, null in its old rows, when it is next written to.
+Columns may be added to a table and none may change its meaning or go: an archive gets the columns
+that it lacks, null in its old rows, when it is next written to.
 
 Delta keeps no statistics for binary columns, so ``compact`` sorts by ``namespace_key``, the
 namespace's first eight bytes as an integer.
@@ -232,7 +232,7 @@ _HEADER_COLUMNS: Final = (
 )
 
 ADDED_COLUMNS: Final = ("sidecar",)
-"""Columns of ``RAW`` and ``MESSAGES`` that the first release did not write; read as null."""
+"""Columns of ``RAW`` and ``MESSAGES`` that stored files may lack; read as null."""
 
 CHECKED: Final = Table(
     "checked",

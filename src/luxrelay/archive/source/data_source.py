@@ -1,7 +1,7 @@
 """The Spark data source ``luxrelay``, which reads relays as a stream or a batch.
 
 It is also the entry of the sink (`luxrelay.archive._sink`), since Spark has one class for a format.
-It yields raw, unverified rows (``schema.RAW``), verified messages (`messages`), or descriptions of
+It yields verified records or messages, raw and unverified rows (``schema.RAW``), or descriptions of
 what to read (`task_source`). `offsets` plans the reads and `partitions` performs them.
 
 Spark runs the planner (`batch_reader` or `stream_reader`) in its own Python process and the tasks
@@ -30,10 +30,9 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.source._planning.batch_reader import FilteringBatchReader, RelayBatchReader
+from luxrelay.archive.source._planning.batch_reader import RelayBatchReader
 from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
-from luxrelay.archive.source._planning.stream_view import REST_MAX_S, REST_TIMES, SLOW_S, WATCH_S
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
     has_pyspark,
@@ -41,17 +40,6 @@ from luxrelay.archive.source._pyspark import (
 from luxrelay.archive.source._tasks.columns import UNWRAPPED, chosen_columns, offered_columns
 from luxrelay.archive.source.options import SourceOptions, table_options
 from luxrelay.archive.source.task_source import TASKS_DDL
-
-__all__ = [
-    "REST_MAX_S",
-    "REST_TIMES",
-    "SLOW_S",
-    "WATCH_S",
-    "FilteringBatchReader",
-    "LuxRelaySource",
-    "RelayBatchReader",
-    "RelayStreamReader",
-]
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _KEPT: Final = "luxrelay.options"
@@ -82,7 +70,7 @@ class LuxRelaySource(DataSource):
         return "luxrelay"
 
     def schema(self) -> str | StructType:
-        """The raw row schema, or that of tasks.
+        """The columns of the rows, or that of tasks.
 
         Spark gives a table's options to the source when the table is created, and only its schema
         when it is read. So the schema of a table carries them.
@@ -140,16 +128,7 @@ class LuxRelaySource(DataSource):
             return RelayStreamWriter(self._given, schema)
 
     def _options_for(self, schema: StructType | None) -> SourceOptions:
-        given = self._given_for(schema)
-        options = SourceOptions.parse(given)
-        if "rows" not in given and options.rows == "raw" and options.deliver == "rows":
-            _LOG.warning(
-                "source luxrelay: without the option rows, each relay's copy of a message is a row,"
-                " unverified and with its envelope. Name the topics with subscribe or"
-                " subscribePattern, or give rows=records, for each verified record once; rows=raw"
-                " keeps this"
-            )
-        return options
+        return SourceOptions.parse(self._given_for(schema))
 
     def _given_for(self, schema: StructType | None) -> dict[str, str]:
         """Return the options of a read: those of its table, unless it names relays itself."""

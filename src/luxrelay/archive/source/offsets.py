@@ -16,17 +16,16 @@ range that far above what another relay reports for the same namespace near the 
 of its limit, and at least one.
 *Deviations*: none; LP-6421 names no archive (P42).
 *What else to change when you change this*: the checkpoint of a running archive holds these
-offsets as JSON; older ones must stay readable.
+offsets as JSON (`formats`).
 
 Source: decisions P25, P42, J8.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.bus.seq_ranges import minus, union
@@ -40,17 +39,6 @@ NAMESPACES_MAX: Final = 1_000_000
 
 LEAP_MAX: Final = 1_000_000
 """Sequences over which a read follows one relay's word: beyond a hole, or away from the others."""
-
-_NAMESPACE: Final = re.compile(r"[0-9a-f]{40}")
-_OF_POSITION: Final = re.compile(
-    r"lost|lanes|horizon|complete|missed:[0-9]{1,20}|(pattern|since):(?s:.+)"
-    r"|(at|began|gone|passed|horizon|scope|left|plain):[0-9a-f]{40}|horizon:\*"
-    r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
-    r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}|policy:[0-9a-f]{40}:[0-9a-f]{40}"
-    r"|behind|resolved|planned|(away|refused|disputed|relay|served:[0-9a-f]{40}):\S+"
-    r"|token:\S+ (?s:.+)"
-)
-"""The other keys of a stream's offset, which users copy into options."""
 
 
 class HeadView(Protocol):
@@ -128,39 +116,6 @@ class Reach:
     def before_first(self) -> int:
         """The sequence below all that a relay holds or expects; messages arrive in any order."""
         return min(self.earliest, self.expected) - 1
-
-
-def parse_offsets(value: object) -> Offsets:
-    """Return the checked offsets of a decoded JSON value, keys in order.
-
-    Raises:
-        ArchiveArgumentError: the value is no object of namespace ids to sequences.
-
-    """
-    if not isinstance(value, Mapping) or len(offsets := lasts_of(value)) > NAMESPACES_MAX:
-        raise ArchiveArgumentError(
-            "offsets are not a JSON object of namespaces to sequences", where="startingOffsets"
-        )
-    return dict(sorted(offsets.items()))
-
-
-def lasts_of(offset: Mapping[Any, Any]) -> Offsets:
-    """Return the namespaces of an offset, however many; raises as `parse_offsets`."""
-    offsets: Offsets = {}
-    for key, seq in offset.items():
-        if isinstance(key, str) and isinstance(seq, int) and _OF_POSITION.fullmatch(key):
-            continue
-        name = key.removeprefix("0x").lower() if isinstance(key, str) else ""
-        if not _NAMESPACE.fullmatch(name):
-            raise ArchiveArgumentError(
-                f"{key!r:.60} is not a namespace id", where="offsets", hint="give 40 hex digits"
-            )
-        if isinstance(seq, bool) or not isinstance(seq, int) or not 0 <= seq <= MAX_I64:
-            raise ArchiveArgumentError(
-                f"{seq!r:.60} is not a sequence number", where=f"offsets of {name}"
-            )
-        offsets[name] = seq
-    return offsets
 
 
 def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from itertools import combinations
@@ -19,8 +19,9 @@ from uuid import uuid4
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.archive._secret_forms import without_secret_forms
+from luxrelay.archive.source._checkpoint.formats import parse_offsets
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source.offsets import Offsets, parse_offsets
+from luxrelay.archive.source.offsets import Offsets
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import PATTERNS_MAX, TopicPattern
 from luxrelay.bus.namespace import MAX_PATH_BYTES, topic_namespace
@@ -45,10 +46,11 @@ TIMEOUT_MIN_MS: Final = 100
 TIMEOUT_MAX_MS: Final = 600_000
 
 _EXCLUSIVE: Final = (
-    *combinations(("subscribe", "subscribePattern", "topicPattern", "topics", "namespaces"), 2),
+    *combinations(("subscribe", "subscribePattern", "namespaces"), 2),
     ("startingTimestamp", "startingOffsets"),
     ("endingTimestamp", "endingOffsets"),
 )
+_REMOVED: Final = {"topics": "subscribe", "topicPattern": "subscribePattern"}
 _VERIFIED: Final = ("messages", "records")
 _OF_MESSAGES: Final = ("boundNetwork", "includeAttributes", "owners", "waitForResolved")
 _OF_TABLE: Final = "option."
@@ -74,11 +76,11 @@ class SourceOptions:
     parent: bytes | None = None
     """``namespaces`` as ``parent:<hex>`` or ``topic:<name>``: this namespace and its lanes."""
     further_parents: tuple[bytes, ...] = ()
-    """The others, when ``namespaces`` or ``topics`` lists several."""
+    """The others, when ``namespaces`` or ``subscribe`` lists several."""
     topics: tuple[str, ...] = ()
     """The names of the parents that were given as topics."""
     patterns: tuple[TopicPattern, ...] = ()
-    """``topicPattern``: read the topics whose names match one of these, also later ones."""
+    """``subscribePattern``: read the topics whose names match one of these, also later ones."""
     fail_on_unknown: bool | None = None
     """``failOnUnknown``: refuse a topic or namespace of which no relay has had a message; when not
     given, true except for patterns and in a stream that names them in ``namespaces``."""
@@ -88,8 +90,11 @@ class SourceOptions:
     """``startingTimestamp``: begin each namespace at its first message signed then or later."""
     ending: Offsets | None = None
     """``endingOffsets``: the last sequence of each namespace in a batch read; None for latest."""
-    rows: Literal["raw", "messages", "records"] = "raw"
-    """``rows``: as relays serve them, or ``messages``: verified, decoded and each once."""
+    rows: Literal["raw", "messages", "records"] = "records"
+    """``rows``: verified ``records`` or ``messages``, each once; or every relay's ``raw`` copy."""
+    is_rows_given: bool = False
+    subscribes: bool = False
+    """``subscribe`` or ``subscribePattern`` is given."""
     bound_network: str = ""
     """``boundNetwork``: with ``rows=messages``, the network whose signatures are bound."""
     rows_max: int = 200_000
@@ -202,6 +207,7 @@ class SourceOptions:
 
         """
         given = {key.lower(): value for key, value in options.items()}
+        _refuse_removed(given)
         unknown = sorted(set(given) - set(_PARSERS))
         if unknown:
             known = ", ".join(sorted(option for option, _ in _PARSERS.values()))
@@ -214,14 +220,18 @@ class SourceOptions:
                 where="source luxrelay",
                 hint="give host:port; a table keeps its OPTIONS only when created without columns",
             )
-        if given.keys() & {"subscribe", "subscribepattern"}:
-            given.setdefault("rows", "records")
+        values: dict[str, object] = {
+            "is_rows_given": "rows" in given,
+            "subscribes": "subscribe" in given or "subscribepattern" in given,
+        }
+        given.setdefault("rows", "raw" if given.get("deliver") == "tasks" else "records")
         _check_combinations(given)
-        values: dict[str, object] = {"task_bytes": 0} if "numpartitions" in given else {}
+        if "numpartitions" in given:
+            values["task_bytes"] = 0
         for key, value in given.items():
             option, parser = _PARSERS[key]
             values.update(parser(option, value))
-        if given.keys() & {"topics", "subscribe"}:
+        if "subscribe" in given:
             values.setdefault("fail_on_unknown", True)
         known_fields = {entry.name for entry in fields(cls)}
         assert set(values) <= known_fields
@@ -230,6 +240,22 @@ class SourceOptions:
         _check_owners(parsed)
         _check_resolved(parsed, given)
         return parsed
+
+
+def raw_options(relays: Iterable[str], access: Mapping[str, str] | None) -> SourceOptions:
+    """Return the options for all that some relays serve, given those for TLS and tokens."""
+    return SourceOptions.parse({"relays": ",".join(relays), "rows": "raw", **(access or {})})
+
+
+def _refuse_removed(given: Mapping[str, str]) -> None:
+    for old, new in _REMOVED.items():
+        if old.lower() in given:
+            keep = "" if "rows" in given else ", and rows=raw to keep the job's unverified columns"
+            raise ArchiveArgumentError(
+                f"the option {old} has been removed",
+                where="source luxrelay",
+                hint=f"give {new} in its place{keep}",
+            )
 
 
 def _check_combinations(given: Mapping[str, str]) -> None:
@@ -242,6 +268,13 @@ def _check_combinations(given: Mapping[str, str]) -> None:
             raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
     if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
         raise _wrong("deliver", "tasks", "it with rows=raw")
+    # Kafka takes a regular expression here, which would match no topic and read as "no data". The
+    # patterns of `ingest` are not Kafka's, and may select topics with such characters.
+    if "subscribepattern" in given and given.get("deliver") != "tasks":
+        value = given["subscribepattern"]
+        if any(_REGULAR_EXPRESSION.search(each) for each in _names("subscribePattern", value)):
+            expected = "a pattern such as /orders/*/paid or /orders/**, not a regular expression"
+            raise _wrong("subscribePattern", value, expected)
 
 
 def _check_files(given: Mapping[str, str], relays: tuple[str, ...]) -> None:
@@ -416,14 +449,6 @@ def _patterns(option: str, value: str) -> dict[str, object]:
         raise ArchiveArgumentError(what, where="source luxrelay", hint=error.hint) from None
 
 
-def _subscribed_patterns(option: str, value: str) -> dict[str, object]:
-    # Kafka takes a regular expression here, which would match no topic and read as "no data".
-    if any(_REGULAR_EXPRESSION.search(each) for each in _names(option, value)):
-        expected = "a pattern such as /orders/*/paid or /orders/**, not a regular expression"
-        raise _wrong(option, value, expected)
-    return _patterns(option, value)
-
-
 def _namespaces(option: str, value: str) -> dict[str, object]:
     if value.strip() == "all":
         return {}
@@ -534,9 +559,7 @@ _TABLE: Final = (
     ("relays", _relays),
     ("namespaces", _namespaces),
     ("subscribe", _topics),
-    ("subscribePattern", _subscribed_patterns),
-    ("topics", _topics),
-    ("topicPattern", _patterns),
+    ("subscribePattern", _patterns),
     ("failOnUnknown", _Flag("fail_on_unknown")),
     ("startingOffsets", _starting),
     ("startingTimestamp", _timestamp),

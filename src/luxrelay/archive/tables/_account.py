@@ -12,8 +12,8 @@ row for every lane ever seen, and a run loads only those of the lanes that it re
 gap.
 
 The account is updated incrementally from the batches' notes (`settle_account`). `counted`
-recomputes it from the table of messages instead: for the audit, for an archive of an earlier
-release, and after another program has changed the tables.
+recomputes it from the table of messages instead: for the audit, for an archive that has no
+account yet, and after another program has changed the tables.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ def checkpoint_fault(folder: ArchiveFolder, *, empty_start: bool = False) -> str
     written = max((number for number in numbers if number is not None), default=-1)
     if written > planned:
         return f"it lacks batch {written}, which the tables contain"
-    # Earlier versions recorded the number neither of a merged batch nor of an empty one.
+    # The tables may lack the number of a merged batch, and of an empty one.
     unrecorded = folder.mixed or (
         written < 0 and (folder.marker.checkpoints > 1 or (empty_start and committed == 0))
     )

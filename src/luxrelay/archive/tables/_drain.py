@@ -42,7 +42,7 @@ DRIVER_BYTES: Final = 64 * 1024 * 1024
 
 
 def drain(run: Run) -> None:
-    """Bring the other tables up to ``messages``; give an archive of an earlier release its account.
+    """Bring the other tables up to ``messages``; give an archive without an account one.
 
     No batch is being written, since the archive is held. So what ``messages`` lacks is removed.
     """
@@ -113,7 +113,7 @@ def _on_driver(paths: Iterable[Location]) -> pa.Table | None:
             parts.append(pq.ParquetFile(pa.BufferReader(path.read_bytes())).read(use_threads=False))
         except (OSError, pa.ArrowException):  # Spark tries again, and its error names the file
             return None
-        # What an earlier release has staged may lack a column, which Spark reads as null.
+        # A staged file may lack a column, which Spark reads as null.
         if (room := room - parts[-1].nbytes) < 0 or parts[-1].schema != SERVED.arrow():
             return None
     return pa.concat_tables(parts)

@@ -30,7 +30,7 @@ class _AccountedLane:
     first: int = 1
     last: int = 0
     date: int = 0
-    """0 in an account of an earlier release."""
+    """0 in an account without dates."""
     restarted_ms: int = 0
 
 

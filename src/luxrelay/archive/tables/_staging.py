@@ -90,9 +90,6 @@ class Note:
     def write(self, place: Location, task: str) -> None:
         """Write it whole, or not at all."""
         value = asdict(self)
-        for key in ("warnings", "unseen"):
-            if not value[key]:  # so that an earlier release can read the note after a rollback
-                del value[key]
         value |= {key: [(x.hex(), first, last) for x, first, last in value[key]] for key in _SPANS}
         with reaching(place, "written to"):
             write_whole(place / f"{task}.json", json.dumps(value))

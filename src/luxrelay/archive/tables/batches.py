@@ -275,8 +275,8 @@ class BatchTables:
         if not merges:
             append(_messages(raw, task), self.folder, MESSAGES, txn)
         if not (notes := notes_in(place)):
-            # Delta has skipped a batch that it knows. An earlier release may have died before the
-            # batch's rejects, and the run is to report its rows.
+            # Delta has skipped a batch that it knows. Without notes, its rejects may be
+            # missing, and the run is to report its rows.
             _messages(raw, replace(task, replayed=True)).count()
             notes = notes_in(place)
         return notes, sum(note.messages for note in notes)

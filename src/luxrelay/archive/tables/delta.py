@@ -272,7 +272,7 @@ def all_rows(
         scan = scan_of(folder, table)
         there = [name for name in table.names if name in scan.schema.names]
         for batch in scan.batches(there, None):
-            # An archive of an earlier release lacks the new columns until a writer adds them.
+            # A table may lack columns until a writer adds them.
             arrays = [
                 batch[x.name] if x.name in there else pa.nulls(len(batch), x.type) for x in schema
             ]

@@ -46,7 +46,7 @@ from luxrelay.errors import ArchiveArgumentError, ArchiveError
 MARKER: Final = "luxrelay-archive.json"
 FORMAT: Final = "luxrelay-archive"
 VERSION: Final = 3
-"""Earlier versions are read, and become 3 when they are written to: the writer of 1 knows no change
+"""Formats 1 and 2 are read, and become 3 when they are written to: the writer of 1 knows no change
 feed, and that of 2 neither the account nor staged rows, which its erasure would miss."""
 _CHECKPOINTS: Final = "checkpoints"
 _SEGMENTS: Final = "-segments"

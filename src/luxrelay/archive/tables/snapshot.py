@@ -92,7 +92,7 @@ class TableSnapshot:
             return self._read(columns, condition)
 
     def _read(self, columns: Sequence[str], condition: Expression | None) -> pa.Table:
-        """Return the rows; a column that an older archive has not got yet is null."""
+        """Return the rows; a column that the table has not got yet is null."""
         states = self._finality[1] if "finality" in columns else None
         wanted = {*columns, *(("seq", "content_id") if states else ())}
         known = [name for name in self._messages.schema.names if name in wanted]

@@ -45,7 +45,7 @@ from luxrelay.archive.source.offsets import (
     lost_spans,
     overlap,
 )
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.options import SourceOptions, raw_options
 from luxrelay.archive.tables._account import (
     counted,
     dates_of,
@@ -263,7 +263,7 @@ def audit(
         SyncUnreachableError: relays were given and none of them answers.
     """
     folder = open_folder(out)
-    options = SourceOptions.parse({"relays": ",".join(relays), **(tls or {})}) if relays else None
+    options = raw_options(relays, tls) if relays else None
     position = Position()
     with suppress(ArchiveError):  # the next ingest repairs it
         position, _ = _committed_position(folder.checkpoint)

@@ -31,7 +31,7 @@ from luxrelay.archive.source._relays.contests import Contests, Offer
 from luxrelay.archive.source._relays.survey import Survey, Surveyor, survey_of
 from luxrelay.archive.source._tasks.reading import Window
 from luxrelay.archive.source.offsets import Span, beside, expired_spans, joined, lost_spans, split
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.options import SourceOptions, raw_options
 from luxrelay.archive.source.task_source import deliver
 from luxrelay.archive.tables._account import (
     fillable_gaps,
@@ -113,7 +113,7 @@ def refetch(
         SyncUnreachableError: no relay answers.
 
     """
-    options = SourceOptions.parse({"relays": ",".join(relays)} | dict(tls or {}))
+    options = raw_options(relays, tls)
     options = replace(options, bound_network=(rules and rules.network) or "")
     with running(session.spark, out, "refetch") as run:
         drain(run)

@@ -27,7 +27,7 @@ from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.options import raw_options
 from luxrelay.archive.source.relays import connect
 from luxrelay.archive.tables.delta import erasures
 from luxrelay.archive.upkeep.comparison import Archived, RelayComparison, compare
@@ -103,7 +103,7 @@ def verify(
         _check(reader, message, rules, report)
     if not relays:
         return report
-    options = SourceOptions.parse({"relays": ",".join(relays)} | dict(tls or {}))
+    options = raw_options(relays, tls)
     archived = Archived(
         reader=reader,
         reaches={reach.namespace_id: reach for reach in reaches},

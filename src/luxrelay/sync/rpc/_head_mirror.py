@@ -21,14 +21,16 @@ _SINGLY_MAX: Final = 16
 """Up to this many topics are listed one by one, which reads no other topic's heads."""
 
 
+class _TooOldError(SyncRemoteError):
+    """The relay ignores the selection of ListChangedHeads."""
+
+
 class HeadMirror:
     """A refresh costs one request, and one more for every thousand heads that have changed.
 
     ``window_start_ms`` and an inherited ``watermark`` are those of a head's last listing.
 
-    A relay before 0.7.0 is asked for all heads of ``parents`` or ``namespaces`` each time. Without
-    those it sends the heads of all topics, and one that it has stopped listing stays until it
-    starts its list again.
+    A server without that call, such as an archive, is asked for all heads each time.
     """
 
     def __init__(
@@ -46,16 +48,15 @@ class HeadMirror:
             namespaces=namespaces if len(namespaces) <= IDS_MAX else (),
         )
         self.horizon: HorizonFields | None = None
-        """The horizon of the listed topics at the last refresh; None from an older relay."""
+        """The horizon of the listed topics at the last refresh; None if none is stated."""
         self.heads: dict[bytes, PeerHead] = {}
         self.version = 0
         """Rises when `heads` may have changed."""
         self.listings = 0
         """How often a complete list has replaced `heads`."""
         self.is_selected = False
-        """Whether `version` also rises for new displaced messages, as with relays since 0.7.0."""
+        """Whether `version` also rises for new displaced messages."""
         self._cursor = b""
-        self._may_have_horizon = True
         self._recalled = RecalledLanes()
         self._windows: dict[bytes, int] = {}
         """The latest ``window_start_ms`` of each topic that is not in ``_lags_ms`` yet."""
@@ -76,31 +77,23 @@ class HeadMirror:
         return max(horizon.forgotten_ms, max(arrivals, default=0)) > since_ms
 
     def refresh(self, client: RelaySyncClient) -> None:
-        """Apply the relay's changed heads; a relay of an earlier release is asked for all heads.
+        """Apply the relay's changed heads.
 
         Raises:
             SyncUnreachableError: no answer in time; the next refresh goes on from there.
-            SyncRemoteError: an answer that cannot be used, or more than ``heads_max`` heads.
+            SyncRemoteError: an answer that cannot be used, too many heads, or a relay before 0.7.0.
 
         """
-        version, may_have_horizon, self._may_have_horizon = (
-            self.version,
-            self._may_have_horizon,
-            True,
-        )
+        version = self.version
         try:
-            if self._query.without_heads:
-                page = self._named(client, may_have_horizon=may_have_horizon)
-                self._may_have_horizon = bool(page and page.horizon)
-            else:
-                page = self._changes(client)
+            page = self._named(client) if self._query.without_heads else self._changes(client)
         except SyncRemoteError as error:
             self._cursor = b""
             if self._query.without_heads or not error.unimplemented:
                 raise
             self._replace(client.list_heads())
             page = None
-        self.is_selected = bool(page and page.selected)
+        self.is_selected = page is not None
         if page is None or page.horizon is None:
             self.horizon, self._windows = None, {}
             return
@@ -113,7 +106,10 @@ class HeadMirror:
         page, is_named = None, self._query.without_heads
         query = self._recalled.asking(self._query._replace(cursor=self._cursor))
         for page in client._changed_heads(query):  # noqa: SLF001
-            if is_named and (page.restarted or not page.selected):
+            if not page.selected:
+                what = "the relay is older than LuxRelay 0.7.0"
+                raise _TooOldError(what, where=client.address, hint="upgrade it")
+            if is_named and page.restarted:
                 self._cursor = b""
                 break
             if page.restarted:
@@ -135,21 +131,21 @@ class HeadMirror:
         self._add(heads)
         self.version += bool(heads or unlisted)
 
-    def _named(self, client: RelaySyncClient, *, may_have_horizon: bool) -> ChangedHeads | None:
+    def _named(self, client: RelaySyncClient) -> ChangedHeads | None:
         """Follow named topics; ListHeads gives their complete list, and names a denied one."""
-        first = None
-        if may_have_horizon:  # a relay before 0.3.0 answers with a page of all heads
-            try:
-                first = self._changes(client)
-            except SyncRemoteError:  # the heads show whether the relay can be used
-                self._cursor = b""
-        if first and first.selected and not first.restarted:
+        try:
+            first = self._changes(client)
+        except _TooOldError:
+            raise
+        except SyncRemoteError:  # the heads show whether the relay can be used
+            first, self._cursor = None, b""
+        if first and not first.restarted:
             return first
         if self._namespaces:
             self._replace(map(client.get_head, self._namespaces))
         else:
-            self._replace(self._of_parents(client, can_select=bool(first and first.selected)))
-        if not (first and first.selected and first.horizon):
+            self._replace(self._of_parents(client, can_select=first is not None))
+        if not (first and first.horizon):
             return first
         # A lane that was forgotten since the first answer is neither there nor among the heads.
         self._cursor = first.cursor

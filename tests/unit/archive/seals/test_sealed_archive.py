@@ -98,7 +98,7 @@ class World:
         self.own, self.partner = Signer("shipper"), Signer("carrier")
         self.seqs, self.unread, self.heads, self.calls = Counter(), [], {}, 0
         self.names, self.shared_ms = set(), 0
-        self.options, self.collector = SourceOptions.parse({"relays": "a:1"}), None
+        self.options, self.collector = SourceOptions.parse({"relays": "a:1", "rows": "raw"}), None
 
     def publish(self, key, day, topic=TOPIC, blob=b"order", only=None):
         name = lane(parent := topic_namespace(topic), key.public_field)
@@ -408,6 +408,6 @@ def test_an_idle_topic_is_asked_for_by_name_and_after_30_days_only_if_it_is_name
     world.heads.clear()
 
     assert [bool(world.ingest(day)[0]) for day in (30.1, 31.1, 33.1)] == [True, False, False]
-    world.options = SourceOptions.parse({"relays": "a:1", "topics": TOPIC})
+    world.options = SourceOptions.parse({"relays": "a:1", "subscribe": TOPIC, "rows": "raw"})
     assert world.ingest(34.1)[0]
     assert TOPIC in world.names

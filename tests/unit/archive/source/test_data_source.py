@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from planned_stream import without_dates
+from planned_stream import lanes_of
 from pyspark.sql.datasource import (
     InputPartition,
 )
@@ -20,7 +20,8 @@ from pyspark.sql.streaming.datasource import (
 from pyspark.sql.types import LongType, StringType, StructType, TimestampType
 
 from luxrelay.archive.jvm_errors import recover
-from luxrelay.archive.source.data_source import LuxRelaySource, RelayStreamReader
+from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
+from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.archive.source.task_source import TASKS_DDL, read_tasks
 from luxrelay.bus import MsgHeader, NamespaceId, lane
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
@@ -31,7 +32,7 @@ Forge = Callable[..., WireMessage]
 
 
 def _source(**options: str) -> LuxRelaySource:
-    return LuxRelaySource({"relays": "a:1,b:1"} | options)
+    return LuxRelaySource({"relays": "a:1,b:1", "rows": "raw"} | options)
 
 
 def _stream(**options: str) -> RelayStreamReader:
@@ -111,7 +112,8 @@ def test_limits_are_obeyed() -> None:
 
     assert sum(sizes) == 2 * 43
     assert max(sizes) <= 20
-    assert stream.latestOffset({}, ReadAllAvailable()) == here == {NS.hex(): 3, HOT.hex(): 40}
+    assert stream.latestOffset({}, ReadAllAvailable()) == here
+    assert lanes_of(here) == {NS.hex(): 3, HOT.hex(): 40}
 
 
 @pytest.mark.usefixtures("filled")
@@ -159,7 +161,8 @@ def test_initial_offset_is_what_relays_still_hold(filled: Any) -> None:
 
     start = stream.initialOffset()
 
-    assert start == stream.initialOffset() == {NS.hex(): 0, HOT.hex(): 10}
+    assert start == stream.initialOffset()
+    assert lanes_of(start) == {NS.hex(): 0, HOT.hex(): 10}
     assert stream.partitions(start, {NS.hex(): 3, HOT.hex(): 40})
 
 
@@ -172,9 +175,9 @@ def test_latest_does_not_move_between_plannings(filled: Any, forge: Forge) -> No
 
     assert _stream(startingOffsets="latest").initialOffset() == start
     assert stream.partitions(start, end) == []
-    assert end == {NS.hex(): 3, HOT.hex(): 40}
+    assert lanes_of(end) == {NS.hex(): 3, HOT.hex(): 40}
     later = stream.latestOffset(end, ReadAllAvailable())
-    assert without_dates(later) == stream.reportLatestOffset() != end
+    assert lanes_of(later) == stream.reportLatestOffset() != lanes_of(end)
 
 
 def test_forgotten_messages_stop_the_stream(filled: Any) -> None:
@@ -276,6 +279,7 @@ def test_a_time_beyond_the_calendar_becomes_its_end(memory_relays: Any, forge: F
 def test_a_table_is_read_with_its_options_and_those_of_the_query() -> None:
     """A read that names its own relays takes nothing from a schema that it borrowed."""
     table = {"option.relays": "a:1", "option.namespaces": NS.hex(), "owner": "somebody"}
+    table["option.rows"] = "raw"
     schema = LuxRelaySource(table).schema()
     assert isinstance(schema, StructType)
 
@@ -283,7 +287,7 @@ def test_a_table_is_read_with_its_options_and_those_of_the_query() -> None:
         reader: Any = LuxRelaySource(options).reader(schema)
         return len(_rows(reader, reader.partitions()))
 
-    assert [count(), count(namespaces=HOT.hex()), count(relays="b:1")] == [3, 40, 43]
+    assert [count(), count(namespaces=HOT.hex()), count(relays="b:1", rows="raw")] == [3, 40, 43]
     with pytest.raises(ArchiveArgumentError, match="relays is missing"):
         LuxRelaySource({}).reader(StructType().add("seq", LongType()))
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from enveloped_blobs import blobs, columns, pack_blobs, record_rows
+from planned_stream import lanes_of
 from pyspark.sql.types import StructType
 
 from luxrelay.archive.source._tasks import records
@@ -57,7 +58,7 @@ def payloads(**options: str) -> str:
 
 def test_a_message_is_one_decoded_row() -> None:
     """Although both relays serve it."""
-    first, _, _ = rows(topics="/b")
+    first, _, _ = rows(subscribe="/b")
     assert (first["topic"], first["payload"], first["seq"]) == ("/b", b"/b1", 1)
     assert first["sender"] == sender_address(KEY.public_field).hex()
     assert first["timestamp"] == datetime(2024, 1, 1, tzinfo=UTC) + timedelta(seconds=1)
@@ -69,7 +70,7 @@ def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch, caplog
     for one in (signer.sign(blob, T0) for blob in pack_blobs()):
         relays.put("a:1", WireMessage(header=one.header, blob=one.blob, received_at=T0))
     monkeypatch.setattr(records, "BATCH_BYTES", 500)
-    made = source(topics="/e", rows="records", includeAttributes="true", numPartitions="1")
+    made = source(subscribe="/e", rows="records", includeAttributes="true", numPartitions="1")
     reader = made.reader(made.schema())
 
     batches = [got for part in reader.partitions() for got in reader.read(part)]
@@ -79,9 +80,9 @@ def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch, caplog
         (x["index"], x["payload"], x["attributes"] and dict(x["attributes"])) for x in found
     ] == record_rows(pack_blobs())
     assert len(batches) > 3
-    assert len(rows(topics="/e", rows="records")) == len(found)
+    assert len(rows(subscribe="/e", rows="records")) == len(found)
     assert "rows=records" not in caplog.text
-    assert len(rows(topics="/e")) == len(pack_blobs())
+    assert len(rows(subscribe="/e")) == len(pack_blobs())
     assert "give rows=records" in caplog.text
 
 
@@ -93,7 +94,7 @@ def test_the_payload_is_the_applications_and_attributes_come_on_request(relays: 
     expected = list(map(columns, blobs()))
 
     plain, full = (
-        sorted(rows(topics="/e", **more), key=lambda row: row["seq"])
+        sorted(rows(subscribe="/e", **more), key=lambda row: row["seq"])
         for more in ({}, {"includeAttributes": "true"})
     )
 
@@ -103,7 +104,7 @@ def test_the_payload_is_the_applications_and_attributes_come_on_request(relays: 
         (x["payload"], x["attributes"] and dict(x["attributes"]), x["id"], x["delay_s"])
         for x in full
     ] == expected
-    assert {row["attributes"] for row in rows(topics="/b", includeAttributes="true")} == {None}
+    assert {row["attributes"] for row in rows(subscribe="/b", includeAttributes="true")} == {None}
     with pytest.raises(ArchiveArgumentError, match="rows=messages"):
         rows(rows="raw", includeAttributes="true")
 
@@ -111,13 +112,13 @@ def test_the_payload_is_the_applications_and_attributes_come_on_request(relays: 
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({"topics": "/a, /b,/a"}, "/a1 /a2 /a3 /b1 /b2 /b3"),
-        ({"topics": '["/c,d"]'}, "/c,d1 /c,d2 /c,d3"),
+        ({"subscribe": "/a, /b,/a"}, "/a1 /a2 /a3 /b1 /b2 /b3"),
+        ({"subscribe": '["/c,d"]'}, "/c,d1 /c,d2 /c,d3"),
         ({"namespaces": "topic:/c,d,topic:/b"}, "/b1 /b2 /b3 /c,d1 /c,d2 /c,d3"),
-        ({"topics": "/a,/b", "startingTimestamp": str(T0 + 3_000)}, "/a1 /a2 /a3 /b3"),
+        ({"subscribe": "/a,/b", "startingTimestamp": str(T0 + 3_000)}, "/a1 /a2 /a3 /b3"),
         ({"startingTimestamp": "2024-01-01T01:00:11.001+01:00"}, "/a2 /a3"),
         ({"endingOffsets": json.dumps({A.hex(): 1, B.hex(): 2})}, "/a1 /b1 /b2"),
-        ({"topics": "/b,/none", "failOnUnknown": "false"}, "/b1 /b2 /b3"),
+        ({"subscribe": "/b,/none", "failOnUnknown": "false"}, "/b1 /b2 /b3"),
     ],
 )
 def test_what_is_named_is_read(options: dict[str, str], expected: str) -> None:
@@ -128,10 +129,10 @@ def test_what_is_named_is_read(options: dict[str, str], expected: str) -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {"topics": "/a,/typo"},
-        {"topics": "/a,"},
-        {"topics": "[]"},
-        {"topics": "/a", "namespaces": "all"},
+        {"subscribe": "/a,/typo"},
+        {"subscribe": "/a,"},
+        {"subscribe": "[]"},
+        {"subscribe": "/a", "namespaces": "all"},
         {"namespaces": "topic:/a,/b"},
         {"namespaces": topic_namespace("/a").hex()},
         {"startingOffsets": json.dumps({"00" * 20: 1})},
@@ -141,7 +142,7 @@ def test_what_is_named_is_read(options: dict[str, str], expected: str) -> None:
         {"startingTimestamp": "0", "startingOffsets": "latest"},
         {"endingOffsets": "{}"},
         {"endingOffsets": json.dumps({A.hex(): 4})},
-        {"endingOffsets": json.dumps({A.hex(): 1}), "topics": "/b"},
+        {"endingOffsets": json.dumps({A.hex(): 1}), "subscribe": "/b"},
         {"endingOffsets": json.dumps({A.hex(): 1}), "startingOffsets": json.dumps({A.hex(): 2})},
         {"boundNetwork": "main", "rows": "raw"},
     ],
@@ -156,11 +157,11 @@ def test_what_names_nothing_is_refused(options: dict[str, str]) -> None:
 def test_a_stream_refuses_an_unknown_topic_and_an_end(caplog: pytest.LogCaptureFixture) -> None:
     """One that uses ``namespaces`` waits for the first message, with a warning."""
     with pytest.raises(ArchiveArgumentError, match="/typo"):
-        source(topics="/typo").streamReader(StructType()).initialOffset()
+        source(subscribe="/typo").streamReader(StructType()).initialOffset()
     with pytest.raises(ArchiveArgumentError, match="endingOffsets"):
         source(endingOffsets=json.dumps({A.hex(): 1})).streamReader(StructType())
 
-    assert source(namespaces="topic:/new").streamReader(StructType()).initialOffset() == {}
+    assert not lanes_of(source(namespaces="topic:/new").streamReader(StructType()).initialOffset())
     assert "/new" in caplog.text
 
 
@@ -168,7 +169,7 @@ def test_a_backlog_of_messages_is_read_by_signing_time() -> None:
     """Topic /a was signed last."""
     stream = source(maxRowsPerTrigger="6").streamReader(StructType())
     end = stream.latestOffset(stream.initialOffset(), stream.getDefaultReadLimit())
-    assert end == {A.hex(): 0, B.hex(): 3, C.hex(): 3, "behind": 3, "planned": 6, "lanes": 0}
+    assert (lanes_of(end), end["behind"]) == ({A.hex(): 0, B.hex(): 3, C.hex(): 3}, 3)
 
 
 def test_the_valid_copy_with_a_payload_is_taken(relays: Any) -> None:
@@ -177,11 +178,11 @@ def test_the_valid_copy_with_a_payload_is_taken(relays: Any) -> None:
     first[0] = replace(first[0], blob=b"/b9")
     first[1] = replace(first[1], blob=b"")
     first[2] = second[2] = replace(first[2], blob=b"")
-    assert payloads(topics="/b") == "- /b1 /b2"
+    assert payloads(subscribe="/b") == "- /b1 /b2"
 
     second[0] = first[0]
     with pytest.raises(ArchiveError, match="1 sequences have no valid message"):
-        rows(topics="/b")
-    assert payloads(topics="/b", failOnDataLoss="false") == "- /b2"
+        rows(subscribe="/b")
+    assert payloads(subscribe="/b", failOnDataLoss="false") == "- /b2"
     with pytest.raises(ArchiveError, match="bound signature"):
-        rows(topics="/a", boundNetwork="main")
+        rows(subscribe="/a", boundNetwork="main")

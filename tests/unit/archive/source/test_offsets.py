@@ -6,6 +6,7 @@ import pytest
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source import offsets as module
+from luxrelay.archive.source._checkpoint.formats import parse_offsets
 from luxrelay.archive.source.offsets import (
     LEAP_MAX,
     Reach,
@@ -14,7 +15,6 @@ from luxrelay.archive.source.offsets import (
     end_offsets,
     expired_spans,
     lost_spans,
-    parse_offsets,
     spans_between,
     split,
     starting_offsets,

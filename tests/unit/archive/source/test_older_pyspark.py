@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pyspark
 import pytest
-from planned_stream import without_dates
+from planned_stream import lanes_of
 from pyspark.sql.datasource import EqualTo
 from pyspark.sql.streaming.datasource import ReadMaxRows
 from pyspark.sql.types import StructType
 
 from luxrelay.archive import ArchiveSession, register_source
-from luxrelay.archive.source.data_source import LuxRelaySource, RelayStreamReader
+from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
+from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 NS, OTHER = b"n" * 20, b"o" * 20
@@ -25,7 +26,9 @@ class Query:
     """Spark's loop: it announces the newest logged end, and repeats an uncommitted batch."""
 
     def __init__(self, checkpoint=None, uncommitted=None, **options):
-        self.reader = LuxRelaySource({"relays": "a:1,b:1"} | options).streamReader(StructType())
+        self.reader = LuxRelaySource({"relays": "a:1,b:1", "rows": "raw"} | options).streamReader(
+            StructType()
+        )
         self.offset, self.uncommitted = checkpoint, uncommitted
         if logged := uncommitted or checkpoint:
             assert self.reader.partitions(logged, logged) == []
@@ -62,7 +65,7 @@ def test_relays_behind_the_checkpoint_cause_no_repetition(memory_relays, forge):
     assert query.batch() == []
     memory_relays.put("a:1", *(forge(NS, seq) for seq in (2, 3, 4)), forge(OTHER, 1))
     assert query.batch() == [(NS, 4)]
-    assert without_dates(query.offset) == {NS.hex(): 4, OTHER.hex(): 1}
+    assert lanes_of(query.offset) == {NS.hex(): 4, OTHER.hex(): 1}
 
 
 @pytest.mark.parametrize("committed", [0, 1, 2])
@@ -115,12 +118,12 @@ def test_starting_offsets_hold(memory_relays, forge):
     latest, ahead = Query(startingOffsets="latest"), Query(startingOffsets=f'{{"{NS.hex()}": 2}}')
 
     assert (latest.batch(), ahead.batch()) == ([], [])
-    assert ahead.offset == {NS.hex(): 2}
+    assert lanes_of(ahead.offset) == {NS.hex(): 2}
     memory_relays.put("a:1", forge(NS, 2), forge(NS, 3))
     assert (latest.batch(), ahead.batch()) == ([(NS, 2), (NS, 3)], [(NS, 3)])
     for starting in ("earliest", "latest"):
         with pytest.raises(ArchiveArgumentError, match="no relay has a message of topic"):
-            Query(topics="/typo", startingOffsets=starting).batch()
+            Query(subscribe="/typo", startingOffsets=starting).batch()
 
 
 @pytest.mark.parametrize("use", [ArchiveSession, lambda: register_source(None)])

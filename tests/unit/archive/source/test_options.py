@@ -114,18 +114,23 @@ def test_a_topic_is_named_with_its_prefix() -> None:
             SourceOptions.parse({"relays": "a:1", "namespaces": wrong})
 
 
-@pytest.mark.parametrize(
-    ("kafka", "own"), [("subscribe", "topics"), ("subscribePattern", "topicPattern")]
-)
-def test_the_names_of_kafka_give_records_unless_rows_says_otherwise(kafka: str, own: str) -> None:
-    def parse(name: str, **more: str) -> SourceOptions:
-        return SourceOptions.parse({"relays": "a:1", name: '["/a", "/b"]'} | more)
+@pytest.mark.parametrize("option", ["subscribe", "subscribePattern", "namespaces", None])
+def test_rows_are_records_unless_the_option_says_otherwise(option):
+    given = {"relays": "a:1"} | ({option: "all"} if option else {})
 
-    assert parse(kafka) == parse(own, rows="records")
-    assert parse(kafka, rows="raw") == parse(own)
-    assert parse(kafka, includeAttributes="true").include_attributes
-    with pytest.raises(ArchiveArgumentError, match=f"either {kafka} or topics"):
-        parse(kafka, topics="/c")
+    assert SourceOptions.parse(given).rows == "records"
+    assert SourceOptions.parse(given | {"rows": "raw"}).rows == "raw"
+    assert SourceOptions.parse(given | {"includeAttributes": "true"}).include_attributes
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("topics", "subscribe"), ("topicPattern", "subscribePattern")]
+)
+def test_a_removed_option_names_its_replacement(old, new):
+    with pytest.raises(ArchiveArgumentError, match=f"give {new} in its place, and rows=raw"):
+        SourceOptions.parse({"relays": "a:1", old: "/a"})
+    with pytest.raises(ArchiveArgumentError, match=f"give {new} in its place$"):
+        SourceOptions.parse({"relays": "a:1", old: "/a", "rows": "messages"})
 
 
 @pytest.mark.parametrize("text", ["/orders/.*", "/orders/.+", "/a|/b", "/orders/[0-9]", "^/a"])

@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import ANY
 
 import pytest
+from planned_stream import lanes_of
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
@@ -18,8 +19,8 @@ from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import WireMessage
 
 NS = b"n" * 20
-START, END = {NS.hex(): 0}, {NS.hex(): 5}
-FIRST_END = END | {"planned": 5}
+START = {NS.hex(): 0, "version": 1}
+END = {NS.hex(): 5}
 
 
 class Clock:
@@ -56,7 +57,7 @@ def clock(
 
 def started(**options: str) -> Any:
     """Return a reader that has heard from its relays."""
-    stream = LuxRelaySource({"relays": "a:1"} | options).streamReader(StructType())
+    stream = LuxRelaySource({"relays": "a:1", "rows": "raw"} | options).streamReader(StructType())
     stream.initialOffset()
     return stream
 
@@ -71,7 +72,7 @@ def test_an_idle_stream_reports_nothing_new_and_goes_on(clock: Clock) -> None:
                 "away:a:1": ANY,
                 "behind": 5,
             }
-        assert stream.latestOffset(START, ReadAllAvailable()) == FIRST_END
+        assert lanes_of(stream.latestOffset(START, ReadAllAvailable())) == END
 
 
 def test_a_long_outage_ends_the_stream(clock: Clock) -> None:
@@ -100,7 +101,7 @@ def test_available_now_waits_and_does_not_end_early(clock: Clock) -> None:
     stream = started(relays="a:1,b:1")
     stream.prepareForTriggerAvailableNow()
     clock.relays.down = {"a:1", "b:1"}
-    assert stream.latestOffset(START, ReadAllAvailable()) == FIRST_END
+    assert lanes_of(stream.latestOffset(START, ReadAllAvailable())) == END
     clock.relays.down, clock.back_at = {"a:1", "b:1"}, 400
     assert stream.partitions(START, END)
 

@@ -49,7 +49,7 @@ def list_heads(options: SourceOptions) -> tuple[list[list[PeerHead]], tuple[str,
 
 
 def _options(relays: str = "a:1,b:1", **options: str) -> SourceOptions:
-    return SourceOptions.parse({"relays": relays} | options)
+    return SourceOptions.parse({"relays": relays, "rows": "raw"} | options)
 
 
 def _read(
@@ -426,7 +426,7 @@ class Boaster:
         pass
 
     def _changed_heads(self, _cursor: bytes) -> list[ChangedHeads]:
-        return [ChangedHeads([self._head], b"", has_more=False, restarted=True)]
+        return [ChangedHeads([self._head], b"", has_more=False, restarted=True, selected=True)]
 
     def sync_page(self, _ns: bytes, low: int, high: int, _n: int, *, held: bool) -> SyncPage:
         """Serve the one message there is."""

@@ -85,7 +85,7 @@ def test_a_stream_reads_a_backlog_in_order_of_time(
     ):
         sent = (replace(forge(lane, seq), received_at=first + step * seq) for seq in seqs)
         memory_relays.put(relay, *sent)
-    options = {"relays": "a:1,b:1", "maxRowsPerTrigger": "20", "heads": "latest"}
+    options = {"relays": "a:1,b:1", "maxRowsPerTrigger": "20", "heads": "latest", "rows": "raw"}
     stream: Any = LuxRelaySource(options).streamReader(StructType())
     here, found = stream.initialOffset(), []
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from planned_stream import without_dates
+from planned_stream import lanes_of
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive.source._ledger import steps
@@ -80,7 +80,7 @@ def test_a_lane_waits_goes_on_and_still_gets_what_comes_late(query, obstacle, ca
     query.put(N, 2, 4)
     rows = query.rows(lateColumn="true")
     assert sorted((row["seq"], row["late"]) for row in rows) == [(2, True), (4, False)]
-    assert query.offset == {M.hex(): 1, N.hex(): 4}
+    assert query.offset == {M.hex(): 1, N.hex(): 4, "version": 1}
 
 
 def test_raw_rows_show_a_missing_payload_once_it_is_due(query):
@@ -138,7 +138,7 @@ def test_what_is_owed_ends_when_it_expires_and_stops_nothing(query, caplog):
     query.relays.forget("a:1", N, 3)
 
     assert query.run() == [(N, 4)]
-    assert query.offset == {N.hex(): 4, "lost": 1}
+    assert query.offset == {N.hex(): 4, "lost": 1, "version": 1}
     assert "no longer waiting" in caplog.text
 
 
@@ -169,14 +169,14 @@ def test_expired_history_is_a_loss_only_in_a_topic_that_was_being_read(query, be
     query.offset = None
     query.options["failOnUnknown"] = "false"
     query.relays.parents |= {N: topic_namespace("/a"), M: topic_namespace("/b")}
-    query.run(**{"topics": before} if before else {})
+    query.run(**{"subscribe": before} if before else {})
     query.put(M, 7)
 
     if stops:
         with pytest.raises(ArchiveError, match="sequences 1 to 6"):
-            query.run(**{"topics": after} if after else {})
+            query.run(**{"subscribe": after} if after else {})
     else:
-        assert query.run(**{"topics": after} if after else {}) == [(M, 7)]
+        assert query.run(**{"subscribe": after} if after else {}) == [(M, 7)]
         assert query.offset.get("lost", 0) == 0
 
 
@@ -233,4 +233,5 @@ def test_any_order_of_headers_and_payloads_gives_each_message_once(query, seed):
         got += query.run(limit=rng.choice([1, 3, 100])) if rng.random() < 0.4 else []
 
     assert sorted(got + query.run(limit=2)) == sorted(slots)
-    assert without_dates(query.offset) == {M.hex(): 11, N.hex(): 11}
+    assert lanes_of(query.offset) == {M.hex(): 11, N.hex(): 11}
+    assert not any(key.startswith(("owed", "open", "lost")) for key in query.offset)

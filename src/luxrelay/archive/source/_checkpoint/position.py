@@ -7,6 +7,7 @@ message that comes after its lane has gone on is read once, by the batch that ta
 Spark keeps a position as a JSON object of integers. A namespace as hex has its last sequence; the
 other keys are there only when needed:
 
+    version                             of this format (`formats`)
     at:<namespace>                      the lane's date: no message that was read is newer
     again:<namespace>:<after>:<upto>    a `Restart`, with its ``since_ms``
     horizon                             a deleted message of this date or older is accounted for
@@ -23,6 +24,8 @@ other keys are there only when needed:
     since:<topic, pattern or *>         the same for what was added to the selection
     scope:<namespace>                   0; a topic or namespace that the options named
     pattern:<text>                      0; a pattern of the options
+    rows:raw                            0; the query delivers raw rows
+    unknown:rows, unknown:selection     0; a converted offset, which did not say
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
     lanes                               0; all namespaces are known to be lanes, except:
     plain:<namespace>                   0
@@ -42,13 +45,13 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.formats import VERSION, lasts_of, upgraded
 from luxrelay.archive.source._checkpoint.status import Status
 from luxrelay.archive.source.offsets import (
     Offsets,
     Span,
     beside,
     joined,
-    lasts_of,
     overlap,
     spans_between,
 )
@@ -96,10 +99,7 @@ class Position:
     lasts: Mapping[str, int] = field(default_factory=dict)
     owed: tuple[Span, ...] = ()
     scope: frozenset[str] = frozenset()
-    """The topics and namespaces that the options name.
-
-    Empty in a query of all namespaces, and in a checkpoint of an earlier release.
-    """
+    """The topics and namespaces that the options name; empty in a query of all namespaces."""
     late: Mapping[Content, int] = field(default_factory=dict)
     read: Mapping[Content, int] = field(default_factory=dict)
     lost: int = 0
@@ -112,7 +112,7 @@ class Position:
     dates: Mapping[str, int] = field(default_factory=dict)
     """By lane, a timestamp that no message which was read exceeds.
 
-    A checkpoint of an earlier release has no dates, and a lane's date may be removed.
+    A lane may have none: LP-6421 requires no date in a head, and an offset needs none.
     """
     restarts: Mapping[str, Restart] = field(default_factory=dict)
     horizon_ms: int = 0
@@ -141,6 +141,9 @@ class Position:
     """The listed relays, each with the date after which its deletions count."""
     since: Mapping[str, int] = field(default_factory=dict)
     """The same date for each topic, pattern or `ALL` that was added to the selection."""
+    is_raw: bool = field(default=False, compare=False)
+    unknown: frozenset[str] = field(default=frozenset(), compare=False)
+    """Which of ``rows`` and ``selection`` the offset does not say."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -151,9 +154,10 @@ class Position:
 
         """
         lasts, restarts, missed = lasts_of(offset), {}, None
+        offset = upgraded(offset)
         marks: dict[str, dict[str, int]] = {kind: {} for kind in _MARKS}
         ranges: dict[str, list[Span]] = {"owed": [], "open": []}
-        named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain")}
+        named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain", "unknown")}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
         for key in offset.keys() - lasts.keys():
             value = offset[key]
@@ -164,7 +168,7 @@ class Position:
                     restarts[name] = Restart(int(after), int(upto), value)
                 case ["missed", since]:
                     missed = int(since), value
-                case ["scope" | "pattern" | "left" | "plain" as kind, *parts]:
+                case ["scope" | "pattern" | "left" | "plain" | "unknown" as kind, *parts]:
                     named[kind].add(":".join(parts))
                 case ["owed" | "open" as kind, name, first]:
                     ranges[kind].append(Span(bytes.fromhex(name), int(first), value))
@@ -194,6 +198,8 @@ class Position:
             policies=marks["policy"],
             status=Status.parse(offset),
             lanes=frozenset(lasts.keys() - named["plain"] if "lanes" in offset else ()),
+            is_raw="rows:raw" in offset,
+            unknown=frozenset(named["unknown"]),
         )
 
     def offset(self) -> Offsets:
@@ -204,8 +210,15 @@ class Position:
             for kind, spans in (("owed", holes), ("open", beside(self.owed, holes)))
             for span in spans
         }
-        for kind, names in (("scope", self.scope), ("pattern", self.patterns), ("left", self.left)):
-            keys |= {f"{kind}:{name}": 0 for name in names}
+        named = {
+            "scope": self.scope,
+            "pattern": self.patterns,
+            "left": self.left,
+            "unknown": self.unknown,
+            "rows": {"raw"} if self.is_raw else set(),
+        }
+        keys |= {f"{kind}:{name}": 0 for kind, names in named.items() for name in names}
+        keys["version"] = VERSION
         for kind, contents in (("late", self.late), ("read", self.read)):
             for (name, seq, content), expires_at in contents.items():
                 keys[f"{kind}:{name.hex()}:{seq}:{content.hex()}"] = expires_at
@@ -287,13 +300,14 @@ class Position:
     ) -> Position:
         """Return the position with a query's present selection; ``listed`` are its lanes now."""
         left = self.lasts.keys() - listed - self.matching(patterns) if patterns else ()
-        return replace(self, scope=scope, patterns=patterns, left=frozenset(left))
+        return replace(
+            self, scope=scope, patterns=patterns, left=frozenset(left), unknown=frozenset()
+        )
 
     def horizon_of(self, topic: str, *, stored: bool = False) -> int:
         """Return the date up to which a topic's deleted or ``stored`` messages are accounted for.
 
-        Earlier releases also wrote a query's start into ``horizon``, so it does not show that a
-        stored message was read.
+        ``horizon`` may also be a query's start, so it does not show that a stored message was read.
         """
         general_ms = self.horizons.get(ALL, 0) if stored else self.horizon_ms
         return max(general_ms, self.horizons.get(topic, 0))

@@ -56,7 +56,7 @@ def blind_relays(start: Position, known_ms: int, facts: Facts, *, holds: bool) -
 
     Args:
         start: A position that was saved, with its restarts.
-        known_ms: Up to when it is complete; 0 for a checkpoint of 0.2.0, which does not say.
+        known_ms: Up to when it is complete; 0 if the offset does not say.
         facts: What the relays say.
         holds: Relays keep what the reader has not confirmed.
 
@@ -168,7 +168,7 @@ def _with_horizons(
     by_topic: dict[str, int] = {}
     for lane in idle:
         date_ms = max(dates.get(lane, 0), end.passed.get(lane, 0))
-        if end.lasts[lane] and lane not in dates:  # a checkpoint of an earlier release has no dates
+        if end.lasts[lane] and lane not in dates:
             horizon_ms = max(horizon_ms, facts.now_ms)
         elif date_ms > general_ms:
             if (topic := facts.topics.get(lane)) is None:

@@ -7,9 +7,9 @@ then, and warns of the rest.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pyarrow as pa
 from pyspark.sql.datasource import (
@@ -61,9 +61,6 @@ from luxrelay.archive.source.offsets import (
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.task_source import Planned
 from luxrelay.errors import ArchiveArgumentError
-
-if TYPE_CHECKING:
-    from pyspark.sql.datasource import Filter
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 
@@ -168,11 +165,3 @@ class RelayBatchReader(DataSourceReader):
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the raw rows of one task as Arrow batches."""
         return read_partition(self._options, partition, self._columns)
-
-
-class FilteringBatchReader(RelayBatchReader):
-    """Kept for programs that name it; it reads as its base class does."""
-
-    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:  # noqa: N802  # PySpark's name
-        """Leave all filters to Spark."""
-        return filters

@@ -57,9 +57,9 @@ def require_known(options: SourceOptions, heads: Heads) -> None:
     first = topics.get(unknown[0], f"namespace {unknown[0].hex()}")
     what = f"no relay has a message of {first}{absent}"
     if any(map(looks_like_pattern, options.topics)):
-        what += "; a pattern belongs in the option topicPattern or subscribePattern"
+        what += "; a pattern belongs in the option subscribePattern"
     if options.fail_on_unknown is not False and (options.fail_on_data_loss or not silent):
-        hint = "check the name in subscribe, topics or namespaces, or give failOnUnknown=false"
+        hint = "check the name in subscribe or namespaces, or give failOnUnknown=false"
         if options.namespaces:
             hint += "; the messages of a topic are in its lanes, which parent:<hex> reads"
         raise ArchiveArgumentError(what, where=_WHERE, hint=hint)

@@ -51,8 +51,8 @@ class Corrections:
         if holes := beside(right.owed, Position.parse(logged).owed):
             text = "source luxrelay: a planned micro-batch goes without %s, which no relay has now"
             _LOG.warning(text, described(holes))
-        # Relays of 0.2.0 state no time. Two queries could then have equal offsets, and take each
-        # other's file.
+        # A server of the base protocol states no time. Two queries could then have equal offsets,
+        # and take each other's file.
         if not right.complete_ms:
             return
         try:

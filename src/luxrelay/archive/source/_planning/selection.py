@@ -14,6 +14,25 @@ from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source.offsets import described
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.errors import ArchiveArgumentError
+
+
+def require_same_rows(options: SourceOptions, saved: Position) -> None:
+    """Refuse to continue a checkpoint of raw rows with records, unless the option ``rows`` says so.
+
+    Raises:
+        ArchiveArgumentError: the query's columns would change unasked.
+
+    """
+    if options.is_rows_given or options.rows == "raw":
+        return
+    # Where the offset does not say, only a query with one of these options had records by default.
+    if saved.is_raw or ("rows" in saved.unknown and not options.subscribes):
+        raise ArchiveArgumentError(
+            "the checkpoint is of a query of raw rows, and the default is records",
+            where="source luxrelay",
+            hint="give rows=raw to keep the query's columns, or rows=records to change them",
+        )
 
 
 def added_at_first(options: SourceOptions, start: Position, lanes: Iterable[str]) -> set[str]:
@@ -39,8 +58,7 @@ def of_added_topics(options: SourceOptions, start: Position, facts: Facts) -> se
         name = facts.names.get(bytes.fromhex(topic), "")
         if patterns:
             return topic in read or (bool(name) and any(each.matches(name) for each in patterns))
-        # The first release did not save its selection; without one, later releases read all topics.
-        return topic in read or start.complete_ms > 0
+        return topic in read or "selection" not in start.unknown
 
     return {lane for lane, topic in facts.topics.items() if not was_selected(lane, topic)}
 
@@ -65,6 +83,7 @@ def with_selection(
     # A message that is dated a little earlier may still be acknowledged.
     since_ms = max(0, facts.now_ms - facts.grace_ms)
     selected = start.selecting(options.scope, options.pattern_texts, facts.reach.keys())
+    selected = replace(selected, is_raw=(options.rows, options.deliver) == ("raw", "rows"))
     if not (
         any(x.horizon_ms for x in facts.relays.values()) or facts.heads.keys() - facts.reach.keys()
     ):

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._checkpoint.position import Position, Restart
+from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.balance import check_balance
 from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
 from luxrelay.archive.source._ledger.forgetting import (
@@ -374,21 +374,6 @@ class EndPlanner:
             patience_ms=self._options.hole_patience_ms,
             first=self._view.first is not None,
         )
-
-    def with_restarts(self, before: Position, after: Position) -> Position:
-        """Return an end that was planned without its start, with the restarts between them.
-
-        Spark must then ask for the batch's tasks, which judges its losses.
-        """
-        begin, survey = self._view.outlast(
-            lambda: view_of(self._options, before, self._view.survey())
-        )
-        found = {x: y for x, y in begin.restarts.items() if after.dates.get(x, 0) > y.since_ms}
-        for name in after.lasts.keys() - before.lasts.keys() - survey.reach.keys():
-            # The lane was read, and then dropped from the offset.
-            if after.dates.get(name, MAX_I64) <= before.horizon_ms:
-                found[name] = Restart(after.lasts[name])
-        return replace(after, restarts={**after.restarts, **found})
 
 
 def _heads_will_show(step: Step, findings: PageFindings) -> bool:

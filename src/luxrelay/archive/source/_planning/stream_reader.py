@@ -24,6 +24,7 @@ from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import LATEST
 from luxrelay.archive.source._planning.corrections import Corrections
 from luxrelay.archive.source._planning.reporting import backlog
+from luxrelay.archive.source._planning.selection import require_same_rows
 from luxrelay.archive.source._planning.stream_ends import EndPlanner
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch, TaskPlanner
 from luxrelay.archive.source._planning.stream_view import StreamView
@@ -143,7 +144,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _position(self, offset: dict[str, int]) -> Position:
         """Return an offset's position; Spark hands the last two back several times."""
         known = (position for each, position in (self._parsed, self._proposed) if each == offset)
-        return next(known, None) or Position.parse(offset)
+        with carried():
+            position = next(known, None) or Position.parse(offset)
+            if offset != self._initial:
+                require_same_rows(self._options, position)
+        return position
 
     def _next_of_stream(self, start: Position, limit: ReadLimit | None) -> Position:
         """Return the end of the next batch in a query that keeps running."""
@@ -276,10 +281,6 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if right != end:
             self._corrections.save(offset, right)
         return start, batch
-
-    def with_restarts(self, start: dict[str, int], end: dict[str, int]) -> dict[str, int]:
-        """Return an end that was planned without its start, with the restarts between them."""
-        return self._ends.with_restarts(Position.parse(start), Position.parse(end)).offset()
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the raw rows of one task as Arrow batches."""

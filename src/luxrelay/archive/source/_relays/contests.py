@@ -2,7 +2,7 @@
 
 A relay serves one content of such a sequence in its pages, and lists the others as displaced. A
 reader may have been served either, so a *contest* has them all, with when each relay received each.
-Relays of earlier releases have no list. With several relays, a listed message counts
+A server of the base protocol has no list. With several relays, a listed message counts
 only with a valid signature, and its payload is taken from whichever relay has the right one.
 """
 

@@ -41,7 +41,7 @@ class Listing:
         self._mirrored = -1
         self._connection = KeptConnection(relay, options)
         self.horizon: HorizonFields | None = None
-        """The horizon at the time of `heads`; None from a relay of an earlier release."""
+        """The horizon at the time of `heads`; None from a server of the base protocol."""
         self._names_cursor = b""
         self._named: set[bytes] | None = None
         """The topics whose names this relay has given; None before it has been asked."""
@@ -56,7 +56,7 @@ class Listing:
         self.new_names: list[TopicInfo] = []
         """Listed since the caller last emptied it."""
         self.knows_names = True
-        """False for a relay of an earlier release."""
+        """False for a server of the base protocol."""
         self.denied: frozenset[bytes] = frozenset()
         """The named topics that its token does not allow."""
 

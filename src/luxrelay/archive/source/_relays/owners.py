@@ -89,7 +89,7 @@ class OwnerPolicies:
 
         Raises:
             SyncUnreachableError: no relay answers, or none has a saved version.
-            PolicyError: no relay is new enough, or a policy cannot be judged.
+            PolicyError: no relay serves policies, or a policy cannot be judged.
         """
         if not self.policies:
             return dict(saved)
@@ -106,10 +106,10 @@ class OwnerPolicies:
             if not any(each.followed for each in said.values()):
                 if len(said) < len(answers) and not (self.faults or down):
                     what = "owners needs signed policies, and no relay serves those of the topic"
-                    hint = "list a relay of 0.5.0 or later, with a token that allows the topic"
+                    hint = "list a LuxRelay relay, with a token that allows the topic"
                     raise PolicyError(what, where=name, hint=hint)
                 if len(said) < len(answers) or not answers:
-                    what = f"no relay of 0.5.0 or later answers for the policy of {name}"
+                    what = f"no relay answers for the policy of {name}"
                     raise (
                         no_relay_answers(self.faults) if self.faults else SyncUnreachableError(what)
                     )
@@ -147,7 +147,7 @@ class OwnerPolicies:
         return policy
 
     def _ask(self, relay: str, client: RelaySyncClient) -> dict[bytes, _Answer]:
-        """Return no answer for a topic that the token denies, and none from an earlier release."""
+        """Return no answer for a topic that the token denies, and none without policies."""
         assert isinstance(client, SourceClient)
         found: dict[bytes, _Answer] = {}
         try:

@@ -292,8 +292,8 @@ def _newer_at(
 def _undated(options: SourceOptions, start: Position, survey: Survey) -> dict[str, Restart]:
     """Return a restart for each undated lane in which all relays are behind the offset.
 
-    A checkpoint of an earlier release has no dates. It cannot show whether the sender has restarted
-    its sequence, so the lane is read again.
+    Without a date, the offset cannot show whether the sender has restarted its sequence. So the
+    lane is read again.
     """
     if survey.down or not survey.tell_horizons or len(start.dates) == len(start.lasts):
         return {}

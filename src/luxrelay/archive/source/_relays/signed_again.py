@@ -1,4 +1,4 @@
-"""Lanes that were signed again up to a checkpoint of an earlier release, which has no dates.
+"""Lanes that were signed again up to an offset that has no date for them.
 
 Once such a lane has grown past its offset, the heads show nothing. But the message at the offset
 was then signed and received after the batch that is supposed to have read it.

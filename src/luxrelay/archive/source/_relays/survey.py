@@ -257,7 +257,7 @@ class Surveyor:
             raise ArchiveArgumentError(
                 "no relay knows the names of topics, so a pattern can match none",
                 where=", ".join(answering),
-                hint="upgrade one of them, or name the topics",
+                hint="list a LuxRelay relay, or name the topics",
             )
         for listing in asked.values():
             self._learn(listing)

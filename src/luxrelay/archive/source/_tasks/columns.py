@@ -65,6 +65,8 @@ def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | No
     name, asked = column.name.lower(), column.dataType.simpleString()
     if name not in types and name in ENVELOPE_COLUMNS.names:
         return "is not a column of the source", "give rows=messages and includeAttributes=true"
+    if name not in types and name in RAW.names and "payload" in types:
+        return "is a column of raw rows", "give rows=raw"
     if name not in types:
         return "is not a column of the source", f"choose among {', '.join(types)}"
     if asked != types[name]:
