@@ -102,8 +102,8 @@ def test_joined_files_lose_every_mark(encoding):
         ("one\r\ntwo\r\n".encode("utf-16-le"), "UTF-16 without a byte order mark"),
         ("one".encode("utf-16-be"), "UTF-16 without a byte order mark"),
         ("да\nнет\n".encode("utf-16-le"), "UTF-16 without a byte order mark"),
-        ("one".encode("utf-16")[:-1], "UTF-16LE byte order mark"),
-        (codecs.BOM_UTF16_LE + b"\x00\xd8a\x00", "UTF-16LE byte order mark"),
+        ("one".encode("utf-16")[:-1], "UTF-16 byte order mark"),
+        (codecs.BOM_UTF16_LE + b"\x00\xd8a\x00", "UTF-16 byte order mark"),
     ],
 )
 def test_no_encoding_is_guessed(data, cause):

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import hashlib
 import math
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Final, Self
 
+from luxrelay._base.parsing.base58 import from_base58, to_base58
 from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus._storage_proof import PATH_BYTES, root_of
 from luxrelay.bus.header import MsgHeader
@@ -35,23 +37,16 @@ TIMEOUT_MS: Final = 5_000
 """How long a relay waits for its peers, unless the request says otherwise."""
 TIMEOUT_MAX_MS: Final = 30_000
 
-_BASE58: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _PEER_ID_PREFIX: Final = bytes.fromhex("002408011220")
 """What libp2p puts before an Ed25519 key to make a peer id."""
-_PEER_ID_BYTES: Final = 38
 PEER_ID_PATTERN: Final = "12D3KooW[1-9A-HJ-NP-Za-km-z]{44}"
-_PEER_ID_CHARS: Final = 52
 _KEYS_MAX: Final = 256
 
 
 @lru_cache(maxsize=_KEYS_MAX)
 def peer_text(key: bytes) -> str:
     """Return the peer id, in base58, of a 32-byte Ed25519 key."""
-    number, digits = int.from_bytes(_PEER_ID_PREFIX + key), ""
-    while number:
-        number, digit = divmod(number, 58)
-        digits = _BASE58[digit] + digits
-    return "1" + digits  # for the leading zero byte
+    return to_base58(_PEER_ID_PREFIX + key)
 
 
 @lru_cache(maxsize=_KEYS_MAX)
@@ -62,11 +57,8 @@ def peer_key(text: str) -> bytes:
         ValueError: the text is not such a peer id.
 
     """
-    if len(text) == _PEER_ID_CHARS and set(text) <= set(_BASE58):
-        number = 0
-        for digit in text:
-            number = 58 * number + _BASE58.index(digit)
-        key = number.to_bytes(_PEER_ID_BYTES + 1)[-32:]
+    if re.fullmatch(PEER_ID_PATTERN, text):
+        key = from_base58(text)[-32:]
         if peer_text(key) == text:
             return key
     raise ValueError(f"a relay's peer id (12D3KooW..., 52 characters), not {text[:60]!r}")

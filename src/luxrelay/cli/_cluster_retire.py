@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from luxrelay._base.os.files import sync_folder, write_whole
+from luxrelay._base.times import utc_text
 from luxrelay._relay.core.resolved.retirement import RETIRED_FILE
 from luxrelay.cli._cluster_changes import print_lines, writing
-from luxrelay.cli._dates import utc_text
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_path, whole_number

@@ -7,11 +7,11 @@ import base64
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from datetime import UTC, datetime
 from functools import cache
 from typing import Final
 
 from luxrelay._base.parsing.wire import to_hex
+from luxrelay._base.times import time_text
 from luxrelay.bus import SigningKey, lane, topic_namespace
 from luxrelay.bus._model.dead_letter import REFUSED_JOB, DeadLetter
 from luxrelay.bus._model.groups import DEAD_LETTERS
@@ -156,9 +156,9 @@ def _show(arguments: argparse.Namespace) -> int:
 
 def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> dict[str, object]:
     letter, payload = found.letter, found.letter.payload
-    time = datetime.fromtimestamp(found.header.timestamp // 1000, UTC)
+    time = time_text(found.header.timestamp, "%FT%TZ")
     state = "retried" if record.has(found) else "dead" if found.from_relay else "untrusted"
-    shown = {"time": f"{time:%Y-%m-%dT%H:%M:%SZ}", "attempts": letter.attempts, "state": state}
+    shown = {"time": time, "attempts": letter.attempts, "state": state}
     texts = {"group": letter.group, "reason": letter.reason, "error": letter.error}
     if whole:
         encoded = None if payload is None else base64.b64encode(payload).decode()

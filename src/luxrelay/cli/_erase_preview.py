@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from itertools import islice
 from typing import Final
 
+from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, unwrap
 from luxrelay.bus._erasure import (
@@ -78,11 +78,6 @@ class ErasePreview:
             (self.records, "packs are deleted whole: {:,} records go with these messages"),
         )
         return "\n".join(lines + [text.format(count) for count, text in remarks if count])
-
-
-def time_text(time_ms: int) -> str:
-    """Return a time for people."""
-    return f"{datetime.fromtimestamp(min(time_ms // 1000, 2**37), UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def preview_of(

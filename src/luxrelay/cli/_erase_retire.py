@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from luxrelay._base.times import time_text
 from luxrelay._relay.cluster.erasure.book import OrderAuthority, due_ms
 from luxrelay.bus._erase_keys import (
     EraseKeys,
@@ -13,7 +14,6 @@ from luxrelay.bus._erase_keys import (
     is_genuine,
     statement_of,
 )
-from luxrelay.cli._erase_preview import time_text
 from luxrelay.cli.output import table
 from luxrelay.errors import UsageError
 

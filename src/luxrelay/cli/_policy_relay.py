@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 import sys
-from datetime import UTC, datetime
 from typing import Any, Final
 
+from luxrelay._base.times import time_text
 from luxrelay.bus._policy_file import TEXT_BYTES_MAX, parse_policy_file
 from luxrelay.cli._input import input_name, read_input
 from luxrelay.cli.arguments import SubParsers, add_command, add_namespace, chosen_namespace
@@ -117,7 +117,4 @@ def _rows(answer: dict[str, Any]) -> list[tuple[object, ...]]:
 
 
 def _start(unix_ms: int) -> str:
-    try:
-        return f"{datetime.fromtimestamp(unix_ms // 1000, UTC):%FT%TZ}" if unix_ms else "-"
-    except (ValueError, OverflowError, OSError):
-        return f"{unix_ms} ms"
+    return time_text(unix_ms, "%FT%TZ") if unix_ms else "-"

@@ -6,8 +6,9 @@ import argparse
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from luxrelay._base.times import utc_text
 from luxrelay.bus._model.resolution import PossibleLoss, Resolution
-from luxrelay.cli._dates import add_period, utc_text
+from luxrelay.cli._dates import add_period
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json

@@ -7,8 +7,8 @@ import sys
 from itertools import islice
 from typing import Final
 
+from luxrelay._base.times import utc_text
 from luxrelay.bus._model.topics import TopicInfo
-from luxrelay.cli._dates import utc_text
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, table

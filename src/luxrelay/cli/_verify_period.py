@@ -15,12 +15,12 @@ from typing import Any, Final
 from luxrelay._base.os.system import open_file
 from luxrelay._base.parsing.textfile import chunks_of, read_lines
 from luxrelay._base.parsing.wire import to_hex
+from luxrelay._base.times import utc_text
 from luxrelay.bus._seals.lines import LINE_BYTES_MAX, ExportReader
 from luxrelay.bus._seals.seal import TIME_MAX_MS, SealPeriod
 from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict, SealSummary
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_key
-from luxrelay.cli._dates import utc_text
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import BusArgumentError, InputError
 

@@ -6,10 +6,10 @@ import argparse
 import shlex
 from collections.abc import Callable
 
+from luxrelay._base.times import utc_text
 from luxrelay._relay.cluster.consortium.roster import SUFFIX
 from luxrelay.bus._model.resolution import PossibleLoss
 from luxrelay.cli import _steward
-from luxrelay.cli._dates import utc_text
 from luxrelay.cli._member_relay import member_status
 from luxrelay.cli._resolved import loss_line
 from luxrelay.cli.arguments import SubParsers, add_command, local_path

@@ -8,6 +8,7 @@ import sys
 from dataclasses import replace
 from typing import Any, Final
 
+from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay.cli import _dead_letters, _group_work
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
@@ -109,7 +110,7 @@ def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
             more = f" (and {row['blocked'] - 1} more)" if row["blocked"] > 1 else ""
             print(printable(f"{group} is blocked at message {each['seq']}{more}: {each['detail']}"))
         if job := row.get("overdue"):
-            held = f"has held message {job['seq']} for {_duration(job['heldMs'])}"
+            held = f"has held message {job['seq']} for {rounded_duration_text(job['heldMs'])}"
             print(printable(f"{group} may hang: {job['holder'] or 'a member'} {held}"))
 
 
@@ -124,14 +125,9 @@ def _oldest(row: dict[str, Any]) -> tuple[str, str]:
     """Return the age and the holder of the oldest job; a relay before 0.3.0 names none."""
     if not (job := row.get("oldest")):
         return "-", "-"
-    return _duration(job["ageMs"]), "-" if job["holder"] is None else job["holder"] or "a member"
-
-
-def _duration(duration_ms: int) -> str:
-    minutes, seconds = divmod(duration_ms // 1000, 60)
-    if minutes < 60:
-        return f"{minutes}m{seconds:02}s" if minutes else f"{seconds}s"
-    return f"{minutes // 60}h{minutes % 60:02}m"
+    return rounded_duration_text(job["ageMs"]), "-" if job["holder"] is None else job[
+        "holder"
+    ] or "a member"
 
 
 def _read(answer: GatewayResponse) -> list[dict[str, Any]]:

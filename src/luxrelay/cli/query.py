@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import sys
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Any
 
+from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
 from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli.arguments import (
@@ -144,7 +144,13 @@ def _query(arguments: argparse.Namespace) -> int:
         )
         return 0
     rows = [
-        (h.namespace_id.hex()[:12], h.seq, _moment(h.timestamp), h.blob_len, _payload(h, m))
+        (
+            h.namespace_id.hex()[:12],
+            h.seq,
+            time_text(h.timestamp, "%F %T.%f"),
+            h.blob_len,
+            _payload(h, m),
+        )
         for h, m in shown + rivals
     ]
     print(table(("namespace", "seq", "timestamp", "bytes", "payload"), rows))
@@ -273,13 +279,6 @@ def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
         if message.sidecar:
             shown["sidecar"] = "0x" + message.sidecar.hex()
     return shown
-
-
-def _moment(ms: int) -> str:
-    try:
-        return datetime.fromtimestamp(ms / 1000, UTC).isoformat(" ", "milliseconds")[:23]
-    except (OverflowError, ValueError, OSError):
-        return f"{ms} ms"  # a header may carry any u64
 
 
 def _payload(header: MsgHeader, message: WireMessage) -> str:

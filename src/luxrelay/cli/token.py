@@ -11,11 +11,11 @@ import os
 import sys
 import time
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 
 from luxrelay._base.os.files import write_whole
 from luxrelay._base.parsing.text import is_text
+from luxrelay._base.times import iso_text, time_text
 from luxrelay._relay.core.access.revocations import USER_ID, Revocations, user_id
 from luxrelay._relay.core.access.tokens import TOKENS_FILE, Token, TokenFile
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
@@ -261,11 +261,11 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
     lines = []
     if kinds:
         lines.append(
-            f"the {' and '.join(kinds)} of {name} that are issued up to {_time(made.until_ms)} are "
+            f"the {' and '.join(kinds)} of {name} issued up to {iso_text(made.until_ms)} are "
             "revoked; this relay passes that on to its peers while it runs"
         )
     if lifted_ms:
-        lines.append(f"the ban of {name} until {_time(lifted_ms)} is lifted")
+        lines.append(f"the ban of {name} until {iso_text(lifted_ms)} is lifted")
     failures = [
         f"the token {each} has that name and still works, because it is not limited to topics; "
         f"end it with `luxrelay node token revoke {each}`"
@@ -292,7 +292,7 @@ def _bans(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json([{"user": f"user:{user}", "untilMs": until_ms} for user, until_ms in bans])
     else:
-        print(table(("user", "banned until"), [(f"user:{x}", _time(y)) for x, y in bans]))
+        print(table(("user", "banned until"), [(f"user:{x}", iso_text(y)) for x, y in bans]))
     return 0
 
 
@@ -314,19 +314,10 @@ def _bans_of(revocations: Revocations, users: list[str] | None, now_ms: int) -> 
     }
 
 
-def _time(ms: int) -> str:
-    # A peer may send a time beyond the year 9999.
-    return datetime.fromtimestamp(min(ms // 1000, 253_402_300_799), UTC).isoformat()
-
-
 def _row(token: Token) -> tuple[str, ...]:
-    expires = _day(token.expires_ms) if token.expires_ms else "never"
+    expires = time_text(token.expires_ms, "%F") if token.expires_ms else "never"
     read_only = [*token.read_topics, *(f"{each}..." for each in token.read_topic_prefixes)]
     writable = [*token.topics, *(f"{each}..." for each in token.topic_prefixes)]
     topics = " ".join([*writable, *(f"{each} (read)" for each in read_only)])
-    scopes, made = " ".join(token.scopes), _day(token.created_ms)
+    scopes, made = " ".join(token.scopes), time_text(token.created_ms, "%F")
     return (token.id, token.name, scopes, made, expires, printable(topics) or "all")
-
-
-def _day(ms: int) -> str:
-    return datetime.fromtimestamp(ms / 1000, UTC).date().isoformat()

@@ -12,8 +12,8 @@ from tests.history.rights import now_ms
 from tests.interop.test_old_node import source_of
 
 from luxrelay import Client, connect
+from luxrelay._base.times import utc_text
 from luxrelay.bus import topic_namespace
-from luxrelay.cli._dates import utc_text
 from luxrelay.client import Outgoing
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, SyncRemoteError
 from luxrelay.sync import RelaySyncClient

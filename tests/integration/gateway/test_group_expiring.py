@@ -28,7 +28,7 @@ def test_a_due_job_is_announced_well_before_it_expires(works, join, remedy):
     assert said(relay, "group-expiring") == []
     relay.pass_time(TTL_MS // 4)
     (warning,) = said(relay, "group-expiring")
-    assert f"message 1, which expires in {TTL_MS // 120_000} minutes: {remedy}" in warning
+    assert f"message 1, which expires in {TTL_MS // 120_000} min: {remedy}" in warning
     if busy:
         busy.close()
     relay.work(1)

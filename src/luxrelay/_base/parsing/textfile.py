@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import errno
+import json
 import re
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
@@ -21,12 +22,6 @@ from luxrelay._base.os.files import read_bounded
 
 CHUNK_BYTES: Final = 64 * 1024
 """Bytes that are read from a stream at a time."""
-_MARKS: Final = {  # UTF-32 first: its little-endian mark begins with that of UTF-16
-    codecs.BOM_UTF32_LE: "UTF-32LE",
-    codecs.BOM_UTF32_BE: "UTF-32BE",
-    codecs.BOM_UTF16_LE: "UTF-16LE",
-    codecs.BOM_UTF16_BE: "UTF-16BE",
-}
 # `cat a.txt b.txt` leaves the mark of the second file at the start of a line.
 _LINE_MARKS: Final = re.compile(rb"^(?:\xef\xbb\xbf)+", re.MULTILINE)
 _UNMARKED_UTF16: Final = re.compile(rb"\0\n|\n\0|(?:[\t\r -~]\0){2}")
@@ -210,21 +205,21 @@ class _Transcoder:
     def feed(self, chunk: bytes, *, final: bool) -> bytes:
         if self._head is not None:
             chunk = self._head + chunk
-            # Wait only while a mark is incomplete: a short first line must not wait for a second.
-            if not final and any(mark.startswith(chunk) and mark != chunk for mark in _MARKS):
+            # A mark has up to four bytes, but a short first line must not wait for a second.
+            if len(chunk) < 4 and not final and b"\n" not in chunk:
                 self._head = chunk
                 return b""
             self._head = None
-            self._encoding = next((_MARKS[mark] for mark in _MARKS if chunk.startswith(mark)), "")
-            if self._encoding:
+            self._encoding = json.detect_encoding(chunk)
+            # These two names mean that it found a mark; others are guesses from NUL bytes. UTF-8
+            # stays bytes, since a line that does not decode may still be a payload.
+            if self._encoding in {"utf-16", "utf-32"}:
                 self._decoder = codecs.getincrementaldecoder(self._encoding)()
         if self._decoder is None:
             return chunk
         try:
             return self._decoder.decode(chunk, final).encode()
         except UnicodeDecodeError as error:
-            fault = (
-                f"it begins with a {self._encoding} byte order mark but does not decode "
-                f"({error.reason})"
-            )
+            mark = f"{self._encoding.upper()} byte order mark"
+            fault = f"it begins with a {mark} but does not decode ({error.reason})"
             raise NotTextError(fault) from error

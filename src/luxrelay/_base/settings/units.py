@@ -95,6 +95,16 @@ def duration_text(duration_ms: int) -> str:
     return next(f"{duration_ms // x}{name}" for name, x in units.items() if not duration_ms % x)
 
 
+def rounded_duration_text(duration_ms: float) -> str:
+    """Return a duration for people, to a tenth of its unit: ``1.5 s`` or ``36 h``."""
+    if duration_ms < 1000:
+        return f"{max(0, duration_ms):.0f} ms"
+    for name, size in (("s", 1000), ("min", MINUTE_MS)):
+        if duration_ms < 120 * size:
+            return f"{round(duration_ms / size, 1):g} {name}"
+    return f"{round(duration_ms / HOUR_MS, 1):,g} h"
+
+
 def size_text(size_bytes: int) -> str:
     """Return a size as a key takes it, rounded to a tenth of its unit."""
     power = min(max(size_bytes.bit_length() - 1, 0) // 10, 4)

@@ -9,6 +9,7 @@ import re
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any, Final
 
+from luxrelay._base.parsing.base58 import from_base58
 from luxrelay._base.settings.checks import Check
 
 NAME_MAX: Final = 253
@@ -16,8 +17,6 @@ NAME_MAX: Final = 253
 ANY_HOST: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104
 """What a listener binds to, and nobody can dial."""
 _LABEL: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
-_ALPHABET: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
-_DIGITS: Final = {character: value for value, character in enumerate(_ALPHABET)}
 _PEER_CHARS_MAX: Final = 128
 _IDENTITY: Final = 0x00
 _SHA2_256: Final = 0x12
@@ -81,13 +80,10 @@ def peer_id_objection(text: str) -> str:
     """
     if not 0 < len(text) <= _PEER_CHARS_MAX:
         return f"a peer id of {len(text)} characters"
-    value = 0
-    for character in text:
-        if character not in _DIGITS:
-            return "a peer id that is no base58"
-        value = value * 58 + _DIGITS[character]
-    zeros = len(text) - len(text.lstrip("1"))
-    data = bytes(zeros) + value.to_bytes((value.bit_length() + 7) // 8)
+    try:
+        data = from_base58(text)
+    except ValueError:
+        return "a peer id that is no base58"
     if len(data) < 2 or len(data) != 2 + data[1]:
         return "a peer id of another length than it says"
     if data[0] == _SHA2_256:

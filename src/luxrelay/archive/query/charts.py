@@ -18,6 +18,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
+from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
 
 WIDE: Final = (1040, 330)
@@ -141,7 +142,7 @@ def distribution_chart(values_ms: Sequence[float], *, label: str) -> Chart:
             shown = values
             bins = np.linspace(0.0, max(float(values.max()), 1.0), BINS + 1)
         axes.hist(shown, bins=bins, color=_COLOURS[0], alpha=0.85, edgecolor="white", lw=0.6)
-        axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: duration(value)))
+        axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: rounded_duration_text(value)))
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
         axes.set_ylabel(label)
         axes.set_xlabel("time, logarithmic scale" if logarithmic else "time")
@@ -150,7 +151,7 @@ def distribution_chart(values_ms: Sequence[float], *, label: str) -> Chart:
         for height, (name, value) in enumerate(marks):
             place = 0.97 - 0.085 * height
             axes.axvline(value, ymax=place - 0.02, color=_INK, lw=1, ls=(0, (3, 2)))
-            text = f"{name} % within {duration(value)}"
+            text = f"{name} % within {rounded_duration_text(value)}"
             right = _crowds(axes, value, text)
             axes.annotate(
                 text, (value, place),
@@ -160,16 +161,6 @@ def distribution_chart(values_ms: Sequence[float], *, label: str) -> Chart:
             )  # fmt: skip
 
     return _both(draw, label)
-
-
-def duration(value_ms: float) -> str:
-    """Return a duration for people: milliseconds below one second, else seconds or minutes."""
-    if value_ms < 1_000:
-        return f"{value_ms:,.0f} ms"
-    seconds = value_ms / 1_000
-    return (
-        f"{seconds:,.1f} s".replace(".0 s", " s") if seconds < 120 else f"{seconds / 60:,.0f} min"
-    )
 
 
 def _crowds(axes: Any, value: float, text: str) -> bool:

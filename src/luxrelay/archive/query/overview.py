@@ -16,6 +16,8 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay._base.settings.units import size_text
+from luxrelay._base.times import time_text
 from luxrelay.archive.query._labels import namespace_labels, sender_labels
 from luxrelay.archive.query.chart_data import Series
 from luxrelay.archive.query.reporting import ROWS_SHOWN, ReportTable, RunReport, Tile
@@ -55,7 +57,7 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     copies, rejected = _sum(minutes, "copies"), _sum(minutes, "rejected")
     tiles = (
         Tile(label="Messages", value=f"{messages:,}", note=_span_note(namespaces)),
-        Tile(label="Payloads", value=_bytes(_sum(namespaces, "blob_bytes"))),
+        Tile(label="Payloads", value=size_text(_sum(namespaces, "blob_bytes"))),
         Tile(
             label="Duplicates",
             value=_percent(copies - messages, copies),
@@ -68,7 +70,7 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
         Tile(label="Files", value=f"{sum(file_counts(folder, MESSAGES).values()):,}"),
     )
     name = folder.path.resolve().name if isinstance(folder.path, Path) else folder.path
-    when = f"{datetime.fromtimestamp(now / 1000, UTC):%Y-%m-%d at %H:%M:%S}"
+    when = time_text(now, "%Y-%m-%d at %H:%M:%S")
     gaps, behind = (audit.gaps[:ROWS_SHOWN], audit.behind[:ROWS_SHOWN]) if audit else ((), ())
     listed = {each.namespace for each in gaps} | {each.namespace for each in behind}
     return RunReport(
@@ -167,7 +169,7 @@ def _top(
             (
                 shown.hex()[:40],
                 *(
-                    _bytes(amount) if column == "blob_bytes" else f"{amount:,}"
+                    size_text(amount) if column == "blob_bytes" else f"{amount:,}"
                     for (column, _), amount in zip(sums, amounts, strict=True)
                 ),
             )
@@ -194,7 +196,7 @@ def _forecast(folder: ArchiveFolder, now_ms: int) -> ReportTable:
             (
                 "1 day" if days == 1 else f"{days} days",
                 f"{sum(row['blob_len_count'] for row in gone):,}",
-                _bytes(sum(row["blob_len_sum"] for row in gone)),
+                size_text(sum(row["blob_len_sum"] for row in gone)),
             )
         )
     return ReportTable(
@@ -256,12 +258,3 @@ def _span_note(namespaces: pa.Table) -> str:
 
 def _percent(part: int, whole: int) -> str:
     return f"{100 * part / whole:.2f} %" if whole else "–"
-
-
-def _bytes(count: int) -> str:
-    value = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:,.0f} {unit}" if unit == "B" else f"{value:,.1f} {unit}"
-        value /= 1024
-    return f"{value:,.1f} TiB"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from luxrelay._base.os.files import write_whole
 from luxrelay._base.os.installation import install_command
 from luxrelay._base.parsing.text import clean
-from luxrelay.archive._times import period_text
+from luxrelay._base.times import period_text
 from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
 from luxrelay.bus import Code
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from luxrelay.archive._times import period_text
+from luxrelay._base.times import period_text
 from luxrelay.archive.source._ledger.facts import Facts, ReadKind
 from luxrelay.archive.source._ledger.rules import RangeEntry, RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step

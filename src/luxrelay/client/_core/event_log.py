@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from datetime import UTC, datetime
 from typing import Final
 
+from luxrelay._base.times import time_text
 from luxrelay.bus._model.events import (
     Beyond,
     Displaced,
@@ -26,7 +26,6 @@ from luxrelay.client.values import Event
 PERIOD_S: Final = 60.0
 LINES_MAX: Final = 10
 """Warnings about single lanes in one period."""
-_TIME_MAX_MS: Final = 2**47
 _EVICTED: Final = (
     "evicted before their time to live ended, because the topic's quota or the relay's store was "
     "full; the operator can raise store.namespace_quota_bytes, or the topic's quota_bytes"
@@ -69,8 +68,7 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
 
 
 def _missed(event: Missed) -> str:
-    moment = datetime.fromtimestamp(min(event.since_ms, _TIME_MAX_MS) // 1000, UTC)
-    since = f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+    since = time_text(event.since_ms)
     if event.source:
         return (
             f"you may have missed messages: some of the member {event.source} from {since} on may "

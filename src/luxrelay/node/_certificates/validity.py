@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Final
 
 from cryptography import x509
@@ -23,6 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from luxrelay._base.gate import is_loopback
 from luxrelay._base.limits.certificates import key_fingerprint
+from luxrelay._base.times import time_text
 
 DAY_MS: Final = 86_400_000
 WARNING_DAYS: Final = 28
@@ -62,12 +62,12 @@ class ValidityPeriod:
         """Return what an operator should know, as the rest of a sentence; empty if nothing."""
         days = self.days_left(now_ms)
         if now_ms < self.begins_ms:
-            return f"is not valid before {_date(self.begins_ms)}"
+            return f"is not valid before {time_text(self.begins_ms)}"
         if days < 0:
-            return f"expired at {_date(self.ends_ms)}"
+            return f"expired at {time_text(self.ends_ms)}"
         soon = days < (AUTHORITY_WARNING_DAYS if self.is_authority else WARNING_DAYS)
         if soon and self.share_left(now_ms) < _WARNING_SHARE:
-            return f"expires in {days:.1f} days, at {_date(self.ends_ms)}"
+            return f"expires in {days:.1f} days, at {time_text(self.ends_ms)}"
         return ""
 
 
@@ -209,7 +209,3 @@ def _overlap(one: str, other: str) -> bool:
     """Return whether two names, of which either may be a wildcard, can mean the same host."""
     (label, _, domain), (other_label, _, other_domain) = one.partition("."), other.partition(".")
     return domain == other_domain and (label == other_label or "*" in (label, other_label))
-
-
-def _date(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

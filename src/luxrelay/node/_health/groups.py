@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay._relay.core.groups.registry import Groups
 from luxrelay._relay.core.groups.runner import GroupRunner
 from luxrelay._relay.core.groups.values import is_visitor
@@ -65,7 +66,7 @@ def _losses(groups: Groups, runners: list[GroupRunner], now_ms: int) -> Iterator
         first, (header, at_ms) = expiring[0]
         text = (
             f"{_named([x for x, _ in expiring])} has not finished message {header.seq}, "
-            f"which expires in {_duration(at_ms - now_ms)}"
+            f"which expires in {rounded_duration_text(at_ms - now_ms)}"
         )
         yield Problem("group-expiring", text, _sooner_or_longer(first), failing=False)
     if losing := [x for x in runners if x.warnings.expired_at_ms > now_ms - EXPIRED_MS]:
@@ -100,13 +101,6 @@ def _more_room(groups: Groups, runner: GroupRunner) -> str:
     return (
         "give all relays the same queue_groups, and room for the queue in store.max_storage_bytes"
     )
-
-
-def _duration(left_ms: int) -> str:
-    seconds = max(0, left_ms // 1000)
-    if seconds < 120:
-        return f"{seconds} s"
-    return f"{seconds // 60} minutes" if seconds < 7200 else f"{seconds // 3600} hours"
 
 
 def _named(runners: list[GroupRunner]) -> str:

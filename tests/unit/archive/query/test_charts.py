@@ -7,6 +7,7 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
+from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay.archive.query.charts import (
     NARROW,
     WIDE,
@@ -14,7 +15,6 @@ from luxrelay.archive.query.charts import (
     OutageSpan,
     Series,
     distribution_chart,
-    duration,
     lines_chart,
 )
 
@@ -100,7 +100,7 @@ def test_distribution_of_one_value_and_of_clocks_that_run_ahead() -> None:
 )
 def test_durations_are_for_people(value: float, text: str) -> None:
     """Each size has its unit."""
-    assert duration(value) == text
+    assert rounded_duration_text(value) == text
 
 
 def test_labels_are_escaped() -> None:

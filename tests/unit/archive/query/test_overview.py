@@ -89,7 +89,7 @@ def test_numbers_at_the_top(archive: Path) -> None:
     shown = {tile.label: (tile.value, tile.note) for tile in page.tiles}
     assert page.summary == "The folder archive as it was on 2024-02-15 at 00:00:00 UTC."
     assert shown["Messages"] == ("6", "2024-01-01 to 2024-02-10")
-    assert shown["Payloads"][0] == "4.0 KiB"
+    assert shown["Payloads"][0] == "4KiB"
     assert shown["Duplicates"] == ("33.33 %", "9 copies served by relays")
     assert shown["Invalid"] == ("10.00 %", "1 rows")
     assert shown["Missing"] == ("3", "1 gaps")
@@ -102,7 +102,7 @@ def test_tables_and_forecast(archive: Path) -> None:
     assert [row[:2] for row in tables["Largest namespaces"].rows] == [
         (A.hex(), "5"), (B.hex(), "1"),
     ]  # fmt: skip
-    assert tables["Busiest senders"].rows == (("cc" * 20, "5", "10 B"),)
+    assert tables["Busiest senders"].rows == (("cc" * 20, "5", "10B"),)
     assert tables["Latency by day"].rows == (("2024-01-01", "6", "40", "70", "80"),)
     forecast = {row[0]: row[1] for row in tables["Retention forecast"].rows}
     assert forecast == {"1 day": "5", "7 days": "5", "30 days": "6", "90 days": "6"}

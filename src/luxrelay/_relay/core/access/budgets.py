@@ -27,6 +27,7 @@ from functools import partial
 from hashlib import sha3_256
 from typing import Final, NamedTuple
 
+from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay._relay.core.access.lane_file import KEY_BYTES, UserLaneFile
 from luxrelay._relay.core.commit.batch import Batch, Checked
 from luxrelay._relay.core.config import GatewayConfig
@@ -302,7 +303,7 @@ class UserBudgets:
         elif excess.account in self._store.config.queues:  # a client waits, as for a full queue
             outlook, retry_ms = "finished jobs free it", _QUEUE_RETRY_MS
         else:  # no time to retry after: clients would wait for hours, and hold up other topics
-            outlook = f"enough of its messages expire within {_span(wait_ms)}"
+            outlook = f"enough of its messages expire within {rounded_duration_text(wait_ms)}"
         budget = ExceededBudget(unit, excess.most, excess.needed - excess.most, wait_ms)
         reason = f"{words}; {outlook}"
         return Verdict(VerdictKind.IGNORE, Code.RATE_LIMITED, reason, retry_ms, budget=budget)
@@ -322,8 +323,3 @@ def _free_at_ms(lanes: Iterable[_ChargedLane], excess: _Excess) -> int | None:
         if lacking <= 0:
             return lane.expires_ms
     return None
-
-
-def _span(span_ms: int) -> str:
-    minutes = span_ms // 60_000 + 1
-    return f"{minutes} min" if minutes < 120 else f"{-(-minutes // 60):,} h"

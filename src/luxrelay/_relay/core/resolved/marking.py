@@ -1,7 +1,4 @@
-"""The mark that follows from a relay's table and from what its peer is owed; no I/O.
-
-Does no I/O.
-"""
+"""The mark that follows from a relay's table and from what its peer is owed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists of possible losses that stay within a limit by growing coarser; no I/O.
+"""Lists of possible losses that stay within a limit by growing coarser.
 
 Does no I/O.
 """

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from luxrelay.archive._times import period_text
+from luxrelay._base.times import period_text
 from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import firsts_at_relays

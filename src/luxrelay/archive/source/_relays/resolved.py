@@ -10,7 +10,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from luxrelay.archive._times import period_text
+from luxrelay._base.times import period_text
 from luxrelay.archive.source._relays.asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._relays.spellings import sync_addresses
 from luxrelay.archive.source.options import SourceOptions

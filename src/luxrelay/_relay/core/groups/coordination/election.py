@@ -1,4 +1,4 @@
-"""`Election`: chooses the coordinator of each group, the relay that hands out its jobs; no I/O.
+"""`Election`: chooses the coordinator of each group, the relay that hands out its jobs.
 
 *Claims.* A relay whose client joins a group claims it, unless it knows of a claim. Each relay backs
 the best claim that it knows, and announces its route to that relay to all its links. A route lists

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from luxrelay.cli._dates import parse_time_ms
+from luxrelay._base.times import parse_time_ms
 
 NOW = datetime(2026, 12, 24, 23, 30, tzinfo=UTC)
 
@@ -36,6 +36,8 @@ NOW = datetime(2026, 12, 24, 23, 30, tzinfo=UTC)
         ("today+01:00", "2026-12-24 23:00"),
         ("yesterday Europe/Oslo", "2026-12-23 23:00"),
         ("2026-07-01T18:00[Europe/Oslo]", "2026-07-01 16:00"),
+        ("2026-10-25T02:30+02:00[Europe/Oslo]", "2026-10-25 00:30"),
+        ("2026-10-25T02:30+01:00[Europe/Oslo]", "2026-10-25 01:30"),
         ("2026-09-06 America/Santiago", "2026-09-06 04:00"),  # that day has no midnight
         ("1900-01-01", "1970-01-01 00:00"),
     ],
@@ -62,7 +64,8 @@ def test_time_is_read(text, utc):
         "1798111200",
         "today Europe/Atlantis",
         "today America/Argentina",
-        "today+01:00 Europe/Oslo",
+        "today+02:00 Europe/Oslo",
+        "2026-03-29T02:30[Europe/Oslo]",
     ],
 )
 def test_nothing_is_guessed(text):
