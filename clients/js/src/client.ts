@@ -7,7 +7,7 @@ import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js
 import type { MessageOptions } from "./message-options.js";
 import { checkedOwners, type Owners } from "./owners/check.js";
 import type { ByPattern } from "./patterns.js";
-import { Publisher, type PublisherOptions, type Receipt } from "./publisher.js";
+import { Publisher, type PublisherOptions, type PublisherStats, type Receipt } from "./publisher.js";
 import { hasAnswered } from "./relay-state.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "./status.js";
 import { memoryStore, type Store, storedKey } from "./store.js";
@@ -18,7 +18,7 @@ import { opening } from "./wait.js";
 /** Beyond so many topics, the publisher that was used longest ago is closed if it is idle. */
 const PUBLISHERS_MAX = 1024;
 
-export type ClientOptions = Omit<PublisherOptions, "relay" | "signal"> & {
+export type ClientOptions = Omit<PublisherOptions, "relay"> & {
   /**
    * The address of the owner of each of some topics. There, a message counts only if the newest version of the owner's
    * signed policy admits its sender, or the owner's closure lists it; others are reported as `refused`.
@@ -28,6 +28,17 @@ export type ClientOptions = Omit<PublisherOptions, "relay" | "signal"> & {
 
 interface Closable {
   close(): Promise<void>;
+}
+
+function added(sum: PublisherStats, publisher: Publisher | undefined): PublisherStats {
+  if (!publisher) return sum;
+  const { stored, refused, unknown, pending } = publisher.stats;
+  return {
+    stored: sum.stored + stored,
+    refused: sum.refused + refused,
+    unknown: sum.unknown + unknown,
+    pending: sum.pending + pending,
+  };
 }
 
 export class Client {
@@ -42,6 +53,8 @@ export class Client {
   /** Aborts when `close` begins. */
   readonly #closing = new AbortController();
   readonly #health = new Health();
+  /** The outcomes at the publishers that were closed for being idle. */
+  #pastStats: PublisherStats = { stored: 0, refused: 0, unknown: 0, pending: 0 };
   #closed = false;
 
   /** Begins to send what an earlier run has left in the store. Nothing else is sent until a topic is used. */
@@ -55,20 +68,33 @@ export class Client {
     this.#recovering = options.store && this.#recover(options.store).catch(options.onWarning ?? logWarning);
   }
 
-  /** Resolves once a relay has stored the payload; see `Publisher.publish`. */
+  /** The messages of all topics by outcome. */
+  get stats(): PublisherStats {
+    return [...this.#publishers.values()].reduce((sum, { publisher }) => added(sum, publisher), this.#pastStats);
+  }
+
+  /** Returns what subscribers see as `message.sender`. */
+  async sender(): Promise<string> {
+    const { key, store = memoryStore() } = this.options;
+    return (key ?? (await storedKey(store))).address;
+  }
+
+  /** Resolves once the payload is stored. After a timeout the message stays queued. */
   publish(topic: string, payload: Uint8Array | string, options?: MessageOptions): Promise<Receipt> {
     return this.withPublisher(topic, (publisher) => publisher.publish(payload, options));
   }
 
-  /** Queues a payload; see `Publisher.send`. */
+  /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
   send(topic: string, payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
     return this.withPublisher(topic, (publisher) => publisher.send(payload, options));
   }
 
-  /** Resolves once the queued messages of every topic are stored. */
-  async flush(): Promise<void> {
+  /** Resolves once the queued messages are stored: of every topic, or of one, with what the store has left of it. */
+  async flush(topic?: string): Promise<void> {
+    const flush = (publisher: Publisher): Promise<void> => publisher.flush();
+    if (topic !== undefined) return this.withPublisher(topic, flush);
     await this.#recovering;
-    await this.#each((publisher) => publisher.flush());
+    await this.#each(flush);
   }
 
   /** Returns the newest stored messages of all senders, verified. A late arrival may enter a page that was read. */
@@ -84,9 +110,9 @@ export class Client {
   }
 
   /** Opens a subscriber, which closes with the client at the latest. It has a position only with a `store` of its own. */
-  subscribe(topic: string | ByPattern, options: Omit<SubscriberOptions, "relay"> = {}): Promise<Subscriber> {
+  subscribe(topic: string | ByPattern, options: SubscriberOptions = {}): Promise<Subscriber> {
     return this.adopt(
-      (signal) => Subscriber.open(topic, { ...this.owned(options), relay: this.relay, signal }),
+      (signal) => Subscriber.open(this.relay, topic, { ...this.owned(options), signal }),
       options.signal,
     );
   }
@@ -147,6 +173,7 @@ export class Client {
     for (const [name, { calls, publisher }] of publishers.size > PUBLISHERS_MAX ? publishers : []) {
       if (calls || !publisher || publisher.stats.pending) continue;
       publishers.delete(name);
+      this.#pastStats = added(this.#pastStats, publisher);
       publisher.close().catch(() => undefined); // its failures have gone to `onWarning`
       break;
     }

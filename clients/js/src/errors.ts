@@ -28,7 +28,7 @@ export class RemoteError extends LuxRelayError {
   readonly code = "client.remote";
 }
 
-/** The policy of a topic's owner cannot be applied: it needs a provider, or no relay is new enough to serve it. */
+/** The policy of a topic's owner cannot be applied: it needs a provider. */
 export class PolicyError extends LuxRelayError {
   override readonly name = "PolicyError";
   readonly code = "bus.policy";

@@ -13,7 +13,7 @@ export interface Gap {
    * commitment, or `displaced` if messages that lost these sequences to others were not kept.
    */
   readonly reason: string;
-  /** The name of its topic. In a subscription by pattern, a relay of an earlier release omits it. */
+  /** The name of its topic. In a subscription by pattern, the relay may not know it. */
   readonly topic?: string | undefined;
   /** No deleted message of the lane is dated later, if the relay has said so. */
   readonly newestMs?: number;

@@ -148,8 +148,7 @@ export class Failover {
   async untilBetter(signal: AbortSignal): Promise<Move> {
     for (;;) {
       await sleep(this.failoverMs, signal);
-      // Relays without `positionsMax` are too old to report an impairment.
-      const move = this.#limits.get(this.current)?.positionsMax === 0 ? undefined : await this.better();
+      const move = await this.better();
       if (move && !signal.aborted) return move;
     }
   }
@@ -181,7 +180,7 @@ export class Failover {
         this.all.map(({ http }) => http),
       );
     for (const [other, { network, networkId, boundNetwork }] of this.#limits) {
-      // A relay without an id may be an earlier release within a network that has one.
+      // A relay whose file sets no id may still belong to a network that has one.
       const idsDiffer = networkId && limits.networkId && networkId !== limits.networkId;
       if (this.all[1] && limits.boundNetwork !== boundNetwork)
         this.#limits.delete(other); // it is outvoted by now

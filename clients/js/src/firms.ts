@@ -35,7 +35,7 @@ function arePeers(x: Http, y: Http): boolean {
   return x.url === y.url || (fits && x.tokenSource === y.tokenSource) || (lists(x, y) && lists(y, x));
 }
 
-/** By the relay's own word, or that of a relay of its cluster; a release before 0.7.0 names none. */
+/** By the relay's own word, or that of a relay of its cluster. */
 function firmOf(http: Http, all: readonly Http[]): unknown {
   const firms = [http, ...all.filter((each) => arePeers(http, each))].map((each) => said(each)?.["firm"]);
   return firms.find((each) => typeof each === "string");

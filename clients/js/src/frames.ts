@@ -9,10 +9,8 @@ import type { MessageRecord } from "./records.js";
 import { parsing, refusal } from "./responses.js";
 import type { StartMembers } from "./start.js";
 
-/** The most positions and ids that every gateway takes. The client drops the repeats in lanes that it cannot name. */
+/** The most positions and ids that one frame may have. */
 export const NAMED_MAX = 4096;
-/** Members that older relays refuse. */
-export const OPTIONAL_MEMBERS = ["displaced", "timestamps", "handled", "progress"];
 
 /** Continues `Subscribed`. */
 export interface MoreStarts extends Pick<Subscribed, "lanes" | "more"> {
@@ -41,18 +39,17 @@ export function subscribeFrames(
   { namespace, patterns }: Failover,
   { table, since }: Reader,
   start: StartMembers | undefined,
-  omitted: ReadonlySet<string>,
 ): [JsonObject, JsonObject[]] {
   const lanes = [...table.lanes.keys()];
   // A position for the topic itself shows the relay that this resumes a subscription.
   if (since) lanes.push(namespace);
-  // Every lane is named, so one without a position is new or was dropped; earlier relays allow that for patterns only.
+  // Every lane is named, so one without a position is new or was dropped.
   const rest: JsonObject[] = [];
-  while ((patterns ?? !omitted.has("progress")) && lanes.length > NAMED_MAX) {
+  while (lanes.length > NAMED_MAX) {
     const part = positionsOf(table, lanes.splice(-NAMED_MAX));
     rest.unshift({ type: "positions", ...part, more: rest.length > 0 });
   }
-  const members = {
+  const request = {
     ...(patterns ? { patterns: patterns.texts } : { namespaces: [namespace] }),
     ...(rest.length > 0 && { more: true }),
     progress: true,
@@ -64,7 +61,7 @@ export function subscribeFrames(
     displaced: true,
     handled: table.memory.contested.last(NAMED_MAX),
   };
-  return [Object.fromEntries(Object.entries(members).filter(([name]) => !omitted.has(name))), rest];
+  return [request, rest];
 }
 
 /** Returns undefined for a frame that needs no action, or that only a newer relay sends. */
@@ -116,7 +113,6 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       const topic = frame["topic"] ? string(frame["topic"]) : undefined;
       const gap = { type, lane: lane(), first: number("first"), last: number("last"), topic };
       if (frame["reason"] !== "expired") return { ...gap, reason: string(frame["reason"]) };
-      // On the wire the reason stays "expired", because clients of earlier releases keep asking for any other.
       const reason = frame["evicted"] === true ? "evicted" : "expired";
       return { ...gap, reason, newestMs: optional("newestMs"), ...(frame["erased"] === true && { erased: true }) };
     }

@@ -14,7 +14,7 @@ import type { Range } from "./ranges.js";
 import { checkPayload, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
 import { sharedSocket } from "./relay-socket.js";
 import { replicaQuery, type ReplicaRequest, replicaRequest, type Replication, signersOf } from "./replicas.js";
-import { type HttpAnswer, impairmentOf, olderRelay, parsing, refusal } from "./responses.js";
+import { type HttpAnswer, impairmentOf, parsing, refusal } from "./responses.js";
 import { peerIdOf } from "./shared-address.js";
 import { boundNetworkOf } from "./signing.js";
 
@@ -36,8 +36,7 @@ export interface Limits {
   readonly publishItemsMax: number;
   readonly bodyBytesMax: number;
   readonly hasArchive: boolean;
-  readonly hasPatterns: boolean;
-  /** How many lanes a subscriber may name; 0 at a relay that sends no progress either. */
+  /** How many lanes a subscriber may name. */
   readonly positionsMax: number;
 }
 
@@ -63,7 +62,7 @@ export interface Head extends LaneEnd {
   readonly windowStartMs: number;
   /** False while the relay may still be refilling its store. */
   readonly ready: boolean;
-  /** Of the relay that has it; empty in a list, and before 0.5.0. */
+  /** Of the relay that has it; empty in a list. */
   readonly peerId: string;
 }
 
@@ -165,8 +164,6 @@ export class Gateway {
   timeMs = 0;
   /** By this name the relay knows a request that the browser or a proxy has repeated by itself. */
   readonly #publisher = randomHex(16);
-  /** Whether the relay allows the headers of publisher and topic in a browser's preflight; older ones do not. */
-  #takesNames = false;
   #bodyBytesMax = 0;
 
   constructor(
@@ -193,11 +190,10 @@ export class Gateway {
     }
     return parsing(this.http.url, () => {
       const { topic, connection } = this.http;
-      this.#takesNames = "rememberedRequestsMax" in value;
       this.#bodyBytesMax = integer(value["bodyBytesMax"]);
       // A relay does not keep a longer name, and a proxy may refuse its header; only a token's prefix needs it.
       const useful = isName(topic, "topicPrefixes" in value ? Infinity : NAME_BYTES_MAX);
-      this.http.namesTopic = this.#takesNames && useful && !connection.withholdTopics;
+      this.http.namesTopic = useful && !connection.withholdTopics;
       const network = string(value["network"] ?? "");
       return {
         network,
@@ -206,8 +202,7 @@ export class Gateway {
         publishItemsMax: Math.max(1, integer(value["publishItemsMax"])),
         bodyBytesMax: this.#bodyBytesMax,
         hasArchive: value["archive"] !== "",
-        hasPatterns: "subscriptionPatternsMax" in value,
-        positionsMax: integer(value["positionsMax"] ?? 0),
+        positionsMax: integer(value["positionsMax"]),
       };
     });
   }
@@ -274,27 +269,17 @@ export class Gateway {
 
   /** Returns the topic's newest messages, or those before a cursor, the oldest first. */
   async history(limit: number, before: string | undefined, boundNetwork: string): Promise<Page> {
-    try {
-      const query = `namespace=${this.namespace}&limit=${limit}${before ? `&before=${before}` : ""}`;
-      const read = (): Promise<Page> => this.#wholePage(`/v1/history?${query}`, boundNetwork);
-      const page = await read();
-      if (!page.impaired) return page;
-      return (await this.http.state.address.elsewhere(read, ({ impaired }) => impaired)) ?? page;
-    } catch (error) {
-      const older = error instanceof RefusedError && error.status === 404 && error.problem["where"] === "/v1/history";
-      throw older ? olderRelay(this.http.url, error, "pages of history") : error;
-    }
+    const query = `namespace=${this.namespace}&limit=${limit}${before ? `&before=${before}` : ""}`;
+    const read = (): Promise<Page> => this.#wholePage(`/v1/history?${query}`, boundNetwork);
+    const page = await read();
+    if (!page.impaired) return page;
+    return (await this.http.state.address.elsewhere(read, ({ impaired }) => impaired)) ?? page;
   }
 
   /** Returns a page of history, with its displaced messages if it says that it has some. */
   async #wholePage(path: string, boundNetwork: string): Promise<Page> {
     const page = await this.#page(path, boundNetwork);
-    if (!page.contested) return page;
-    return this.#page(`${path}&displaced=true`, boundNetwork).catch((error: unknown) => {
-      if (!(error instanceof RefusedError && error.status === 400)) throw error;
-      // A balancer has passed the second request to an earlier release.
-      return { ...page, impaired: "a relay at this address omits displaced messages" };
-    });
+    return page.contested ? this.#page(`${path}&displaced=true`, boundNetwork) : page;
   }
 
   /** Returns the topic that the messages of a page must be signed for. */
@@ -389,8 +374,7 @@ export class Gateway {
   }
 
   async #post(body: Uint8Array, wanted?: ReplicaRequest): Promise<JsonObject> {
-    const headers: Record<string, string> = { "Content-Type": MESSAGES_TYPE };
-    if (this.#takesNames) headers["Luxrelay-Publisher"] = this.#publisher;
+    const headers = { "Content-Type": MESSAGES_TYPE, "Luxrelay-Publisher": this.#publisher };
     const call = { headers, body, isWorking: () => this.#takesMessages() };
     const post = async (): Promise<JsonObject> => {
       const answer = await this.http.send(`/v1/messages${wanted ? replicaQuery(wanted) : ""}`, call);

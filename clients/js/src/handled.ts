@@ -50,6 +50,6 @@ export class RecentIds {
 
   /** Adds ids that were joined into one text. */
   restore(joined: unknown): void {
-    for (const contentId of string(joined ?? "").match(/[0-9a-f]{16}/g) ?? []) this.add({ contentId });
+    for (const contentId of string(joined).match(/[0-9a-f]{16}/g) ?? []) this.add({ contentId });
   }
 }

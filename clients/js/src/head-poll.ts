@@ -1,6 +1,6 @@
 /**
  * Asks a relay for the heads that have changed, which costs nothing for idle lanes. While that answer is incomplete (at
- * first, after a burst, and at a relay of an earlier release) all heads are listed, a page at a time.
+ * first, and after a burst) all heads are listed, a page at a time.
  */
 
 import type { Claims } from "./claims.js";
@@ -44,7 +44,7 @@ export class HeadPoll {
         complete &&= all;
       } catch (error) {
         if (!(error instanceof RefusedError)) throw error;
-        complete = false; // it is of an earlier release, or the token does not allow this pattern
+        complete = false; // the token does not allow this pattern
       }
     }
     this.#listAgain ||= !complete;

@@ -75,11 +75,6 @@ export class HeadStreams {
     http.signal.addEventListener("abort", this.close);
   }
 
-  /** Whether the witness is of a release that does not push heads. */
-  get isUnsupported(): boolean {
-    return !!this.#socket?.lacksHeads;
-  }
-
   /** Opens streams for the readers that have none, or with `merge` for all. Throws once the witness has failed. */
   async follow(watched: readonly Watched[], merge: boolean): Promise<void> {
     const { http } = this;

@@ -1,8 +1,5 @@
 /** Requests to one relay: token, deadline, size limit and error responses. */
 
-import { openWebSocket } from "#websocket";
-
-import { utf8 } from "./bytes.js";
 import type { Connection } from "./connection.js";
 import { describe, NoTokenError, type RefusedError, RemoteError, UnreachableError } from "./errors.js";
 import { jsonOf } from "./json.js";
@@ -12,7 +9,7 @@ import type { TokenSource } from "./token.js";
 import { BYTES_PER_MS_MIN } from "./uplink.js";
 import { sleep, within } from "./wait.js";
 
-export const MULTIPLEXED = "luxrelay.v2";
+const MULTIPLEXED = "luxrelay.v2";
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 /** Asks for long messages in parts, since a page does not see one arrive. */
 const PARTS = "luxrelay.parts";
@@ -59,12 +56,11 @@ export class Http {
 
   /**
    * How long a publish may take at a relay that answers other requests: it is busy and not dead, and the next relay
-   * would get the same work. Relays without `positionsMax` are too old to report a stalled disk.
+   * would get the same work.
    */
   get publishMs(): number {
     const { timeoutMs } = this;
-    const reportsStalls = this.state.probe.last?.limits["positionsMax"];
-    return reportsStalls ? Math.max(timeoutMs, Math.min(LIVE_TIMEOUTS * timeoutMs, LIVE_MS_MAX)) : timeoutMs;
+    return Math.max(timeoutMs, Math.min(LIVE_TIMEOUTS * timeoutMs, LIVE_MS_MAX));
   }
 
   /** How long a probe or a WebSocket's handshake may take. */
@@ -116,17 +112,11 @@ export class Http {
   }
 
   openSocket(token: string, isWitness = false): WebSocket {
-    const { state, connection } = this;
-    state.offersMultiplexing ||= connection.webSocket === openWebSocket;
     // Browsers cannot set the headers of a WebSocket.
-    const protocols = state.offersMultiplexing ? [MULTIPLEXED, "luxrelay.v1", PARTS] : ["luxrelay.v1"];
+    const protocols = [MULTIPLEXED, PARTS];
     if (isWitness) protocols.push("luxrelay.witness"); // it displaces no subscriber
     if (token) protocols.push(`luxrelay.token.${token}`);
-    if (this.namesTopic) {
-      const base64 = btoa(String.fromCharCode(...utf8(this.topic)));
-      protocols.push(`luxrelay.topic.${base64.replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "")}`);
-    }
-    return connection.webSocket(`ws${this.url.slice("http".length)}/v1/stream`, protocols);
+    return this.connection.webSocket(`ws${this.url.slice("http".length)}/v1/stream`, protocols);
   }
 
   async token(): Promise<string> {

@@ -13,10 +13,11 @@
 import { fromHex, toHex } from "./bytes.js";
 import type { Head, Verdict } from "./gateway.js";
 import { decodeHeader, type Header } from "./header.js";
-import { array, integer, object, string } from "./json.js";
+import { array, integer, string } from "./json.js";
 import { fitting, PACK_BYTES_MAX, packOf, type Row, rowsOf } from "./pack.js";
 import { hasDeleted, mayRenumber, type Slot } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
+import { storedLane } from "./stored-formats.js";
 
 export const Code = {
   notCarried: 1001,
@@ -385,18 +386,17 @@ export class Outbox {
 
   /** Continues from `save`. Any of the relays may have stored the messages that were left. */
   restore(text: string): void {
-    const saved = object(JSON.parse(text));
-    if (saved["format"] !== 1) throw new TypeError("unknown format");
-    const sameClock = Math.abs(Number(saved["signedAheadMs"] ?? 0) - this.#offsetMs) <= CLOCKS_APART_MS;
+    const saved = storedLane(text);
+    const sameClock = Math.abs(Number(saved["signedAheadMs"]) - this.#offsetMs) <= CLOCKS_APART_MS;
     this.follow({ latestSeq: integer(saved["usedSeq"]), latestTimestamp: sameClock ? integer(saved["timestamp"]) : 0 });
-    const rows = (name: string): (readonly unknown[])[] => array(saved[name] ?? []).map(array);
+    const rows = (name: string): (readonly unknown[])[] => array(saved[name]).map(array);
     this.taken = new Map(rows("taken").map(([id, number]) => [string(id), integer(number)]));
     for (const [outcome, payload, reason] of rows("failed")) {
       const entry = new Entry(fromHex(string(payload)));
       [entry.outcome, entry.cause] = [outcome === "refused" ? outcome : "unknown", new Error(string(reason))];
       this.entries.push(entry);
     }
-    for (const [header, payload, wasStored] of array(saved["pending"]).map(array)) {
+    for (const [header, payload, wasStored] of rows("pending")) {
       const entry = new Entry(fromHex(string(payload)));
       if (header) {
         entry.header = decodeHeader(fromHex(string(header)));

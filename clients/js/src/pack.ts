@@ -43,7 +43,7 @@ export function packOf(rows: readonly Row[]): Uint8Array {
   return blob;
 }
 
-/** Returns the pack of one record. A queue keeps records so, and they are valid messages to any release. */
+/** Returns the pack of one record. A queue keeps records so. */
 export function lonePack(payload: Uint8Array | string, attributes?: Attributes): Uint8Array {
   if (typeof payload !== "string" && !(payload instanceof Uint8Array)) return blobOf(payload); // which says why not
   const cell = attributes === undefined ? NONE : blobOf("", { attributes }).subarray(BEFORE_ATTRIBUTES.length);

@@ -1,13 +1,13 @@
 /** The HTTP calls of one relay for the topics of some patterns. */
 
 import { RefusedError } from "./errors.js";
-import { Gateway, type Head, headsOf, type Limits } from "./gateway.js";
+import { Gateway, type Head, headsOf } from "./gateway.js";
 import type { Http } from "./http.js";
 import { array, object } from "./json.js";
 import type { Topic } from "./namespace.js";
 import type { Patterns } from "./patterns.js";
 import { parentOfFirst } from "./records.js";
-import { olderRelay, refusal } from "./responses.js";
+import { refusal } from "./responses.js";
 
 export class PatternGateway extends Gateway {
   constructor(
@@ -15,13 +15,6 @@ export class PatternGateway extends Gateway {
     private readonly patterns: Patterns,
   ) {
     super(http, "");
-  }
-
-  /** Every use of a relay begins with this, so one without patterns fails here. */
-  override async limits(clock?: () => number): Promise<Limits> {
-    const limits = await super.limits(clock);
-    if (limits.hasPatterns) return limits;
-    throw olderRelay(this.http.url, { status: 404, problem: { code: "gateway.absent" } }, "patterns");
   }
 
   protected override get subjects(): readonly string[] {

@@ -13,7 +13,7 @@ import { GAPS_MAX, type Lane, LANES_KEPT_SHARE, type Memory, UNREAD } from "./re
 import { dateOf, RetiredLanes } from "./reader/retired.js";
 import type { MessageRecord } from "./records.js";
 
-/** The limit on lanes is the relay's, within these bounds. Every relay takes the lower one for a pattern. */
+/** The limit on lanes is the relay's, within these bounds. */
 const LANES_LIMIT_MIN = 100_000;
 export const LANES_LIMIT_MAX = 2 ** 23;
 export const IDS_MAX = 65_536;
@@ -152,14 +152,13 @@ export class Position {
   }
 
   restoreTimes(saved: JsonObject): void {
-    for (const name of Object.keys(this.times)) Object.assign(this, { [name]: integer(saved[name] ?? 0) });
+    for (const name of Object.keys(this.times)) Object.assign(this, { [name]: integer(saved[name]) });
   }
 
   restore(row: unknown): void {
     const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
     const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], ...doubt] = rest;
-    // 0.5.0 saved no `unreadTo`; a repeat is better than a loss.
-    const [doubtSeq, doubtMs = 0, unreadTo = doubtSeq ?? 0] = doubt.map((each) => integer(each));
+    const [doubtSeq, doubtMs = 0, unreadTo = 0] = doubt.map((each) => integer(each));
     this.update(hex(name, 20), {
       seq: integer(seq),
       timestamp: integer(timestamp),

@@ -5,11 +5,15 @@
  * requests and the calls for a token do not grow with the number of topics.
  */
 
+import { RefusedError } from "./errors.js";
 import type { Http } from "./http.js";
 import { jsonOf } from "./json.js";
 import { sharedSocket } from "./relay-socket.js";
 import type { Probed } from "./relay-state.js";
 import { abortable } from "./wait.js";
+
+/** The oldest release of a relay that this client works with. */
+const OLDEST = { major: 0, minor: 7 };
 
 /** Joins the request that is under way, or starts one. Unless `fresh`, an open socket vouches for the last answer. */
 export async function probeRelay(http: Http, fresh: boolean): Promise<Probed> {
@@ -40,9 +44,18 @@ async function request(http: Http): Promise<Probed> {
   // A captive portal answers anything with status 200; like a proxy's error, that may pass.
   const limits = jsonOf(answer);
   if (!("bodyBytesMax" in limits)) throw http.refusal(answer);
+  requireSupported(http.url, limits["version"]);
   if (connection.urls.length === 1) state.address.note(limits);
   const tookMs = performance.now() - askedAt;
   state.uplink.measured(0, tookMs);
   if (failedBefore && tookMs < connection.timeoutMs) state.recovered();
   return state.probe.succeeded({ answer, limits, askedAt, token: http.lastToken });
+}
+
+/** A gateway that names no release passes, since it may be another implementation. */
+function requireSupported(url: string, version: unknown): void {
+  const [release, major, minor] = /^(\d{1,9})\.(\d{1,9})\.\d{1,9}/.exec(String(version)) ?? [];
+  if (!release || Number(major) > OLDEST.major || Number(minor) >= OLDEST.minor) return;
+  const advice = `this client needs ${OLDEST.major}.${OLDEST.minor}.0 or later, so upgrade the relay`;
+  throw new RefusedError(`${url} runs LuxRelay ${release}; ${advice}`, 505, { code: "gateway.refused" });
 }

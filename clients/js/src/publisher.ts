@@ -1,6 +1,6 @@
 /** `Publisher`: payloads in, stored messages out, in order and once. */
 
-import { connect, type Connection } from "./connection.js";
+import type { Connection } from "./connection.js";
 import { blobOf } from "./envelope.js";
 import {
   ArgumentError,
@@ -45,8 +45,7 @@ const FAULT_PAUSE_MS = 1000;
 const STILL_QUEUED = "the messages stay queued: call flush() to wait again, and do not publish them a second time";
 
 export interface PublisherOptions {
-  /** The result of `connect`; by default `connect()`. */
-  relay?: Connection;
+  relay: Connection;
   /** Keeps the last sequence and the messages that are not stored yet, and the key unless `key` is given. */
   store?: Store;
   /** By default the store's key, or a new one without a store. */
@@ -62,15 +61,12 @@ export interface PublisherOptions {
   /** Gets the start of each outage, a wrong clock, and failed messages that no call waits for; logs a line. */
   onWarning?: (error: Error) => void;
   /**
-   * Whether `open` succeeds when no relay can be reached. By default only in a browser with a store, if
-   * that has been used with these relays before or the browser knows that it is offline; and for the
-   * topics of a `Client` once a relay has answered.
+   * Whether a topic can be opened when no relay can be reached. By default once a relay has answered; and in a browser
+   * with a store, if that has been used with these relays before or the browser knows that it is offline.
    */
   offline?: boolean;
   /** Has `send` put the records that are waiting into one signed message; readers use `message.records`. */
   pack?: boolean;
-  /** Aborts `open`; it has no effect afterwards. */
-  signal?: AbortSignal;
 }
 
 /** Confirms that a message is on a relay's disk. */
@@ -86,13 +82,13 @@ export interface Receipt {
   proof(payload: Uint8Array | string | null): string;
 }
 
-/** This publisher's messages by outcome; `pending` ones have none yet. */
+/** Messages by outcome; `pending` ones have none yet. */
 export type PublisherStats = Readonly<Record<Outcome | "pending", number>>;
 
 /** Publishers of one key object take turns even without a store. */
 const storesOfKeys = new WeakMap<SigningKey, Store>();
 
-/** Publishes to a topic, in its key's lane, and retries for as long as it is open. */
+/** Publishes to one topic of a `Client`, in its key's lane, and retries for as long as it is open. */
 export class Publisher {
   /** The id of the lane. */
   readonly lane: string;
@@ -129,8 +125,8 @@ export class Publisher {
   #unreported: Entry[] = [];
 
   /** Opens a publisher, after finishing the messages that an earlier one has left in the store. */
-  static async open(topic: string, options: PublisherOptions = {}): Promise<Publisher> {
-    const { relay = connect(), waitMs = WAIT_MS, clock = Date.now, onWarning = logWarning } = options;
+  static async open(topic: string, options: PublisherOptions): Promise<Publisher> {
+    const { relay, waitMs = WAIT_MS, clock = Date.now, onWarning = logWarning } = options;
     requirePositive({ waitMs });
     if (options.key !== undefined && !(options.key instanceof SigningKey))
       throw new ArgumentError("key must be a SigningKey");
@@ -138,7 +134,7 @@ export class Publisher {
     const stop = new AbortController();
     const relays = new Failover(relay, topic, stop.signal, "publish", clock);
     const store = options.store ?? (options.key && storesOfKeys.get(options.key)) ?? memoryStore();
-    return opening(stop, options.signal, async () => {
+    return opening(stop, undefined, async () => {
       const key = options.key ?? (await storedKey(store, stop.signal));
       if (!options.store) storesOfKeys.set(key, store);
       const writing = { key, keyIsShared: !!options.key, replication, store, clock, warn: onWarning };
@@ -253,19 +249,10 @@ export class Publisher {
     this.#requireRunning();
     const isRecord = this.#packs && !awaited && options?.id === undefined && !options?.delayMs;
     const entry = this.#spool.add(isRecord ? lonePack(payload, options?.attributes) : blobOf(payload, options));
-    if (options?.id ?? options?.delayMs) this.#warnOfEarlierRelay();
     this.#pending.set(entry, awaited);
     this.#pendingBytes += entry.payload.length;
     this.#queued.notify();
     return entry;
-  }
-
-  /** No refusal: an application must be able to publish while its relays are rolled back. */
-  #warnOfEarlierRelay(): void {
-    const { url, state } = this.#relays.current.http;
-    if (!state.probe.last || state.probe.last.limits["envelopes"] || state.warnedOfEnvelopes) return;
-    state.warnedOfEnvelopes = true;
-    this.#warn(new Error(`${url} is of an earlier release: its groups ignore ids and delays`));
   }
 
   async #open({ store, offline }: PublisherOptions): Promise<void> {

@@ -69,7 +69,7 @@ export class ReaderDriver implements Witnessed {
     };
     const table = new LaneTable(position.forReader(), { ...position.memory(), senders, start: position }, emit);
     const { since, horizonMs } = position;
-    // A position of an earlier release does not say when it was last up to date.
+    // A position that was saved without `completeMs` is as old as its newest message.
     const saved = { since, horizonMs, completeMs: position.completeMs || position.newestMs };
     const places = relays.all.map(({ http }) => http.url);
     const settings = { places, periodMs: relays.failoverMs, ...saved, expectsOldest: isNew && !relays.patterns };

@@ -1,7 +1,6 @@
 /**
- * One WebSocket to a relay. With `luxrelay.v2` it carries all streams of a `connect`, and its
- * small publishes while it has a stream. A relay of an earlier release selects `luxrelay.v1`, and
- * then each stream has a socket of its own. A witness's socket carries only streams of heads.
+ * One WebSocket to a relay. It carries all streams of a `connect`, and its small publishes while it has a stream.
+ * A witness's socket carries only streams of heads.
  *
  * A client's only address may be a load balancer's. So while its relay is impaired, further sockets look for another.
  * The old one is kept meanwhile: the last relay of a cluster calls itself cut off too, and is all that is left.
@@ -9,8 +8,8 @@
 
 import { concat, utf8, viewOf } from "./bytes.js";
 import { logWarning, RemoteError, UnreachableError } from "./errors.js";
-import { type Http, MULTIPLEXED } from "./http.js";
-import { array, integer, type JsonObject, object } from "./json.js";
+import type { Http } from "./http.js";
+import { integer, type JsonObject, object } from "./json.js";
 import type { RelayState } from "./relay-state.js";
 import { renewBefore } from "./renewal.js";
 import { impairmentOf, parsing, refusal } from "./responses.js";
@@ -64,14 +63,8 @@ export async function openStream(
   rest: readonly JsonObject[] = [],
 ): Promise<SocketStream> {
   const token = await http.token();
-  const { state } = http;
-  let carrier = shared.get(state);
-  if (!carrier) {
-    const socket = http.openSocket(token);
-    carrier = new RelaySocket(socket, http, token);
-    if (state.offersMultiplexing && state.multiplexes) shared.set(state, carrier);
-    state.offersMultiplexing = "protocol" in socket;
-  }
+  const carrier = shared.get(http.state) ?? new RelaySocket(http.openSocket(token), http, token);
+  shared.set(http.state, carrier);
   return carrier.add(http, token, kind, request, rest);
 }
 
@@ -80,8 +73,6 @@ function anyImpairment(fitness: JsonObject): string {
 }
 
 export class RelaySocket implements Carrier {
-  /** Whether the relay has shown that it is of a release that does not push heads. */
-  lacksHeads = false;
   readonly #streams = new Map<number, SocketStream>();
   /** By id, what takes the answer to a publish or a renewal. */
   readonly #unanswered = new Map<number, (answer: JsonObject | Error) => void>();
@@ -91,15 +82,10 @@ export class RelaySocket implements Carrier {
   #refreshes = 0;
   /** The id of the request after which the relay pushes its impairments. */
   #watchId: number | undefined;
-  /** Undefined until the socket is open. */
-  #multiplexed: boolean | undefined;
+  #hasOpened = false;
   /** The stream that the frames belong to. */
   #receiver: SocketStream | undefined;
   #parts: Parts | undefined;
-  /** Whether the relay shows that long messages move, in both directions. */
-  #paced = false;
-  /** Whether the relay lets the requests of a commit share the signatures of their storage receipts. */
-  #proves = false;
   #peerId = "";
   /** Why the relay has last called a service of this socket impaired. */
   #impairment = "";
@@ -149,7 +135,7 @@ export class RelaySocket implements Carrier {
   #whyEnded(how: string): Error {
     const { url, state } = this.http;
     const ended = `${url}: the stream ended (${how})`;
-    if (this.#multiplexed !== undefined || state.probe.failing || this.isWitness) return new UnreachableError(ended);
+    if (this.#hasOpened || state.probe.failing || this.isWitness) return new UnreachableError(ended);
     const error = new UnreachableError(`${ended}: ${NO_UPGRADE}`);
     // Where a socket has worked before, readers wait without a limit and never throw this error.
     if (++state.failedUpgrades === FAILED_UPGRADES_TO_WARN && state.hasStreamed) logWarning(error);
@@ -165,7 +151,7 @@ export class RelaySocket implements Carrier {
   ): SocketStream {
     const stream = new SocketStream(this, ++this.#lastId, http, token, kind, request, rest);
     this.#streams.set(stream.id, stream);
-    if (this.#multiplexed) this.#start(stream);
+    if (this.#hasOpened) this.#start(stream);
     return stream;
   }
 
@@ -177,10 +163,10 @@ export class RelaySocket implements Carrier {
     body: Uint8Array,
     bytesMax: number,
   ): Promise<JsonObject | undefined> {
-    const usable = this.#multiplexed && this.#streams.size && token === this.token && !this.#refreshes;
+    const usable = this.#hasOpened && this.#streams.size && token === this.token && !this.#refreshes;
     if (!usable || this.#unanswered.size >= UNANSWERED_MAX) return undefined;
     const id = ++this.#lastId;
-    const proof = this.#proves && members["replicas"] ? true : undefined;
+    const proof = members["replicas"] ? true : undefined;
     const head = utf8(JSON.stringify({ type: "publish", id, ...members, proof }));
     if (4 + head.length + body.length > Math.min(bytesMax, PUBLISH_BYTES_MAX)) return undefined;
     const frame = concat(new Uint8Array(4), head, body);
@@ -225,14 +211,14 @@ export class RelaySocket implements Carrier {
   }
 
   send(stream: SocketStream, frame: JsonObject): void {
-    this.#send(this.#multiplexed ? { ...frame, stream: stream.id } : frame);
+    this.#send({ ...frame, stream: stream.id });
   }
 
   remove(stream: SocketStream): void {
     this.#streams.delete(stream.id);
     if (this.#receiver === stream) this.#receiver = undefined;
     this.#closeIfUnused();
-    if (this.#multiplexed) this.send(stream, { type: "close" });
+    if (this.#hasOpened) this.send(stream, { type: "close" });
   }
 
   #closeIfUnused(): void {
@@ -242,39 +228,18 @@ export class RelaySocket implements Carrier {
   #opened(): void {
     const { state } = this.http;
     [state.hasStreamed, state.failedUpgrades] = [true, 0];
-    this.#multiplexed = this.socket.protocol === MULTIPLEXED;
-    if (this.isWitness) this.#expectHeads(this.#multiplexed);
-    else if (this.#multiplexed) {
-      state.multiplexes = true;
-      if (!shared.has(state)) shared.set(state, this);
-    } else if (this.#stopSharing()) state.multiplexes = false;
-    for (const stream of [...this.#streams.values()]) {
-      if (this.#multiplexed) this.#start(stream);
-      // This socket carries only one; each of the others opens its own.
-      else if (this.#receiver) stream.close();
-      else {
-        this.#receiver = stream;
-        for (const frame of [{ type: stream.kind, ...stream.request }, ...stream.rest]) this.#send(frame);
-      }
-    }
-  }
-
-  #expectHeads(offered: boolean): void {
-    this.lacksHeads = !offered;
-    if (!offered) this.#close(new UnreachableError(`${this.http.url} does not push heads`));
+    this.#hasOpened = true;
+    for (const stream of [...this.#streams.values()]) this.#start(stream);
   }
 
   #greeted(hello: JsonObject): void {
     const { state, connection } = this.http;
-    const [features, limits] = [array(hello["features"] ?? []), object(hello["limits"] ?? {})];
-    [this.#peerId, this.#impairment] = [peerIdOf(limits), anyImpairment(hello)];
+    const limits = object(hello["limits"]);
+    this.#peerId = peerIdOf(limits);
+    this.#impairment = anyImpairment(hello);
     this.#changed.notify();
-    this.#paced = features.includes("pacing");
-    this.#proves = features.includes("proof");
-    if (this.isWitness) this.#expectHeads(features.includes("heads"));
-    else if (features.includes("fitness") && shared.get(state) === this) {
-      if (connection.urls.length > 1 || clusterSize(limits) > 1) this.#watchFitness();
-    }
+    const hasAlternative = connection.urls.length > 1 || clusterSize(limits) > 1;
+    if (hasAlternative && shared.get(state) === this) this.#watchFitness();
   }
 
   #watchFitness(): void {
@@ -362,7 +327,7 @@ export class RelaySocket implements Carrier {
       this.#addPart(this.#parts, frame);
       return;
     }
-    if (!this.#multiplexed || typeof frame !== "string") return this.#receiver?.push(frame);
+    if (typeof frame !== "string") return this.#receiver?.push(frame);
     const { url } = this.http;
     parsing(url, () => {
       const value = object(JSON.parse(frame));
@@ -433,14 +398,9 @@ export class RelaySocket implements Carrier {
     this.#watch();
   }
 
-  /** Without signs of progress, only a timeout that grows lets a long message through a slow link. */
-  get #timeoutMs(): number {
-    return this.#paced ? this.http.connection.timeoutMs : this.http.timeoutMs;
-  }
-
   /** A page cannot see the relay's pings, so a socket that is quiet for half the timeout sends its own. */
   #watch(): void {
-    const leftMs = this.#heardAt + this.#timeoutMs / (this.isWitness ? 1 : 2) - performance.now();
+    const leftMs = this.#heardAt + this.http.connection.timeoutMs / (this.isWitness ? 1 : 2) - performance.now();
     if (leftMs > 0)
       this.#stopWatching = after(leftMs, () => {
         this.#watch();
@@ -452,7 +412,7 @@ export class RelaySocket implements Carrier {
     this.#send({ type: "ping", id });
     if (this.#answerIsDue || this.#closed) return;
     this.#stopWatching();
-    this.#stopWatching = this.#expectAnswer(this.#timeoutMs);
+    this.#stopWatching = this.#expectAnswer(this.http.connection.timeoutMs);
   }
 
   #expectAnswer(timeoutMs: number): () => void {

@@ -73,14 +73,8 @@ export class RelayState {
   readonly address = new SharedAddress();
   /** Whether the application has been warned that its clock differs from this relay's. */
   warnedOfClock = false;
-  /** Likewise, that the relay ignores ids and delays. */
-  warnedOfEnvelopes = false;
   /** Likewise, that it refuses its token. */
   warnedOfToken = false;
-  /** Until the relay has declined, streams wait for a shared socket that is still opening. */
-  multiplexes = true;
-  /** False for a replacement of `WebSocket` until one has shown that it reports the selected subprotocol. */
-  offersMultiplexing = false;
   /** Whether a socket has ever opened. */
   hasStreamed = false;
   /** How many sockets in a row have not opened although the relay answered by HTTP. */

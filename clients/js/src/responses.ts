@@ -37,20 +37,7 @@ export function refusal(url: string, status: number, problem: JsonObject, retryA
 
 /** Returns what a refusal with status 429 names as exceeded: `requests`, `bytes`, `burst` or `cpu`. */
 export function exceeded({ status, problem }: RefusedError): unknown {
-  if (status !== 429) return undefined;
-  if ("exceeded" in problem) return problem["exceeded"];
-  // Relays before 0.3.0 say it only in their text. Nothing else in the client may read that.
-  const text = [problem["detail"], problem["where"]].filter((part) => typeof part === "string").join();
-  return text.includes("never fit") ? "burst" : text.includes("requests_per_s") ? "requests" : undefined;
-}
-
-/** Explains the refusal of something that earlier releases lack. */
-export function olderRelay(
-  url: string,
-  { status, problem }: Pick<RefusedError, "status" | "problem">,
-  feature: string,
-): RefusedError {
-  return new RefusedError(`${url}: the relay is of an earlier release, without ${feature}`, status, problem);
+  return status === 429 ? problem["exceeded"] : undefined;
 }
 
 /** Runs a parser, and blames the relay for whatever it throws. */

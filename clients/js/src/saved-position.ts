@@ -11,6 +11,7 @@ import { array, integer, type JsonObject, object } from "./json.js";
 import { HANDLED_MAX, IDS_MAX, type Position } from "./position.js";
 import { CLOCKS_APART_MS } from "./reader/lanes.js";
 import { KEEP_MS_UNKNOWN, lockSoon, type Release, type Store, storing } from "./store.js";
+import { positionOfTimes, storedPosition, storedValue } from "./stored-formats.js";
 
 /** A segment of the log is full beyond so many lanes, or ids. */
 const RECENT_MAX = 64;
@@ -58,23 +59,21 @@ export class SavedPosition {
   /** Restores the position; returns whether one was saved. */
   load(): Promise<boolean> {
     return storing(this.name, async () => {
-      const snapshot = await this.#read(this.name);
-      if (snapshot) this.#restore(snapshot);
-      this.#beginSegment(0);
-      if (!snapshot) {
-        const [, times] = (await this.#retired()).find(([name]) => name === this.name) ?? [];
-        if (times) this.position.restoreTimes(object(times));
-        this.#restoreRetired();
-        return !!times;
+      const snapshot = await this.#read(this.name, storedPosition);
+      const saved = snapshot ?? (await this.#remainder());
+      if (saved) {
+        this.#restore(saved);
+        this.position.retired.restore(saved["retired"]);
       }
+      this.#beginSegment(0);
+      if (!snapshot) return !!saved;
       this.#generation = integer(snapshot["generation"]);
       for (let index = 0; ; index++) {
-        const segment = await this.#read(this.#segmentName(index));
+        const segment = await this.#read(this.#segmentName(index), storedPosition);
         if (segment?.["generation"] !== this.#generation) break;
         this.#beginSegment(index);
         this.#restore(segment); // counts as changed, so the next write of the segment has it again
       }
-      this.#restoreRetired(snapshot);
       return true;
     });
   }
@@ -178,14 +177,13 @@ export class SavedPosition {
   }
 
   async #retired(): Promise<(readonly unknown[])[]> {
-    return array((await this.#read(this.#retiredName))?.["positions"] ?? []).map(array);
+    return array((await this.#read(this.#retiredName, storedValue))?.["positions"] ?? []).map(array);
   }
 
   get #freshIds(): number {
     return (this.position.handled.fresh?.length ?? 0) + (this.position.contested.fresh?.length ?? 0);
   }
 
-  /** Earlier releases have only the first. */
   #segmentName(index: number): string {
     return `${this.name}.recent${index || ""}`;
   }
@@ -197,9 +195,10 @@ export class SavedPosition {
     [this.#segment, this.#savedIds, handled.fresh, contested.fresh] = [index, 0, [], []];
   }
 
-  /** A retired position, or one of an earlier release, has forgotten every lane at the horizon. */
-  #restoreRetired(snapshot?: JsonObject): void {
-    this.position.retired.restore(snapshot?.["retired"] ?? [this.position.horizonMs]);
+  /** Returns what `retire` has left of this position. */
+  async #remainder(): Promise<JsonObject | undefined> {
+    const [, times] = (await this.#retired()).find(([name]) => name === this.name) ?? [];
+    return times ? positionOfTimes(object(times)) : undefined;
   }
 
   #restore(saved: JsonObject): void {
@@ -210,12 +209,9 @@ export class SavedPosition {
     this.position.contested.restore(saved["contested"]);
   }
 
-  async #read(name: string): Promise<JsonObject | undefined> {
+  async #read(name: string, parse: (text: string) => JsonObject): Promise<JsonObject | undefined> {
     const text = await this.store.get(name);
-    if (text === undefined) return undefined;
-    const saved = object(JSON.parse(text));
-    if (saved["format"] !== 1) throw new TypeError("unknown format");
-    return saved;
+    return text === undefined ? undefined : parse(text);
   }
 
   #write(name: string, lanes: string[], handled: string[] = [], contested: string[] = []): Promise<void> {

@@ -24,7 +24,7 @@ export function boundNetworkOf({ signing, network }: JsonObject): string {
   return signing === "bound" && typeof network === "string" ? network : "";
 }
 
-/** A relay without an id may be an earlier release within a network that has one. */
+/** A relay whose file sets no id may still belong to a network that has one. */
 function networksDiffer(x: JsonObject, y: JsonObject): boolean {
   return ["network", "networkId"].some((name) => x[name] && y[name] && x[name] !== y[name]);
 }

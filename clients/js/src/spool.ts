@@ -15,6 +15,7 @@ import { StoreError } from "./errors.js";
 import { array, integer, object, string } from "./json.js";
 import { Entry, type Owner } from "./outbox.js";
 import { lockSoon, type Release, type Store, storing } from "./store.js";
+import { storedValue } from "./stored-formats.js";
 
 const SLOTS_MAX = 1024;
 const TAIL_BYTES_MAX = 16 * 1024;
@@ -89,8 +90,7 @@ export class Spool {
       spool.#slot = { name, release };
       const text = await place.store.get(name);
       if (!text) return spool;
-      const saved = object(JSON.parse(text));
-      if (saved["format"] !== 1) throw new TypeError("unknown format");
+      const saved = storedValue(text);
       [spool.id, spool.network] = [string(saved["id"]), string(saved["network"])];
       spool.sinceMs = integer(saved["sinceMs"]);
       const parts = [];

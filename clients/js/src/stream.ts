@@ -1,11 +1,10 @@
 /** Keeps a subscription open at some relay, and gives its events to the reader. */
 
 import type { SocketStream } from "./socket-stream.js";
-import { logWarning, RefusedError, RemoteError, UnreachableError } from "./errors.js";
+import { logWarning, RemoteError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move } from "./failover.js";
-import { OPTIONAL_MEMBERS, parseFrame, type StreamEvent, subscribeFrames } from "./frames.js";
+import { parseFrame, type StreamEvent, subscribeFrames } from "./frames.js";
 import type { Gateway } from "./gateway.js";
-import { olderRelay } from "./responses.js";
 import type { Inbox } from "./inbox.js";
 import { isUnverifiable } from "./header.js";
 import type { Input, Subscribed } from "./reader/actions.js";
@@ -48,7 +47,6 @@ export class Stream {
   #outage = false;
   /** It doubles, so that many positions get through a slow link. */
   #openingTimeouts = OPENING_TIMEOUTS;
-  readonly #omitted = new Set<string>();
 
   constructor(
     private readonly relays: Failover,
@@ -85,7 +83,7 @@ export class Stream {
         await this.#read(gateway);
         await this.relays.pause(0);
       } catch (error) {
-        if (!this.#omitRefusedMember(error)) await this.#failed(gateway, error);
+        await this.#failed(gateway, error);
       }
     }
   }
@@ -119,13 +117,10 @@ export class Stream {
     const { boundNetwork, positionsMax } = await this.relays.limits(gateway);
     // A start at the last messages or at a time is found in the relay's history.
     if (this.#leave(await this.relays.better(this.start && !("after" in this.start) ? "history" : undefined))) return;
-    const omitted = new Set([...this.#omitted, ...(positionsMax ? [] : ["progress"])]);
-    // An earlier relay gives no timestamps with the starts of a pattern.
-    const undated = !!patterns && omitted.has("progress");
     this.position.limit(positionsMax);
-    if (this.#startsAtLatest && (undated || all.length > 1)) await this.#startAtHeads();
+    if (this.#startsAtLatest && all.length > 1) await this.#startAtHeads();
     const { driver } = this;
-    const [request, rest] = subscribeFrames(this.relays, driver.reader, this.start, omitted);
+    const [request, rest] = subscribeFrames(this.relays, driver.reader, this.start);
     const stream = (this.#stream = await openStream(http, "subscribe", request, rest));
     const waitMs = this.relays.opened || all.length < 2 ? Infinity : this.#openingTimeouts * http.timeoutMs;
     const stopWaiting = after(waitMs, () => {
@@ -228,7 +223,7 @@ export class Stream {
       const skippedMs = "last" in start ? expiredMs : "since" in start ? start.since - 1 : start.after ? Infinity : 0;
       position.startMs = Math.max(0, Math.min(skippedMs, Math.min(clockMs, Date.now()) - CLOCKS_APART_MS));
       position.passedMs = Math.min(expiredMs, clockMs);
-      position.completeMs = nowMs && (this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1));
+      position.completeMs = this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1);
     }
     if (this.#outage) this.inbox.put({ type: "reconnected", relay: gateway.http.url });
     [this.#outage, this.health.outage] = [false, undefined];
@@ -239,17 +234,6 @@ export class Stream {
     this.inbox.changed.notify();
   }
 
-  #omitRefusedMember(error: unknown): boolean {
-    const named = error instanceof RefusedError && error.problem["where"];
-    const where = named === "subscribe.more" ? "subscribe.progress" : named;
-    // Once it has begun, the positions stand for the start.
-    const optional = this.start ? OPTIONAL_MEMBERS : [...OPTIONAL_MEMBERS, "since"];
-    const member = optional.find((name) => where === `subscribe.${name}` && !this.#omitted.has(name));
-    if (member) this.#omitted.add(member);
-    else this.#omitted.clear(); // the next relay may be newer
-    return !!member;
-  }
-
   async #failed(gateway: Gateway, error: unknown): Promise<void> {
     if (!this.relays.signal.aborted) this.health.fail(error);
     if (this.relays.opened && isRelayError(error)) {
@@ -257,8 +241,6 @@ export class Stream {
       else if (!this.#outage) this.inbox.put({ type: "disconnected", error });
       this.#outage = true;
     }
-    const where = error instanceof RefusedError && String(error.problem["where"]);
-    const older = where && /^subscribe\.(last|since)$/.test(where);
-    await this.relays.failed(older ? olderRelay(gateway.http.url, error, "such a start") : error);
+    await this.relays.failed(error);
   }
 }

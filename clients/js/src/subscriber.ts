@@ -7,7 +7,7 @@
  */
 
 import { applyTo, PendingAcks } from "./acks.js";
-import { connect, type Connection } from "./connection.js";
+import type { Connection } from "./connection.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
 import { logEvent, type SubscriberEvent } from "./events.js";
 import { Failover } from "./failover.js";
@@ -30,8 +30,6 @@ import { Witnesses } from "./witnesses.js";
 const SAVE_PAUSE_MS = 1000;
 
 export interface SubscriberOptions {
-  /** The result of `connect`; by default `connect()`. */
-  relay?: Connection;
   /** Keeps the position, from which a later subscriber resumes. */
   store?: Store;
   /** Tells apart several positions in one store and topic, or first pattern. Each has one subscriber at a time. */
@@ -46,7 +44,7 @@ export interface SubscriberOptions {
   onEvent?: (event: SubscriberEvent) => void;
   /** Pause between the first attempts to fetch missing messages: 5 s. */
   refillMs?: number;
-  /** Aborts `open`; it has no effect afterwards. */
+  /** Aborts `subscribe`; it has no effect afterwards. */
   signal?: AbortSignal;
   /** Delivers only the messages of these addresses or public key fields; those of other keys count as handled. */
   senders?: readonly string[];
@@ -83,8 +81,8 @@ export class Subscriber implements AsyncIterable<Message> {
   #closed = false;
 
   /** Resolves once a relay has taken the subscription. It waits out an outage of a connection that has worked. */
-  static async open(topic: string | ByPattern, options: SubscriberOptions = {}): Promise<Subscriber> {
-    const { relay = connect(), start = "earliest", refillMs = 5000, onEvent = logEvent } = options;
+  static async open(relay: Connection, topic: string | ByPattern, options: SubscriberOptions): Promise<Subscriber> {
+    const { start = "earliest", refillMs = 5000, onEvent = logEvent } = options;
     requirePositive({ refillMs });
     const members = startMembers(start);
     const pattern = (topic as Partial<ByPattern> | undefined)?.pattern;

@@ -11,11 +11,12 @@
  * cost that does not grow with the store, also in processes that live for one message.
  */
 
-import { array, integer, object, string } from "./json.js";
+import { array, integer, string } from "./json.js";
 import { Position } from "./position.js";
 import { SavedPosition } from "./saved-position.js";
 import { slotsOf } from "./spool.js";
-import { KEEP_MS_UNKNOWN, lockSoon, type Store, valueName } from "./store.js";
+import { lockSoon, type Store, valueName } from "./store.js";
+import { storedLane } from "./stored-formats.js";
 
 /** The budget of one opening. Examining a value that stays costs 1, and removing one `REMOVAL_COST`. */
 const STEP = 8;
@@ -102,10 +103,9 @@ type Removal = (() => Promise<void> | undefined) | undefined;
 
 const REMOVALS: Record<Kind, (store: Store, name: string, nowMs: number) => Promise<Removal>> = {
   async lane(store, name, nowMs) {
-    const saved = object(JSON.parse((await store.get(name)) ?? ""));
-    const { format, timestamp, signedAheadMs = 0, keepMs = KEEP_MS_UNKNOWN, pending, failed = [], lane } = saved;
+    const { timestamp, signedAheadMs, keepMs, pending, failed, lane } = storedLane((await store.get(name)) ?? "");
     const live = integer(timestamp) + integer(keepMs) > nowMs + Number(signedAheadMs);
-    if (format !== 1 || live || array(pending).length || array(failed).length) return undefined;
+    if (live || array(pending).length || array(failed).length) return undefined;
     // It says which payloads of a dead publisher's queue were sent.
     const slots = lane ? await slotsOf({ store, name: valueName("queue", string(lane)) }) : [];
     return slots.some(([, text]) => text) ? undefined : () => store.delete?.(name);

@@ -5,7 +5,7 @@ import type { SigningKey } from "./key.js";
 import { laneOf, topicNamespace } from "./namespace.js";
 import { type Store, storedKey } from "./store.js";
 
-/** Yields the topics of a key, by default the store's; one may come twice. Earlier releases did not save them. */
+/** Yields the topics of a key, by default the store's; one may come twice. A value without a topic is passed over. */
 export async function* unsentTopics(
   store: Store,
   key: SigningKey | undefined,

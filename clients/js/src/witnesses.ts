@@ -2,7 +2,7 @@
  * Gets the heads of the other relays for all subscribers of one `connect`.
  *
  * For the subscribers that read from one relay, the other relays take turns as the witness. It pushes changed heads on
- * one socket, so an idle client costs it no requests. A relay that cannot push is polled.
+ * one socket, so an idle client costs it no requests. A relay that has no room for the socket is polled.
  */
 
 import type { Claims } from "./claims.js";
@@ -13,13 +13,10 @@ import { ReadersPoll } from "./head-poll.js";
 import { HeadStreams, type Watched } from "./head-streams.js";
 import { Http } from "./http.js";
 import { TURN_PERIODS } from "./reader/machine.js";
-import { RelayState } from "./relay-state.js";
 import { Condition, sleep } from "./wait.js";
 
-/** In timeouts: the time between two polls. */
+/** In timeouts: the first pause after a witness has failed. */
 const POLL_TIMEOUTS = 3;
-/** How long a relay is polled before its socket is tried again; it may have been upgraded. */
-const POLLED_MS = 300_000;
 
 export interface Reader {
   readonly relays: Failover;
@@ -36,7 +33,6 @@ interface Witness {
   readonly poll: ReadersPoll;
   /** By `performance.now`. */
   restsUntil: number;
-  polledUntil: number;
   failures: number;
 }
 
@@ -100,17 +96,15 @@ class Rotation {
   /** The next one first. */
   readonly #witnesses: Witness[];
   readonly #periodMs: number;
-  readonly #own: RelayState;
 
   constructor(connection: Connection, ownUrl: string) {
     const all = connection.urls.map((url, index) => {
       const http = new Http(url, connection, "", this.stop.signal);
-      return { index, http, poll: new ReadersPoll(http), restsUntil: 0, polledUntil: 0, failures: 0 };
+      return { index, http, poll: new ReadersPoll(http), restsUntil: 0, failures: 0 };
     });
     const own = connection.urls.indexOf(ownUrl);
     this.#witnesses = [...all.slice(own + 1), ...all.slice(0, own)];
     this.#periodMs = connection.timeoutMs;
-    this.#own = RelayState.of(connection, ownUrl);
     void this.#run();
   }
 
@@ -141,47 +135,31 @@ class Rotation {
   }
 
   async #turn(witness: Witness): Promise<void> {
-    const { state } = witness.http;
-    // That is a property of the client's `WebSocket`, which the reader's own socket has shown.
-    state.offersMultiplexing ||= this.#own.offersMultiplexing;
-    if (state.offersMultiplexing && witness.polledUntil <= performance.now()) {
-      const streams = new HeadStreams(witness.http);
-      try {
-        await this.#repeat(witness, 1, (watched, merge) => streams.follow(watched, merge));
-        return;
-      } catch (error) {
-        if (!isRelayError(error)) throw error;
-        if (!streams.isUnsupported) {
-          // A relay that has no room for a witness still answers a question, but is not asked often.
-          if (!streams.hasListed && !state.silent) await witness.poll.poll(await this.#watched(witness));
-          throw error;
-        }
-        witness.polledUntil = performance.now() + POLLED_MS;
-      } finally {
-        streams.close();
-      }
+    const streams = new HeadStreams(witness.http);
+    try {
+      await this.#follow(witness, streams);
+    } catch (error) {
+      // A relay that has no room for a witness still answers a question, but is not asked often.
+      const mayAnswer = isRelayError(error) && !streams.hasListed && !witness.http.state.silent;
+      if (mayAnswer) await witness.poll.poll(await this.#watched(witness));
+      throw error;
+    } finally {
+      streams.close();
     }
-    await this.#repeat(witness, POLL_TIMEOUTS, (watched) => witness.poll.poll(watched));
   }
 
-  /** Calls `step` once in so many timeouts, until the witness is distrusted or it is another's turn. */
-  async #repeat(
-    witness: Witness,
-    periods: number,
-    step: (watched: Watched[], beginsTurn: boolean) => Promise<void>,
-  ): Promise<void> {
+  /** Updates the streams once in each timeout, until the witness is distrusted or it is another's turn. */
+  async #follow(witness: Witness, streams: HeadStreams): Promise<void> {
     // The turn is measured, since a hidden page sleeps for a minute.
     for (let endsAt = 0; this.#isAvailable(witness);) {
       const beginsTurn = performance.now() >= endsAt;
       if (beginsTurn && endsAt) {
         witness.failures = 0;
-        const waits = this.#witnesses.some((each) => each !== witness && this.#isAvailable(each));
-        // The next turn of a relay that is polled may try its socket again.
-        if (waits || periods === POLL_TIMEOUTS) return;
+        if (this.#witnesses.some((each) => each !== witness && this.#isAvailable(each))) return;
       }
       if (beginsTurn) endsAt = performance.now() + (TURN_PERIODS - 0.5) * this.#periodMs;
-      await step(await this.#watched(witness), beginsTurn);
-      await sleep(periods * this.#periodMs, this.stop.signal);
+      await streams.follow(await this.#watched(witness), beginsTurn);
+      await sleep(this.#periodMs, this.stop.signal);
     }
   }
 

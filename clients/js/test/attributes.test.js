@@ -76,15 +76,6 @@ test("a message that the next run sends keeps them", async (t) => {
   assert.deepEqual(shown(message), { text: "{}", attributes, id: "17" });
 });
 
-test("a relay of an earlier release causes one warning", async (t) => {
-  const network = Object.assign(new Network(), { onLimits: (limits) => delete limits.envelopes });
-  const publisher = await openPublisher(t, { relay: network.connect([a]) });
-  await publisher.publish("x", { attributes });
-  assert.deepEqual(publisher.warnings, []);
-  for (const options of [{ id: "17" }, { delayMs: 1 }]) await publisher.publish("x", options);
-  assert.match(publisher.warnings.join(), /^[^,]*its groups ignore ids and delays$/);
-});
-
 test("a reply has attributes only if its request had", async (t) => {
   const [client, topic] = [clientOf(t), topicOf(t)];
   await client.serve(topic, ({ text, payload, attributes, acceptsAttributes }) => {

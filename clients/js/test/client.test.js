@@ -4,7 +4,7 @@ import { execFile } from "node:child_process";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { connect } from "../dist/index.js";
+import { connect, memoryStore } from "../dist/index.js";
 import { Client, RequestFailedError, RequestTimeoutError } from "../dist/node.js";
 import { openWebSocket } from "../dist/websocket-node.js";
 import { a, b, direct, eventually, inSequence, jwt, keyNumber, Network, numbered, put, signed } from "./support.js";
@@ -17,18 +17,16 @@ function clientOf(t, relay = direct(a), options = {}) {
   return Object.assign(client, { warnings });
 }
 
-/** Returns a client, its sockets and its POSTs. The first of a replaced `webSocket` is never shared. */
-async function watched(t, token = a.token, offer = (protocols) => protocols) {
+/** Returns a client, its sockets and its POSTs. */
+async function watched(t, token = a.token) {
   const sockets = [];
-  const webSocket = (url, protocols) => sockets[sockets.push(openWebSocket(url, offer(protocols))) - 1];
+  const webSocket = (url, protocols) => sockets[sockets.push(openWebSocket(url, protocols)) - 1];
   const posts = [];
   const counting = (url, init) => (init.body && posts.push(url), fetch(url, init));
   const client = clientOf(
     t,
     connect(a.url, token, { webSocket, fetch: counting, timeoutMs: 60_000, connectMs: 60_000 }),
   );
-  await (await client.subscribe(`${topicOf(t)}/0`)).close();
-  sockets.length = 0;
   return { client, sockets, posts };
 }
 
@@ -52,14 +50,26 @@ test("more rooms than a user may have sockets share one, also after it has broke
   await eventually(() => sockets[1].readyState === 3);
 });
 
-test("at a relay without multiplexing each room gets a socket", async (t) => {
-  const { client, sockets } = await watched(t, a.token, (all) => all.filter((each) => each !== "luxrelay.v2"));
-  const rooms = roomsOf(t, 3);
-  const subscribers = await Promise.all(rooms.map((room) => client.subscribe(room)));
-  for (const room of rooms) await client.send(room, room);
+test("a client names its sender, counts outcomes over its topics, and flushes one of them", async (t) => {
+  const [one, two] = roomsOf(t, 2);
+  const [network, store] = [new Network(), { ...memoryStore(), names: undefined }];
+  const first = clientOf(t, network.connect([a]), { store });
+  await first.publish(one, "stored");
+  await first.publish(two, "stored");
+  network.down.add(a);
+  await first.send(two, "left");
+  assert.deepEqual(first.stats, { stored: 2, refused: 0, unknown: 0, pending: 1 });
+  await assert.rejects(first.close({ flush: false }));
 
-  assert.deepEqual((await Promise.all(subscribers.map((each) => take(each, 1)))).flat(), rooms);
-  assert.equal(sockets.length, 3);
+  const second = clientOf(t, direct(a), { store });
+  await second.flush(two);
+
+  const sender = await second.sender();
+  const { messages } = await second.history(two, { senders: [sender] });
+  assert.deepEqual(
+    messages.map(({ text }) => text),
+    ["stored", "left"],
+  );
 });
 
 test("a room that is not read holds up no other, and loses nothing", async (t) => {
@@ -168,36 +178,37 @@ test("a client has one key, keeps the order of a topic, and refuses calls once c
   await assert.rejects(client.publish(one, "late"), /closed/);
 });
 
-for (const [protocol, relayOf] of Object.entries({ v2: () => direct(a), v1: () => new Network().connect([a]) })) {
-  test(`members share jobs, and a failed one comes again: ${protocol}`, async (t) => {
-    const client = clientOf(t, relayOf());
-    const [first, second] = [await client.join(topicOf(t), "packers"), await client.join(topicOf(t), "packers")];
-    const texts = ["small", "large".padEnd(300_000)];
-    for (const text of texts) await client.publish(topicOf(t), text);
+test("members share jobs, and a failed one comes again", async (t) => {
+  const client = clientOf(t);
+  const [first, second] = [
+    await client.subscribe(topicOf(t), { group: "packers" }),
+    await client.subscribe(topicOf(t), { group: "packers" }),
+  ];
+  const texts = ["small", "large".padEnd(300_000)];
+  for (const text of texts) await client.publish(topicOf(t), text);
 
-    const jobs = [await first.receive(), await second.receive()];
-    assert.ok(jobs.every(({ text }, index) => text === texts[index]));
-    await jobs[0].ack();
-    await jobs[1].nak();
-    await second.close();
-    const again = await first.receive();
-    assert.deepEqual([again.text.trim(), again.attempt], ["large", 2]);
-    await again.ack();
-    await first.close();
+  const jobs = [await first.receive(), await second.receive()];
+  assert.ok(jobs.every(({ text }, index) => text === texts[index]));
+  await jobs[0].ack();
+  await jobs[1].nak();
+  await second.close();
+  const again = await first.receive();
+  assert.deepEqual([again.text.trim(), again.attempt], ["large", 2]);
+  await again.ack();
+  await first.close();
 
-    await client.publish(topicOf(t), "new");
-    assert.equal((await (await client.join(topicOf(t), "packers")).receive()).text, "new");
-  });
-}
+  await client.publish(topicOf(t), "new");
+  assert.equal((await (await client.subscribe(topicOf(t), { group: "packers" })).receive()).text, "new");
+});
 
 test("a member that closes gives back unseen jobs without an attempt", async (t) => {
   const client = clientOf(t);
   for (const text of numbered(3)) await client.publish(topicOf(t), text);
-  const first = await client.join(topicOf(t), "g", { maxInFlight: 3 });
+  const first = await client.subscribe(topicOf(t), { group: "g", maxInFlight: 3 });
   await (await first.receive()).ack();
   await first.close();
 
-  const second = await client.join(topicOf(t), "g", { maxInFlight: 3 });
+  const second = await client.subscribe(topicOf(t), { group: "g", maxInFlight: 3 });
   const jobs = [await second.receive(), await second.receive()];
   assert.deepEqual(jobs.map(({ text, attempt }) => `${text}/${attempt}`).sort(), ["message 2/1", "message 3/1"]);
 });
@@ -206,7 +217,7 @@ test("an acknowledgement during an outage is saved after it", async (t) => {
   const network = new Network();
   const client = clientOf(t, network.connect([a]));
   await client.publish(topicOf(t), "first");
-  const member = await client.join(topicOf(t), "g", quiet);
+  const member = await client.subscribe(topicOf(t), { group: "g", ...quiet });
   const job = await member.receive();
   network.stop(a);
   const saved = job.ack();
@@ -221,7 +232,7 @@ test("a member moves only after a timeout, and returns to the first relay", asyn
   const [network, events] = [new Network(), []];
   const client = clientOf(t, network.connect([a, b], { timeoutMs: 1500 }));
   await put(b, signed(t, keyNumber(1), 1, "at b"));
-  const member = await client.join(topicOf(t), "g", { onEvent: (event) => events.push(event.type) });
+  const member = await client.subscribe(topicOf(t), { group: "g", onEvent: (event) => events.push(event.type) });
   network.stop(a);
   const stoppedAt = performance.now();
 
@@ -238,7 +249,7 @@ test("requests get their own replies, failures and timeouts", async (t) => {
   const [server, caller] = [clientOf(t, direct(a), { key: keyNumber(7) }), clientOf(t)];
   const price = ({ text }) =>
     text === "plums" ? Promise.reject(new RequestFailedError("not for sale")) : `${text}: 1`;
-  await server.respond(topicOf(t), price, { maxInFlight: 4 });
+  await server.serve(topicOf(t), price, { maxInFlight: 4 });
   const ask = (text, options) => caller.request(topicOf(t), text, { timeoutMs: 60_000, ...options });
 
   const replies = await Promise.all(numbered(5).map((text) => ask(text, { responders: [keyNumber(7).address] })));
@@ -254,7 +265,7 @@ test("requests get their own replies, failures and timeouts", async (t) => {
 test("in a group, a request whose handler throws is handled again", async (t) => {
   const [server, caller] = [clientOf(t), clientOf(t)];
   let calls = 0;
-  const responder = await server.respond(topicOf(t), () => (calls++ ? "second try" : assert.fail("a bug")), {
+  const responder = await server.serve(topicOf(t), () => (calls++ ? "second try" : assert.fail("a bug")), {
     group: "g",
   });
 
@@ -266,7 +277,7 @@ test("in a group, a request whose handler throws is handled again", async (t) =>
 test("Python and Node answer each other", async (t) => {
   const client = clientOf(t);
   const [forward, back] = roomsOf(t, 2);
-  await client.respond(back, ({ text, attributes }) => ({ payload: `Node has ${text}`, attributes }));
+  await client.serve(back, ({ text, attributes }) => ({ payload: `Node has ${text}`, attributes }));
   const program = `
 import sys
 from luxrelay import Client, Responder, connect

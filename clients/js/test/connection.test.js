@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { ArgumentError, Client, connect, UnreachableError } from "../dist/index.js";
 import { RelayState } from "../dist/relay-state.js";
 import { openWebSocket } from "../dist/websocket-node.js";
-import { a, eventually, jwt, keyNumber, put, signed, take, topicOf, untilEvent } from "./support.js";
+import { a, b, eventually, jwt, keyNumber, Network, put, signed, take, topicOf, untilEvent } from "./support.js";
 
 /** Returns a user's client, and the line to its relay. `answer` may replace the relay's answer to a request. */
 async function lineOf(t, options = {}) {
@@ -26,7 +26,7 @@ async function lineOf(t, options = {}) {
     const subscriber = await line.client.subscribe(topic, { onEvent: (event) => events.push(event) });
     return Object.assign(subscriber, { eventsOf: (type) => events.filter((event) => event.type === type) });
   };
-  // The first socket of a replaced `webSocket` is never shared.
+  // So that the connection has worked.
   if (!options.webSocket) await (await line.open()).close();
   return line;
 }
@@ -238,4 +238,26 @@ test("a token is renewed in place, past a callback that fails, repeats itself or
     ["hello", "error"],
   );
   assert.notEqual(await relay.token.get(new AbortController().signal), first);
+});
+
+test("a relay that is too old is named by every call, and passed over for another", async (t) => {
+  const network = new Network();
+  network.onLimits = (limits, _, relay) => relay === a && (limits.version = "0.6.9");
+  const clientOf = (relays) => {
+    const client = new Client(network.connect(relays), { onWarning() {} });
+    t.after(() => client.close());
+    return client;
+  };
+  const [old, mixed, topic] = [clientOf([a]), clientOf([a, b]), topicOf(t)];
+  const message = `${a.url} runs LuxRelay 0.6.9; this client needs 0.7.0 or later, so upgrade the relay`;
+
+  for (const call of [() => old.publish(topic, "x"), () => old.subscribe(topic), () => old.history(topic)]) {
+    await assert.rejects(call, { code: "client.refused", message });
+  }
+  await mixed.publish(topic, "at the newer one");
+  assert.deepEqual(await take(await mixed.subscribe(topic), 1), ["at the newer one"]);
+  for (const version of ["0.7.0", "0.10.0", "1.0.0", undefined]) {
+    network.onLimits = (limits) => (limits.version = version);
+    await clientOf([a]).history(topic);
+  }
 });

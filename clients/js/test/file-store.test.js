@@ -15,13 +15,13 @@ function folderOf(t) {
   return join(parent, "store");
 }
 
-/** Runs statements in another process, which has a `publisher`. */
+/** Runs statements in another process, which has a `client` and a `topic`. */
 function elsewhere(t, folder, relay, statements) {
   const program = `
-    import { connect, Publisher } from "luxrelay";
+    import { Client, connect } from "luxrelay";
     import { fileStore } from "luxrelay/node";
     const [topic, folder, url, token] = process.argv.slice(1);
-    const publisher = await Publisher.open(topic, { relay: connect(url, token), store: fileStore(folder) });
+    const client = new Client(connect(url, token), { store: fileStore(folder) });
     ${statements}`;
   const values = [topicOf(t), folder, relay.url, relay.token];
   return promisify(execFile)(process.execPath, ["--input-type=module", "-e", program, ...values]);
@@ -29,7 +29,9 @@ function elsewhere(t, folder, relay, statements) {
 
 test("processes share a key and its sequences, in private files", async (t) => {
   const folder = folderOf(t);
-  const statements = `for (let n = 0; n < 10; n++) await publisher.publish("equal"); console.log(publisher.lane);`;
+  const statements = `let receipt;
+    for (let n = 0; n < 10; n++) receipt = await client.publish(topic, "equal");
+    console.log(receipt.header.namespaceId);`;
   const outputs = await Promise.all([a, b].map((relay) => elsewhere(t, folder, relay, statements)));
 
   const lane = outputs[0].stdout.trim();
@@ -40,7 +42,9 @@ test("processes share a key and its sequences, in private files", async (t) => {
 
 test("a message of a process that was killed while sending it is stored by the next", async (t) => {
   const folder = folderOf(t);
-  const statements = `globalThis.fetch = () => process.kill(process.pid, "SIGKILL"); await publisher.publish("orphan");`;
+  const statements = `await client.flush(topic);
+    globalThis.fetch = () => process.kill(process.pid, "SIGKILL");
+    await client.publish(topic, "orphan");`;
   await assert.rejects(elsewhere(t, folder, a, statements), { signal: "SIGKILL" });
   const [lock] = readdirSync(folder).filter((name) => name.endsWith("~lock"));
   utimesSync(join(folder, lock), 0, 0); // instead of waiting until it is stale

@@ -35,7 +35,7 @@ function between(t, topic, firms) {
 
 for (const [kind, firm] of [
   ["a competitor", "south"],
-  ["an older release", undefined],
+  ["a relay that names no firm", undefined],
 ]) {
   test(`a limited topic waits for its own relay and does not go to ${kind}`, async (t) => {
     const topic = topicOf(t);

@@ -2,7 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, logEvent, memoryStore, Publisher } from "../dist/index.js";
+import { Client, logEvent, memoryStore } from "../dist/index.js";
+import { Publisher } from "../dist/publisher.js";
 import { Position } from "../dist/position.js";
 import { RetiredLanes } from "../dist/reader/retired.js";
 import { SavedPosition } from "../dist/saved-position.js";
@@ -330,7 +331,7 @@ test("the store of a client with a new topic for each order levels off, and keep
   assert.equal((await client.publish(`${topicOf(t)}/0`, "paid")).header.seq, 2);
 });
 
-test("what earlier releases have left goes a little at each opening", async (t) => {
+test("a backlog of dead values goes a little at each opening", async (t) => {
   const store = memoryStore();
   const name = (kind, number) => `${kind}-${number.toString(16).padStart(32, "0")}`;
   const lane = (timestamp) => JSON.stringify({ format: 1, usedSeq: 1, timestamp, pending: [] });

@@ -16,16 +16,6 @@ const textsOf = (messages) => messages.map(({ payload }) => Buffer.from(payload)
 /** A new sender's message that is older than everything in `room`. */
 const fromSlowClock = (t) => signed(t, keyNumber(9), 1, "slow clock", { timestamp: Date.now() - 15_000 });
 
-/** Answers a subscription with the member as a release does that does not know it. */
-function refusing(network, relay, member) {
-  network.onFrame = (frame, from) => {
-    const asked = JSON.stringify(network.sockets.at(-1).sent).includes(`"${member}":`);
-    if (from !== relay || !asked) return [frame];
-    const problem = { status: 400, code: "gateway.invalid", detail: "an unknown member", where: `subscribe.${member}` };
-    return [JSON.stringify({ type: "error", problem })];
-  };
-}
-
 test("pages come from a later relay if the first has nothing", async (t) => {
   await put(b, ...room(t, 3));
   const client = new Client(new Network().connect([a, b]));
@@ -76,16 +66,6 @@ test("a page that is not before its cursor is refused", async (t) => {
   await assert.rejects(client.history(topicOf(t), { before: cursor }), RemoteError);
 });
 
-test("an older relay is named, and left for a newer one", async (t) => {
-  await put(b, ...room(t, 2));
-  const network = new Network();
-  const absent = () => Response.json({ code: "gateway.absent", where: "/v1/history" }, { status: 404 });
-  network.onRequest = (url, relay) => (relay === a && url.includes("/v1/history") ? absent() : undefined);
-
-  await assert.rejects(new Client(network.connect([a])).history(topicOf(t)), /earlier release/);
-  assert.equal((await new Client(network.connect([a, b])).history(topicOf(t))).messages.length, 2);
-});
-
 test("wrong arguments are refused", async (t) => {
   const client = new Client(direct(a));
   for (const options of [{ limit: 0 }, { limit: 1.5 }, { before: "" }, { before: "12" }]) {
@@ -133,31 +113,3 @@ for (const kind of ["the last messages", "a time"]) {
     assert.deepEqual(second.eventsOf("gap"), []);
   });
 }
-
-test("an older relay cannot start at the last messages, but can go on", async (t) => {
-  const messages = room(t, 8);
-  await Promise.all([put(a, ...messages), put(b, ...messages)]);
-  const [starting, network] = [new Network(), new Network()];
-  refusing(starting, b, "last");
-  refusing(network, b, "since");
-  await assert.rejects(openSubscriber(t, { relay: starting.connect([b]), start: { last: 2 } }), /earlier release/);
-  const subscriber = await openSubscriber(t, { relay: network.connect([a, b]), start: { last: 2 } });
-  await take(subscriber, 2);
-  network.stop(a);
-  await put(b, fromSlowClock(t));
-
-  assert.deepEqual(await take(subscriber, 1), ["slow clock"]);
-});
-
-test("a sender that an earlier relay has no room to list brings no old messages", async (t) => {
-  await put(a, ...room(t, 8));
-  const network = new Network();
-  network.onLimits = (limits) => delete limits.positionsMax;
-  const unlisted = (frame) => JSON.stringify({ ...JSON.parse(frame), positions: {}, timestamps: {} });
-  network.onFrame = (frame) => [String(frame).includes('"subscribed"') ? unlisted(frame) : frame];
-  const subscriber = await openSubscriber(t, { relay: network.connect([a]), start: { last: 1 } });
-  await put(a, signed(t, keyNumber(1), 3, "back again"));
-
-  assert.deepEqual(await take(subscriber, 2), ["line 7", "back again"]);
-  assert.deepEqual(subscriber.eventsOf("gap"), []);
-});

@@ -12,7 +12,7 @@ async function joined(t, count, options = {}, network = new Network()) {
   const [client, events] = [new Client(network.connect([a])), []];
   t.after(() => client.close({ flush: false }));
   for (const text of numbered(count)) await client.publish(topicOf(t), text);
-  const member = await client.join(topicOf(t), "g", { onEvent: (event) => events.push(event), ...options });
+  const member = await client.subscribe(topicOf(t), { group: "g", onEvent: (event) => events.push(event), ...options });
   const sent = (field) => network.sockets.flatMap((socket) => socket.sent).filter((frame) => field in frame);
   const reconnect = async (meanwhile = () => {}) => {
     network.stop(a);
@@ -58,11 +58,15 @@ test("a group runs one job for an id, and a delayed job no earlier than it is du
 test("a job that waits behind a slow one goes to another member without an attempt", async (t) => {
   const { client, member } = await joined(t, 2, { maxInFlight: 2, ackWaitMs: 600_000 });
   await member.receive();
-  const other = await client.join(topicOf(t), "g");
+  const other = await client.subscribe(topicOf(t), { group: "g" });
 
   assert.equal(shown(await other.receive()), "message 2/1");
   await member.close();
-  await (await client.join(topicOf(t), "g")).receive().then((job) => assert.equal(shown(job), "message 1/1"));
+  await (
+    await client.subscribe(topicOf(t), { group: "g" })
+  )
+    .receive()
+    .then((job) => assert.equal(shown(job), "message 1/1"));
 });
 
 test("a member outlasts a forged delivery from its only relay", async (t) => {
@@ -94,7 +98,7 @@ for (const [lie, answer] of [
     network.onRequest = (url, relay) => (relay === a && url.includes("/blobs/") ? answer() : undefined);
     const client = new Client(network.connect([a, b]));
     t.after(() => client.close({ flush: false }));
-    const member = await client.join(topicOf(t), "g", { onEvent: (event) => events.push(event) });
+    const member = await client.subscribe(topicOf(t), { group: "g", onEvent: (event) => events.push(event) });
 
     assert.equal((await member.receive(60_000)).text, "genuine");
     assert.deepEqual(
@@ -112,7 +116,7 @@ test("a member is not drawn to a relay whose heads have no message behind them",
   network.onRequest = (url) => (url.includes("/messages?") ? refusal() : undefined);
   const client = new Client(network.connect([a, b], { timeoutMs: 1500 }));
   t.after(() => client.close({ flush: false }));
-  const member = await client.join(topicOf(t), "g");
+  const member = await client.subscribe(topicOf(t), { group: "g" });
 
   await eventually(() => proofs);
   assert.equal(await member.receive(1000), undefined);
@@ -125,7 +129,7 @@ test("a member leaves a relay that is behind, although its witness has failed on
   network.onRequest = (url) => (url.includes("/messages?") && !proofs++ ? failure() : undefined);
   const client = new Client(network.connect([a, b], { timeoutMs: 1500 }));
   t.after(() => client.close({ flush: false }));
-  const member = await client.join(topicOf(t), "g", { onEvent: () => {} });
+  const member = await client.subscribe(topicOf(t), { group: "g", onEvent: () => {} });
   await put(b, signed(t, keyNumber(1), 1, "elsewhere"));
 
   assert.equal((await member.receive(60_000))?.text, "elsewhere");
@@ -144,7 +148,7 @@ test("a job stays with its member over a reconnect", async (t) => {
   const held = await member.receive();
   await reconnect();
   const [first, last] = sent("member");
-  const other = await client.join(topicOf(t), "g");
+  const other = await client.subscribe(topicOf(t), { group: "g" });
 
   assert.equal(last.member, first.member);
   assert.equal(await other.receive(500), undefined);
@@ -160,7 +164,7 @@ test("what a member settles while its line is silent counts, and what never came
   const sender = new Client(direct(a));
   await sender.publish(topicOf(t), "never came");
   t.after(() => sender.close());
-  const other = await sender.join(topicOf(t), "g");
+  const other = await sender.subscribe(topicOf(t), { group: "g" });
   const settled = Promise.all([jobs[0].ack(), jobs[1].ack(), jobs[2].reject("no such order")]);
   const taken = other.receive();
 
@@ -205,31 +209,12 @@ test("a gap is confirmed, and the count begins again with each connection", asyn
   await eventually(() => counts() === "0,1");
 });
 
-test("at an older relay a held job is not repeated, and a rejection is a failed attempt", async (t) => {
-  const network = new Network();
-  const problem = { status: 400, code: "gateway.request", where: "join.holding", detail: "an unknown member" };
-  network.onFrame = (frame) => {
-    if (!network.sockets.at(-1).sent[0]?.member) return [frame];
-    return [JSON.stringify({ type: "error", problem })];
-  };
-  const { member, sent, reconnect } = await joined(t, 1, { maxInFlight: 2 }, network);
-  const job = await member.receive();
-  job.inProgress();
-  await job.reject("never sent");
-  const again = await member.receive();
-  await reconnect();
-
-  assert.equal(shown(again), "message 1/2");
-  assert.equal(await member.receive(500), undefined);
-  assert.deepEqual(["progress", "reject", "errors"].flatMap(sent), []);
-});
-
 test("a slow responder of a group keeps its request", async (t) => {
   const client = new Client(direct(a));
   t.after(() => client.close({ flush: false }));
-  await (await client.join(topicOf(t), "g", { ackWaitMs: 3000 })).close();
+  await (await client.subscribe(topicOf(t), { group: "g", ackWaitMs: 3000 })).close();
   let calls = 0;
-  await client.respond(topicOf(t), () => sleep(4000, `call ${++calls}`), { group: "g", maxInFlight: 2 });
+  await client.serve(topicOf(t), () => sleep(4000, `call ${++calls}`), { group: "g", concurrency: 2 });
 
   assert.equal((await client.request(topicOf(t), "?", { timeoutMs: 60_000 })).text, "call 1");
   assert.equal(calls, 1);
@@ -241,7 +226,7 @@ test("jobs that were given back come again oldest first", async (t) => {
   await eventually(() => sent("release").length);
   const [second, third] = [await member.receive(), await member.receive()];
   await member.close();
-  const other = await client.join(topicOf(t), "g", { maxInFlight: 4 });
+  const other = await client.subscribe(topicOf(t), { group: "g", maxInFlight: 4 });
   const again = [];
   while (again.length < 4) again.push((await other.receive()).text);
 
@@ -294,7 +279,7 @@ test("a slip in a handler finishes no job: a generator, or blocking past the tim
 test("a member that changes a setting of its group says so", async (t) => {
   const { client } = await joined(t, 0, { ackWaitMs: 5000 });
   const warn = t.mock.method(console, "warn", () => {});
-  await client.join(topicOf(t), "g", { ackWaitMs: 5000, maxAttempts: 2 });
+  await client.subscribe(topicOf(t), { group: "g", ackWaitMs: 5000, maxAttempts: 2 });
 
   assert.equal(warn.mock.callCount(), 1);
   assert.match(warn.mock.calls[0].arguments[0], /maxAttempts of the group g from 5 to 2/);
@@ -307,7 +292,7 @@ test("a worker keeps a job for longer than the group's timeout, under the name o
   await client.publish(topicOf(t), "long");
   const handler = ({ attempt }) => sleep(3000).then(() => attempts.push(attempt));
 
-  const worker = await client.work(topicOf(t), handler, { group: "g", ackWaitMs: 2000, maxInFlight: 2 });
+  const worker = await client.work(topicOf(t), handler, { group: "g", ackWaitMs: 2000, concurrency: 2 });
   await eventually(() => attempts.length);
   await worker.close();
 
@@ -354,7 +339,6 @@ test("a worker that closes without its relay waits one timeout for an acknowledg
 for (const [what, generation, expected, warning] of [
   ["goes back in a group that the relay has lost", 0, "waiting", /no longer has the group g/],
   ["stays at the end of a group that was deleted", 2, "new", /^$/],
-  ["warns if the relay does not say whether its group was lost or deleted", undefined, "new", /deleted or lost/],
 ]) {
   test(`a restarted worker ${what}`, async (t) => {
     const [network, warn] = [new Network(), t.mock.method(console, "warn", () => {})];
@@ -363,7 +347,7 @@ for (const [what, generation, expected, warning] of [
     const join = (changes) => {
       const isJoined = (frame) => typeof frame === "string" && frame.includes('"joined"');
       network.onFrame = (frame) => [isJoined(frame) ? JSON.stringify({ ...JSON.parse(frame), ...changes }) : frame];
-      return client.join(topicOf(t), "g", { start: "latest" });
+      return client.subscribe(topicOf(t), { group: "g", start: "latest" });
     };
     await client.publish(topicOf(t), "waiting");
     // The first run saves an older group than the one at the relay, which has skipped the job.

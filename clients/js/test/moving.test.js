@@ -20,13 +20,13 @@ function networkWith(...relays) {
   return network;
 }
 
-for (const older of [false, true]) {
-  test(`a new head is found ${older ? "by pages at an older relay" : "without listing idle lanes"}`, async (t) => {
+for (const refused of [false, true]) {
+  test(`a new head is found ${refused ? "by pages if the changes are refused" : "without listing idle lanes"}`, async (t) => {
     const network = new Network();
     const idle = Array.from({ length: 40 }, (_, index) => signed(t, keyNumber(10 + index), 1, "old"));
     await put(b, ...idle);
     const absent = () => Response.json({ code: "gateway.absent" }, { status: 404 });
-    network.onRequest = (url) => (older && url.includes("/v1/changes") ? absent() : undefined);
+    network.onRequest = (url) => (refused && url.includes("/v1/changes") ? absent() : undefined);
     const relays = new Failover(network.connect([a, b]), topicOf(t), t.signal);
     const poll = new HeadPoll(relays.all[1]);
     await poll.next();
@@ -34,7 +34,7 @@ for (const older of [false, true]) {
     const fresh = signed(t, keyNumber(1), 1, "new");
     await put(b, fresh);
     const heads = await poll.next();
-    assert.equal(heads.length, older ? 41 : 1);
+    assert.equal(heads.length, refused ? 41 : 1);
     assert.ok(heads.some(({ lane }) => lane === fresh.header.namespaceId));
   });
 }
@@ -103,7 +103,7 @@ for (const says of [true, false]) {
 
     network.impaired.clear();
     await put(a, job);
-    await eventually(() => network.sockets.findLast(({ sent }) => JSON.stringify(sent).includes("join")).relay === a);
+    await eventually(() => network.sockets.findLast(({ sent }) => sent.some(({ group }) => group)).relay === a);
   });
 }
 

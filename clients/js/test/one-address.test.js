@@ -52,14 +52,12 @@ function balancer(targets, impaired) {
 test("a member keeps an impaired relay until a further socket reaches a healthy one", async (t) => {
   const warned = t.mock.method(console, "warn", () => {});
   const address = balancer([a], a);
-  // A replacement of WebSocket shares its sockets only from the second on.
-  await (await Member.join(address.relay, topicOf(t), "g", {})).close();
   const member = await Member.join(address.relay, topicOf(t), "g", {});
   t.after(() => member.close());
-  await eventually(() => address.sockets.length >= 6);
+  await eventually(() => address.sockets.length >= 5);
   await put(a, signed(t, keyNumber(1), 1, "at the last relay"));
   await (await member.receive()).ack();
-  assert.equal(address.sockets[1].real.readyState, address.sockets[1].real.OPEN);
+  assert.equal(address.sockets[0].real.readyState, address.sockets[0].real.OPEN);
 
   address.targets = [a, b];
   await put(b, signed(t, keyNumber(2), 1, "at the healthy relay"));

@@ -147,15 +147,13 @@ test("a removal is learnt although no message names it", async (t) => {
   assert.equal(await subscriber.receive(200), undefined);
 });
 
-test("an earlier release, a name in the policy and wrong owners are errors", async (t) => {
+test("a name in the policy and wrong owners are errors", async (t) => {
   const [relay, served] = await serving(t);
   const client = new Client(relay, { owners: ownersOf(t) });
   t.after(() => client.close());
-  served.answer = () => Response.json({ code: "gateway.absent", where: "/v1/namespaces/" }, { status: 404 });
-  await assert.rejects(client.subscribe(topicOf(t)), /release does not serve/);
   served.set(1, alice, `02${sized(text("bob.eth"), 2)}`);
   await assert.rejects(client.subscribe(topicOf(t)), PolicyError);
-  await assert.rejects(client.join(topicOf(t), "workers"), /has a name in place of a key/);
+  await assert.rejects(client.subscribe(topicOf(t), { group: "workers" }), /has a name in place of a key/);
   for (const owners of [new Map([["/a", owner.address]]), [], { "/a/*": owner.address }, { "/a": "12" }, null]) {
     assert.throws(() => new Client(relay, { owners }), ArgumentError);
   }

@@ -99,7 +99,7 @@ test("a later run may add a pattern", async (t) => {
   await untilEvent(second, "live");
 });
 
-test("20,000 positions resume on either protocol, after a reload and at another relay", async (t) => {
+test("20,000 positions resume after a reload and at another relay", async (t) => {
   const [store, network] = [memoryStore(), new Network()];
   let name;
   const watched = { ...store, lock: (value, signal) => store.lock((name = value), signal) };
@@ -119,16 +119,16 @@ test("20,000 positions resume on either protocol, after a reload and at another 
   await put(a, ...later);
   await put(b, ...read, ...later, line(t, "x", 3), line(t, "new"));
 
-  const multiplexed = await follow(t, { store });
-  assert.deepEqual(await sorted(multiplexed, 3), ["x2", "y2", "z2"]);
-  await untilEvent(multiplexed, "live");
-  await multiplexed.close();
-  const plain = await follow(t, { store, relay: network.connect([a, b]) });
-  await untilEvent(plain, "live");
+  const first = await follow(t, { store });
+  assert.deepEqual(await sorted(first, 3), ["x2", "y2", "z2"]);
+  await untilEvent(first, "live");
+  await first.close();
+  const second = await follow(t, { store, relay: network.connect([a, b]) });
+  await untilEvent(second, "live");
   network.stop(a);
 
-  assert.deepEqual(await sorted(plain, 2), ["new1", "x3"]);
-  await untilEvent(plain, "live", 2);
+  assert.deepEqual(await sorted(second, 2), ["new1", "x3"]);
+  await untilEvent(second, "live", 2);
 });
 
 test("saving costs no more for each message at ten times the lanes, and every reload has it all", async () => {
@@ -208,23 +208,6 @@ test("a pattern has what the token allows, and more with the next token", async 
 
   assert.deepEqual(await take(subscriber, 1), ["other/x1"]);
   await untilEvent(subscriber, "live", 2);
-});
-
-test("a relay of an earlier release gets no name, says what it lacks, and is passed over", async (t) => {
-  const network = new Network();
-  network.onLimits = (limits, _, relay) => {
-    if (relay === a) for (const name of ["subscriptionPatternsMax", "rememberedRequestsMax"]) delete limits[name];
-  };
-  const client = clientOf(t, network.connect([a]));
-  const older = { code: "client.refused", message: /earlier release, without patterns/ };
-  await assert.rejects(client.subscribe({ pattern: "**" }), older);
-  await assert.rejects(client.topics(), older);
-  await client.publish(topicOf(t), "works");
-  // A browser would not send the request, because such a relay does not allow the header.
-  assert.ok(network.requests.every(({ headers }) => !headers["Luxrelay-Topic"]));
-
-  await put(b, line(t, "x"));
-  assert.deepEqual(await take(await follow(t, { relay: network.connect([a, b]) }), 1), ["x1"]);
 });
 
 test("a withheld name is in no request, and its messages match once another client has given it", async (t) => {

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { ArgumentError, connect, memoryStore, Publisher, StoreError, UnreachableError } from "../dist/index.js";
+import { ArgumentError, Client, connect, memoryStore, StoreError, UnreachableError } from "../dist/index.js";
 import * as support from "./support.js";
 import { a, b, direct, inSequence, keyNumber, loseAnswer, loseRequest, Network, numbered } from "./support.js";
 import { openPublisher, storedIn, strict, timeless } from "./support.js";
@@ -280,7 +280,7 @@ test("bad arguments are refused before anything is sent", async (t) => {
   assert.throws(() => connect("relay.example:9643", "token"), /in clear/);
   assert.throws(() => connect(a.url, "token\r\nHost: other"), ArgumentError);
   for (const topic of ["", "\ud800", "x".repeat(4097), undefined]) {
-    await assert.rejects(Publisher.open(topic, { relay: direct(a) }), ArgumentError);
+    await assert.rejects(new Client(direct(a)).publish(topic, ""), ArgumentError);
   }
   for (const options of [
     { relay: a.url },

@@ -11,9 +11,3 @@ test("the member `exceeded` decides, whatever the text says", () => {
   assert.equal(read({ detail: "other words", exceeded: "burst" }), "burst");
   assert.equal(read(tooLarge, 400), undefined);
 });
-
-test("a relay without the member is understood by its text", () => {
-  assert.equal(read(tooLarge), "burst");
-  assert.equal(read({ detail: "too many requests a second", where: "gateway.requests_per_s" }), "requests");
-  assert.equal(read({ detail: "again in 10 ms", where: "gateway.publish_bytes_per_s" }), undefined);
-});

@@ -322,18 +322,6 @@ test("a topic that the relay does not carry is an error", async (t) => {
   );
 });
 
-test("members that an older relay refuses are left out", async (t) => {
-  await put(a, ...lineOf(t, 1));
-  const network = new Network();
-  network.onFrame = (frame) => {
-    const [request = {}] = network.sockets.at(-1).sent; // none yet, if the frame is of a refused socket
-    const unknown = ["displaced", "timestamps", "handled"].find((name) => name in request);
-    const problem = { status: 400, code: "gateway.argument", where: `subscribe.${unknown}` };
-    return [unknown ? JSON.stringify({ type: "error", problem }) : frame];
-  };
-  assert.deepEqual(await take(await openSubscriber(t, { relay: network.connect([a]) }), 1), ["message 1"]);
-});
-
 test("an onEvent that throws loses no message", async (t) => {
   const onEvent = (event) => assert.notEqual(event.type, "gap");
   const subscriber = await openSubscriber(t, { relay: injecting([frameOf(lineOf(t, 2)[1])]), onEvent });

@@ -4,8 +4,9 @@ import { createHmac } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { signHeader } from "../dist/header.js";
-import { connect, Publisher, SigningKey, Subscriber } from "../dist/index.js";
+import { Client, connect, SigningKey } from "../dist/index.js";
 import { laneOf, openPolicyHash, topicNamespace } from "../dist/namespace.js";
+import { Publisher } from "../dist/publisher.js";
 import { encodeRecord, MESSAGES_TYPE } from "../dist/records.js";
 import { openWebSocket } from "../dist/websocket-node.js";
 import { stopClockFor } from "./relay-clock.js";
@@ -36,6 +37,16 @@ export async function eventually(reached) {
   }
 }
 
+const SOCKET_FRAMES = ["hello", "events", "result", "pong"];
+
+/** Answers a publish as a full socket does. The client then uses HTTP, where `onPublish` can harm it. */
+function refusalOf(frame) {
+  const bytes = Buffer.from(frame);
+  const { id } = JSON.parse(bytes.subarray(4, 4 + bytes.readUInt32BE()));
+  const problem = { status: 503, code: "gateway.busy", where: "gateway.socket_requests_max" };
+  return JSON.stringify({ type: "error", id, problem });
+}
+
 export class Network {
   /** Relays that refuse connections. */
   down = new Set();
@@ -45,7 +56,7 @@ export class Network {
   onPublish = [];
   /** Returns a response that replaces the relay's, if any. */
   onRequest = () => undefined;
-  /** Returns the frames that the client gets for one from a relay. */
+  /** Returns the frames that the client gets for one of a relay's streams. */
   onFrame = (frame) => [frame];
   /** May change a relay's limits and their headers. */
   onLimits = undefined;
@@ -89,23 +100,33 @@ export class Network {
 
   #webSocket(url, protocols, relays) {
     const relay = relays.find((each) => url.startsWith(`ws${each.url.slice(4)}/`));
-    const real = openWebSocket(url, relay === relays[0] ? protocols : ["luxrelay.v1", `luxrelay.token.${relay.token}`]);
+    // Without parts, so that `onFrame` gets whole messages.
+    const offered = protocols.filter((each) => each !== "luxrelay.parts");
+    const own = (each) => (each.startsWith("luxrelay.token.") ? `luxrelay.token.${relay.token}` : each);
+    const real = openWebSocket(url, relay === relays[0] ? offered : offered.map(own));
     const socket = { relay, real, protocols, sent: [], close: () => real.close() };
-    socket.send = (text) => (socket.sent.push(JSON.parse(text)), real.send(text));
+    socket.send = (data) => {
+      if (typeof data !== "string") return void queueMicrotask(() => socket.onmessage({ data: refusalOf(data) }));
+      const frame = JSON.parse(data);
+      if (frame.type === "watch") return; // `onLimits` decides on impairments, so the relay must not push its own
+      socket.sent.push(frame.subscribe ?? frame.join ?? frame);
+      real.send(data);
+    };
     real.binaryType = "arraybuffer";
     real.onopen = () => socket.onopen();
     real.onerror = () => socket.onerror();
     real.onclose = (event) => socket.onclose(event);
     real.onmessage = ({ data }) => {
       if (this.silent.has(relay)) return;
-      for (const frame of this.onFrame(data, relay)) socket.onmessage({ data: frame });
+      const isOfSocket = typeof data === "string" && SOCKET_FRAMES.includes(JSON.parse(data).type);
+      for (const frame of isOfSocket ? [data] : this.onFrame(data, relay)) socket.onmessage({ data: frame });
     };
     this.sockets.push(socket);
     return socket;
   }
 }
 
-/** Returns a network whose relays do not tell their time, as those of earlier releases. */
+/** Returns a network whose relays do not tell their time, as behind a proxy that drops the header. */
 export const timeless = () =>
   Object.assign(new Network(), { onLimits: (_, headers) => headers.delete("luxrelay-time") });
 
@@ -124,7 +145,8 @@ export async function openPublisher(t, options = {}) {
 export async function openSubscriber(t, options = {}, topic = topicOf(t)) {
   const events = [];
   const defaults = { relay: direct(a), refillMs: 20, onEvent: (event) => events.push(event) };
-  const subscriber = await Subscriber.open(topic, { ...defaults, ...options });
+  const { relay, ...others } = { ...defaults, ...options };
+  const subscriber = await new Client(relay).subscribe(topic, others);
   t.after(() => subscriber.close());
   return Object.assign(subscriber, { events, eventsOf: (type) => events.filter((event) => event.type === type) });
 }

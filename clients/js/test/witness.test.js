@@ -4,7 +4,6 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 
 import { ArgumentError, Client, connect, memoryStore } from "../dist/index.js";
-import { RelayState } from "../dist/relay-state.js";
 import { Member } from "../dist/server/member.js";
 import { openWebSocket } from "../dist/websocket-node.js";
 import { a, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
@@ -19,7 +18,7 @@ const isHead = (url) => /\/v1\/namespaces\/\w{40}$/.test(url);
 const headOf = (url, seq, fields) =>
   Response.json({ namespaceId: url.slice(-40), latestSeq: seq, contiguousSeq: seq, latestTimestamp: 1, ...fields });
 
-/** Returns a connection to A and B with multiplexed sockets. `edit` gives the frames that replace a relay's. */
+/** Returns a connection to A and B. `edit` gives the frames that replace a relay's. */
 function tapped(edit = (frame) => [frame]) {
   const tap = { requests: [], sockets: [] };
   tap.relay = connect({ [a.url]: a.token, [b.url]: b.token }, undefined, {
@@ -45,7 +44,6 @@ function tapped(edit = (frame) => [frame]) {
       return socket;
     },
   });
-  RelayState.of(tap.relay, a.url).offersMultiplexing = true; // or the first socket would only show that it can
   tap.opened = (kind) => tap.sockets.flatMap(({ sent }) => sent.flatMap((frame) => frame[kind] ?? []));
   return tap;
 }
@@ -57,32 +55,39 @@ const withoutMessages = (frame, relay) => {
   return frame instanceof ArrayBuffer ? [] : [frame.type === "live" ? { type: "live" } : frame];
 };
 
-for (const older of [false, true]) {
-  test(`idle rooms share ${older ? "one poll of an older witness" : "one stream of heads, and ask nothing"}`, async (t) => {
-    const hide = (frame) => ({ ...frame, features: frame.features.filter((each) => each !== "heads") });
-    const tap = tapped((frame) => [older && frame.type === "hello" ? hide(frame) : frame]);
-    const rooms = [1, 2, 3, 4].map((number) => ({ name: `${t.name}/${number}` }));
-    await both(...rooms.flatMap((room) => lineOf(room, 1)));
-    const readers = await Promise.all(rooms.map((room) => openSubscriber(t, { relay: tap.relay }, topicOf(room))));
-    for (const reader of readers) await take(reader, 1);
-    await eventually(() => tap.opened("heads").length);
-    await idle(readers[0], 2);
-    tap.requests.length = 0;
-    await idle(readers[0], 6);
+test("idle rooms share one stream of heads, and ask nothing", async (t) => {
+  const tap = tapped();
+  const rooms = [1, 2, 3, 4].map((number) => ({ name: `${t.name}/${number}` }));
+  await both(...rooms.flatMap((room) => lineOf(room, 1)));
+  const readers = await Promise.all(rooms.map((room) => openSubscriber(t, { relay: tap.relay }, topicOf(room))));
+  for (const reader of readers) await take(reader, 1);
+  await eventually(() => tap.opened("heads").length);
+  await idle(readers[0], 2);
+  tap.requests.length = 0;
+  await idle(readers[0], 6);
 
-    assert.ok(tap.requests.length <= (older ? 3 : 0), `${tap.requests}`);
-    assert.equal(tap.opened("heads")[0].topics.length, 4);
-    assert.ok(tap.sockets.find(({ relay }) => relay === b).protocols.includes("luxrelay.witness"));
+  assert.deepEqual(tap.requests, []);
+  assert.equal(tap.opened("heads")[0].topics.length, 4);
+  assert.ok(tap.sockets.find(({ relay }) => relay === b).protocols.includes("luxrelay.witness"));
 
-    await put(b, signed(rooms[2], alice, 2, "only at b"));
-    assert.deepEqual(await take(readers[2], 1), ["only at b"]);
-    await untilEvent(readers[2], "withheld");
-    await untilEvent(readers[0], "reconnected");
-    assert.deepEqual(readers[0].eventsOf("withheld"), []);
-    for (const reader of readers) await reader.close();
-    await eventually(() => tap.sockets.every(({ real }) => real.readyState > 1));
-  });
-}
+  await put(b, signed(rooms[2], alice, 2, "only at b"));
+  assert.deepEqual(await take(readers[2], 1), ["only at b"]);
+  await untilEvent(readers[2], "withheld");
+  await untilEvent(readers[0], "reconnected");
+  assert.deepEqual(readers[0].eventsOf("withheld"), []);
+  for (const reader of readers) await reader.close();
+  await eventually(() => tap.sockets.every(({ real }) => real.readyState > 1));
+});
+
+test("a witness without room for a socket is polled", async (t) => {
+  const problem = { status: 503, code: "gateway.busy" };
+  const tap = tapped((frame, relay) => [relay === b && frame.type === "hello" ? { type: "error", problem } : frame]);
+  const subscriber = await openSubscriber(t, { relay: tap.relay });
+  await put(b, ...lineOf(t, 1));
+
+  await eventually(() => tap.requests.some((url) => url.startsWith(`${b.url}/v1/namespaces?`)));
+  assert.deepEqual(await take(subscriber, 1), ["message 1"]);
+});
 
 test("idle members share the witness, and ask nothing", async (t) => {
   const tap = tapped();

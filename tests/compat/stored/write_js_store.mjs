@@ -1,7 +1,7 @@
 // Leaves js-store/ as the release's TypeScript client does: a key, a position after three of six
 // jobs, and a lane with one stored message and one whose request was lost.
 const { FIXTURE_JS, FIXTURE_CLOCK_SHIFT_NS, LUXRELAY_TOKEN } = process.env;
-const { connect, Publisher, Subscriber } = await import(`${FIXTURE_JS}/index.js`);
+const { Client, connect } = await import(`${FIXTURE_JS}/index.js`);
 const { fileStore } = await import(`${FIXTURE_JS}/node.js`);
 
 const store = fileStore("js-store");
@@ -17,15 +17,15 @@ const relay = connect(process.argv[2], LUXRELAY_TOKEN, {
   },
 });
 
-const subscriber = await Subscriber.open("/jobs/1/work", { relay, store });
+const subscriber = await new Client(relay).subscribe("/jobs/1/work", { store });
 for (let count = 0; count < 3; count++) await subscriber.receive();
 await subscriber.ack();
 await subscriber.close();
 
 const clock = () => Date.now() + Number(FIXTURE_CLOCK_SHIFT_NS) / 1e6;
-const publisher = await Publisher.open("/chat/1/room", { relay, store, clock, onWarning() {} });
-await publisher.publish("stored");
+const client = new Client(relay, { store, clock, onWarning() {} });
+await client.publish("/chat/1/room", "stored");
 lose = true;
-await publisher.send("pending");
+await client.send("/chat/1/room", "pending");
 await lost;
-await publisher.close({ flush: false }).catch(() => undefined);
+await client.close({ flush: false }).catch(() => undefined);

@@ -77,8 +77,8 @@ if (role === "user") {
   void read(await client.subscribe(topics.chat), "chat");
   producers.push(publish("chat", 500), publish("jobs", 800), ask());
 } else {
-  await client.respond(topics.requests, (request) => request.payload, { group: "echo" });
-  void work(await client.join(topics.jobs, "workers", { maxInFlight: settings.slots }));
+  await client.serve(topics.requests, (request) => request.payload, { group: "echo" });
+  void work(await client.subscribe(topics.jobs, { group: "workers", maxInFlight: settings.slots }));
 }
 tell("opened");
 await Promise.all(producers);

@@ -4,7 +4,7 @@ import { randomBytes } from "node:crypto";
 import { existsSync, openSync, readFileSync, readSync, writeFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client, connect, PublishError, Publisher, SigningKey, Subscriber } from "../../../clients/js/dist/index.js";
+import { Client, connect, PublishError, SigningKey } from "../../../clients/js/dist/index.js";
 import { Client as ServerClient, fileStore } from "../../../clients/js/dist/node.js";
 import { described, settings, sha256, tell } from "./common.mjs";
 
@@ -19,7 +19,8 @@ const options = { relay: connection(), store: fileStore(files) };
 async function publish() {
   // The key outlives the files, so that a client which loses them may sign a sequence twice.
   const key = new SigningKey(new Uint8Array(sha256(name)));
-  const publisher = await Publisher.open(topic, { ...options, key, replicas: 2 });
+  const client = new Client(options.relay, { store: options.store, key, replicas: 2 });
+  await client.flush(topic);
   for (let number = 0; !existsSync(stop); await sleep(1000 * (settings.pause_s ?? 0.15) * batch)) {
     const payloads = Array.from({ length: batch }, () => {
       const size = ++number % 20 ? 20 : 70_000; // the larger travel apart from their headers
@@ -27,16 +28,16 @@ async function publish() {
     });
     for (const payload of payloads) tell("sent", described(payload));
     try {
-      for (const payload of payloads.slice(0, -1)) await publisher.send(payload);
-      await publisher.publish(payloads.at(-1));
-      await publisher.flush();
+      for (const payload of payloads.slice(0, -1)) await client.send(topic, payload);
+      await client.publish(topic, payloads.at(-1));
+      await client.flush();
       for (const payload of payloads) tell("acknowledged", described(payload));
     } catch (error) {
       if (!(error instanceof PublishError)) throw error;
       tell("error", { text: error.message.slice(0, 300) });
     }
   }
-  await publisher.close();
+  await client.close();
 }
 
 async function visit() {
@@ -69,7 +70,7 @@ async function subscribe() {
     if (["gap", "dropped", "withheld"].includes(type)) tell(type, fields);
     if (type === "beyond" && fields.anew) tell("rewound", { lane: fields.lane, to: fields.held });
   };
-  const subscriber = await Subscriber.open(pattern ? { pattern } : topic, { ...options, onEvent });
+  const subscriber = await new Client(options.relay).subscribe(pattern ? { pattern } : topic, { store: options.store, onEvent });
   tell("opened");
   for await (const { header, payload, late } of subscriber) {
     const { namespaceId: lane, seq, contentId: id, timestamp: stamp } = header;
@@ -78,7 +79,7 @@ async function subscribe() {
 }
 
 async function work() {
-  const member = await new ServerClient(options.relay).join(topic, settings.group, { maxInFlight: 4 });
+  const member = await new ServerClient(options.relay).subscribe(topic, { group: settings.group, maxInFlight: 4 });
   tell("opened");
   for await (const job of member) {
     tell("finished", described(job.payload));

@@ -2,30 +2,32 @@
 import { existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect, PublishError, Publisher, Subscriber } from "../../../clients/js/dist/index.js";
+import { Client, connect, PublishError } from "../../../clients/js/dist/index.js";
 import { fileStore } from "../../../clients/js/dist/node.js";
 import { settings, tell } from "./common.mjs";
 
 const { name, run, pack, topic, relays, token, files, stop } = settings;
-const options = { relay: connect(relays, token, { connectMs: 120_000 }), store: fileStore(files) };
+const relay = connect(relays, token, { connectMs: 120_000 });
+const store = fileStore(files);
 
 if (pack) {
-  const publisher = await Publisher.open(topic, { ...options, pack, replicas: 2 });
+  const client = new Client(relay, { store, pack, replicas: 2 });
+  await client.flush(topic);
   for (let [round, number] = [0, 0]; !existsSync(stop); await sleep(500)) {
     const words = Array.from({ length: [1, 30, 800][round++ % 3] }, () => `${name}.${run}.${++number}`);
     tell("sending");
     try {
-      await Promise.all(words.map((word) => publisher.send(word.padEnd(100))));
-      await publisher.flush();
+      await Promise.all(words.map((word) => client.send(topic, word.padEnd(100))));
+      await client.flush();
       tell("acknowledged", { words });
     } catch (error) {
       if (!(error instanceof PublishError)) throw error;
       tell("error", { text: error.message.slice(0, 300) });
     }
   }
-  await publisher.close();
+  await client.close();
 } else {
-  const subscriber = await Subscriber.open(topic, options);
+  const subscriber = await new Client(relay).subscribe(topic, { store });
   tell("opened");
   for await (const { records, late } of subscriber) {
     tell("records", { words: records.map(({ text }) => text.trim()), late });

@@ -235,13 +235,8 @@ export class PolicyWatch {
         source.presence.isLate = performance.now() - startedAt >= this.reader.failoverMs;
         [source.fault, source.presence.absentSince] = [undefined, Infinity];
       } catch (error) {
-        const { url } = source.gateway.http;
-        const isOlder =
-          error instanceof RefusedError && error.status === 404 && /^\//.test(String(error.problem["where"]));
         source.presence.isLate ||= performance.now() - startedAt >= this.reader.failoverMs;
-        source.fault = isOlder
-          ? new PolicyError(`${url}: owners need signed policies, which the relay's release does not serve`)
-          : (error as Error);
+        source.fault = error as Error;
       }
       source.doneFor = askedAt;
       this.#changed.notify();

@@ -44,7 +44,7 @@ export interface Subscribed {
   readonly more: boolean;
   /** See `Position.since`. */
   readonly since: number;
-  /** The relay's time. This and the rest are 0 at a relay of an earlier release. */
+  /** The relay's time. */
   readonly nowMs: number;
   /** What is dated up to here has expired. */
   readonly expiredMs: number;

@@ -33,8 +33,6 @@ export interface RespondOptions {
   group?: string;
   /** How many requests are handled at once: 1. */
   concurrency?: number;
-  /** Another name for `concurrency`. */
-  maxInFlight?: number;
   /** By default `TOPIC/replies`. */
   replyTopic?: string;
 }
@@ -53,23 +51,15 @@ export class Client extends PageClient {
   /** Opens a subscriber, which closes with the client at the latest. It has a position only with a `store` of its own. */
   override subscribe(
     topic: string | ByPattern,
-    options?: Omit<SubscriberOptions, "relay"> & { group?: undefined },
+    options?: SubscriberOptions & { group?: undefined },
   ): Promise<Subscriber>;
   /** Joins a consumer group of the topic, which is created if it does not exist. */
   override subscribe(topic: string, options?: MemberOptions & { group: string }): Promise<Member>;
   override subscribe(topic: string | ByPattern, options: object = {}): Promise<Member | Subscriber> {
-    const { group } = options as { group?: string };
+    const { group, signal } = options as { group?: string; signal?: AbortSignal };
     if (group === undefined) return super.subscribe(topic, options);
-    if (typeof topic === "string") return this.join(topic, group, options);
-    return Promise.reject(new ArgumentError("a group reads one topic, not a pattern"));
-  }
-
-  /** Another form of `subscribe(topic, { group })`. */
-  join(topic: string, group: string, options: MemberOptions = {}): Promise<Member> {
-    return this.adopt(
-      (signal) => Member.join(this.relay, topic, group, { ...this.owned(options), signal }),
-      options.signal,
-    );
+    if (typeof topic !== "string") return Promise.reject(new ArgumentError("a group reads one topic, not a pattern"));
+    return this.adopt((signal) => Member.join(this.relay, topic, group, { ...this.owned(options), signal }), signal);
   }
 
   /**
@@ -107,13 +97,7 @@ export class Client extends PageClient {
 
   /** Answers the requests of a topic with what the handler returns. Resolves once none can be missed. */
   serve(topic: string, handler: Handler, options: RespondOptions = {}): Promise<Responder> {
-    return this.respond(topic, handler, options);
-  }
-
-  /** Another name for `serve`. */
-  respond(topic: string, handler: Handler, options: RespondOptions = {}): Promise<Responder> {
-    const { group, replyTopic = `${topic}/replies` } = options;
-    const maxInFlight = options.concurrency ?? options.maxInFlight ?? 1;
+    const { group, concurrency = 1, replyTopic = `${topic}/replies` } = options;
     const warn: (error: Error) => void = this.options.onWarning ?? console.warn;
     const answer = async (message: Message, ackWaitMs: number): Promise<void> => {
       const request = decodeRequest(message);
@@ -145,15 +129,15 @@ export class Client extends PageClient {
     };
 
     return this.adopt(async (signal) => {
-      requirePositive({ maxInFlight });
+      requirePositive({ concurrency });
       refuseGenerator(handler);
       await this.withPublisher(replyTopic, () => Promise.resolve());
       const { relay, owners } = this;
       const source = await (group
-        ? Member.join(relay, topic, group, { maxInFlight, owners, signal })
-        : Subscriber.open(topic, { relay, start: "latest", owners, signal }));
+        ? Member.join(relay, topic, group, { maxInFlight: concurrency, owners, signal })
+        : Subscriber.open(relay, topic, { start: "latest", owners, signal }));
       const ackWaitMs = (): number => (source instanceof Member ? source.ackWaitMs : 0);
-      return handleAll<Message>(source, maxInFlight, (message) => handle(message, ackWaitMs()), warn);
+      return handleAll<Message>(source, concurrency, (message) => handle(message, ackWaitMs()), warn);
     });
   }
 

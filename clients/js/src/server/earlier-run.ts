@@ -46,13 +46,6 @@ export class EarlierRun {
   lostSince(joined: JsonObject): number | undefined {
     const [, createdAt = 0, generation] = /^(\d{1,15}) (\d{1,15})$/.exec(this.#saved)?.map(Number) ?? [];
     if (!createdAt || createdAt >= integer(joined["createdAt"])) return undefined;
-    if (joined["generation"] === undefined) {
-      console.warn(
-        `luxrelay: the group ${this.group} was deleted or lost since this worker's last run, and may have skipped ` +
-          "jobs; if it was lost, run `luxrelay group reset --to earliest`",
-      );
-      return undefined;
-    }
     // A group that follows a deletion has a higher generation than the deleted one.
     if (![0, generation].includes(integer(joined["generation"]))) return undefined;
     console.warn(
@@ -64,7 +57,7 @@ export class EarlierRun {
 
   /** Saves the group for the next run. It blocks, but only when the group has changed. */
   save(joined: JsonObject): void {
-    const [path, text] = [this.#path, `${integer(joined["createdAt"])} ${integer(joined["generation"] ?? 0)}`];
+    const [path, text] = [this.#path, `${integer(joined["createdAt"])} ${integer(joined["generation"])}`];
     if (!path || text === this.#saved) return;
     this.#saved = text;
     ifPossible(() => {

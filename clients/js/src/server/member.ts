@@ -42,8 +42,6 @@ const PAYLOAD_PAUSE_MS = 1000;
 const HOLD_MS = 500;
 /** The options that go to the relay, which refuses any other. */
 const GROUP_OPTIONS = ["start", "ordered", "ackWaitMs", "maxAttempts", "deadLetters", "idsPerSender"] as const;
-/** What a relay of a release before 0.2.0 refuses. */
-const NEWER_FIELDS: unknown[] = ["join.member", "join.holding", "join.timers"];
 
 export type MemberEvent =
   | SubscriberEvent
@@ -102,7 +100,7 @@ export class Member implements AsyncIterable<Job> {
   readonly #holder: Holder = {
     settle: (job, failure) => this.#settle(job, failure),
     progress: (job) => {
-      if (!this.#knowsJobs || !this.#holds(job)) return;
+      if (!this.#holds(job)) return;
       if (this.#stream) this.#send({ progress: [job.header.contentId] });
       else this.#progress.add(job.header.contentId);
     },
@@ -111,10 +109,8 @@ export class Member implements AsyncIterable<Job> {
   readonly #earlier: EarlierRun | undefined;
   /** Set while it has joined. */
   #stream: SocketStream | undefined;
-  /** The relay takes progress, rejections and errors. */
-  #knowsJobs = false;
-  /** How many have come on this stream; undefined if its relay would refuse the count. */
-  #gaps: number | undefined;
+  /** How many have come on this stream. */
+  #gaps = 0;
   #ackWaitMs = 0;
   /** How many jobs the relay may let it have: fewer than the limit after some had to be given back. */
   #window: number;
@@ -253,7 +249,7 @@ export class Member implements AsyncIterable<Job> {
     for (let isPlacing = relays.all.length < 2; ;) {
       const gateway = relays.current;
       try {
-        await this.#joinAndServe(gateway, () => {
+        await this.#serve(gateway, () => {
           if (outage) this.#onEvent({ type: "reconnected", relay: gateway.http.url });
           [own, stayUntil, outage] = [gateway, Infinity, false];
           if (isPlacing) return;
@@ -280,25 +276,13 @@ export class Member implements AsyncIterable<Job> {
     }
   }
 
-  /** Joins again without the newer fields at a relay that refuses them. */
-  async #joinAndServe(gateway: Gateway, onJoined: () => void): Promise<void> {
-    try {
-      await this.#serve(gateway, true, onJoined);
-    } catch (error) {
-      if (!(error instanceof RefusedError && NEWER_FIELDS.includes(error.problem["where"]))) throw error;
-      await this.#serve(gateway, false, onJoined);
-    }
-  }
-
-  async #serve(gateway: Gateway, knowsJobs: boolean, onJoined: () => void): Promise<void> {
+  async #serve(gateway: Gateway, onJoined: () => void): Promise<void> {
     const { http, topic } = gateway;
     const { boundNetwork } = await this.#relays.limits(gateway);
     // The group may exist at an earlier relay, with messages that it has not handled.
     const request = gateway === this.#relays.all[0] ? this.#request : { ...this.#request, start: undefined };
     const holding = [...this.#held.keys(), ...this.#unsent.keys()].slice(0, WINDOW_MAX);
-    const newer = knowsJobs && { member: this.#name, holding, timers: "job" };
-    const stream = await openStream(http, "join", { ...request, ...newer });
-    this.#knowsJobs = knowsJobs;
+    const stream = await openStream(http, "join", { ...request, member: this.#name, holding, timers: "job" });
     let attempts = new Map<string, number>();
     try {
       for await (const frame of stream.frames()) {
@@ -317,7 +301,7 @@ export class Member implements AsyncIterable<Job> {
             this.#onEvent(event.type === "gap" ? { ...event, topic: this.topic } : event);
           } finally {
             // Or a callback that throws at a gap would end every later worker too.
-            if (this.#gaps !== undefined) this.#send({ gaps: ++this.#gaps });
+            this.#send({ gaps: ++this.#gaps });
           }
         }
         const value = object(JSON.parse(frame));
@@ -354,7 +338,7 @@ export class Member implements AsyncIterable<Job> {
   #joined(stream: SocketStream, joined: JsonObject): void {
     this.#earlier?.save(joined);
     this.#ackWaitMs = integer(joined["ackWaitMs"]);
-    this.#gaps = joined["countsGaps"] ? 0 : undefined;
+    this.#gaps = 0;
     for (const [name, value] of Object.entries(object(joined["previous"] ?? {}))) {
       const change = `from ${JSON.stringify(value)} to ${JSON.stringify(this.#request[name])}`;
       if (GROUP_OPTIONS.some((each) => each === name)) {
@@ -367,7 +351,7 @@ export class Member implements AsyncIterable<Job> {
     this.#relays.succeeded();
     for (const id of this.#unsaved.keys()) this.#sendUnsaved(id);
     this.#sendFailures();
-    if (this.#knowsJobs && this.#progress.size) this.#send({ progress: [...this.#progress] });
+    if (this.#progress.size) this.#send({ progress: [...this.#progress] });
     this.#progress.clear();
     // The first window marks the end of the repeated reports; the relay then releases the jobs that never came.
     this.#send({ window: 0 });
@@ -472,9 +456,9 @@ export class Member implements AsyncIterable<Job> {
   #sendFailures(): void {
     if (!this.#stream) return;
     for (const [id, { delayMs, error }] of this.#unsent) {
-      const errors = error && this.#knowsJobs && { errors: { [id]: error } };
-      if (delayMs === undefined && this.#knowsJobs) this.#report({ reject: [id], ...errors });
-      else this.#send({ nak: { [id]: delayMs ?? 0 }, ...errors });
+      const errors = error && { errors: { [id]: error } };
+      if (delayMs === undefined) this.#report({ reject: [id], ...errors });
+      else this.#send({ nak: { [id]: delayMs }, ...errors });
     }
     this.#unsent.clear();
   }
@@ -502,8 +486,7 @@ export class Member implements AsyncIterable<Job> {
   }
 
   #sendUnsaved(id: number): void {
-    const report = this.#unsaved.get(id);
-    this.#send({ id, sync: true, ...(this.#knowsJobs ? report : { ack: report?.["ack"] }) });
+    this.#send({ id, sync: true, ...this.#unsaved.get(id) });
   }
 
   async #saved(id: number, timeoutMs: number): Promise<void> {

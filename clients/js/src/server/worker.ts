@@ -12,9 +12,9 @@ const RETRY_DELAYS_MS = [1000, 5000, 30_000, 120_000];
 /** The signal aborts at the time limit; pass it on to `fetch` and the like. */
 export type JobHandler = (job: Job, signal: AbortSignal) => unknown;
 
-export interface WorkOptions extends MemberOptions {
+export interface WorkOptions extends Omit<MemberOptions, "maxInFlight"> {
   group: string;
-  /** How many jobs run at once: 1, and 256 at most. It replaces `maxInFlight`. */
+  /** How many jobs run at once: 1, and 256 at most. */
   concurrency?: number;
   /** The handler's time limit; by default it has none. At the limit the attempt has failed, whatever the handler does. */
   timeoutMs?: number;
@@ -86,7 +86,7 @@ export async function startWorker(
   if (!retryDelaysMs.length || !retryDelaysMs.every((each) => each >= 0 && each <= DELAY_MS_MAX)) {
     throw new ArgumentError(`retryDelaysMs must list delays from 0 to ${DELAY_MS_MAX} milliseconds`);
   }
-  const maxInFlight = concurrency ?? options.maxInFlight ?? 1;
+  const maxInFlight = concurrency ?? 1;
   const member = await Member.join(relay, topic, group, { ...options, maxInFlight });
 
   const attempt = async (job: Job): Promise<void> => {

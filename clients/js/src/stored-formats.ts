@@ -1,0 +1,40 @@
+/**
+ * Converts the values of a store to today's form as they are read.
+ *
+ * All say `format: 1`, but members were added over time. No other module needs to know which may be absent.
+ */
+
+import { array, type JsonObject, object } from "./json.js";
+import { KEEP_MS_UNKNOWN } from "./store.js";
+
+/** Where the row of a lane has the sequence of its doubt, which its date and `unreadTo` follow. */
+const DOUBT_AT = 10;
+const NO_TIMES = { since: 0, completeMs: 0, horizonMs: 0, passedMs: 0, startMs: 0, scope: 0 };
+
+/** Parses a value; throws if it is damaged, or of a later format. */
+export function storedValue(text: string): JsonObject {
+  const saved = object(JSON.parse(text));
+  if (saved["format"] !== 1) throw new TypeError("unknown format");
+  return saved;
+}
+
+/** Returns the state of a publisher's lane. */
+export function storedLane(text: string): JsonObject {
+  return { signedAheadMs: 0, keepMs: KEEP_MS_UNKNOWN, failed: [], taken: [], ...storedValue(text) };
+}
+
+/** Returns a snapshot of a position, or a segment of its log. */
+export function storedPosition(text: string): JsonObject {
+  const saved = storedValue(text);
+  return { ...positionOfTimes(saved), ...saved, lanes: array(saved["lanes"]).map(array).map(withUnreadTo) };
+}
+
+/** Returns a position that has only these times. It has forgotten every lane at the horizon. */
+export function positionOfTimes(times: JsonObject): JsonObject {
+  return { ...NO_TIMES, lanes: [], handled: "", contested: "", retired: [times["horizonMs"] ?? 0], ...times };
+}
+
+/** A doubt without `unreadTo` counts as unread to its end: a repeat is better than a loss. */
+function withUnreadTo(row: readonly unknown[]): readonly unknown[] {
+  return row.length === DOUBT_AT + 2 ? [...row, row[DOUBT_AT]] : row;
+}
