@@ -1,19 +1,23 @@
 /** Conversions between bytes and text. */
 
-import { bytesToHex, hexToBytes } from "@noble/hashes/utils.js";
+import { hexToBytes } from "@noble/hashes/utils.js";
+import { toHex } from "#primitives";
 
-export { bytesToHex as toHex, concatBytes as concat } from "@noble/hashes/utils.js";
+export { concatBytes as concat } from "@noble/hashes/utils.js";
+export { toHex };
+
+const encoder = new TextEncoder();
 
 export function fromHex(text: string): Uint8Array {
   return hexToBytes(text.replace(/^0x/, ""));
 }
 
 export function randomHex(bytes: number): string {
-  return bytesToHex(crypto.getRandomValues(new Uint8Array(bytes)));
+  return toHex(crypto.getRandomValues(new Uint8Array(bytes)));
 }
 
 export function utf8(text: string): Uint8Array {
-  return new TextEncoder().encode(text);
+  return encoder.encode(text);
 }
 
 export function viewOf(bytes: Uint8Array): DataView {

@@ -45,6 +45,7 @@ export class Client {
   protected readonly options: PublisherOptions;
   protected readonly owners: Owners | undefined;
   readonly #publishers = new Map<string, { opened: Promise<Publisher>; calls: number; publisher?: Publisher }>();
+  readonly #memory = memoryStore();
   readonly #readers = new Set<Closable>();
   /** What aborts the readers that still wait for a relay. */
   readonly #opening = new Set<AbortController>();
@@ -64,7 +65,7 @@ export class Client {
   ) {
     healthOf.set(this, this.#health);
     this.owners = owners === undefined ? owners : Object.fromEntries(checkedOwners(owners));
-    this.options = { ...(!options.key && !options.store && { store: memoryStore() }), ...options, relay };
+    this.options = { ...options, relay };
     this.#recovering = options.store && this.#recover(options.store).catch(options.onWarning ?? logWarning);
   }
 
@@ -75,7 +76,7 @@ export class Client {
 
   /** Returns what subscribers see as `message.sender`. */
   async sender(): Promise<string> {
-    const { key, store = memoryStore() } = this.options;
+    const { key, store = this.#memory } = this.options;
     return (key ?? (await storedKey(store))).address;
   }
 
@@ -197,11 +198,12 @@ export class Client {
   }
 
   async #open(topic: string, options: PublisherOptions): Promise<Publisher> {
-    const { key, store } = options;
+    const { key, store = this.#memory } = options;
     // Once, or many topics would queue for the lock under which a new store gets its key.
-    if (!key && store) await (this.#keyIsStored ??= storedKey(store).catch(() => undefined));
+    if (!key) await (this.#keyIsStored ??= storedKey(store).catch(() => undefined));
     // Once the client has reached a relay, a topic's first message outlasts an outage like any other.
-    return Publisher.open(topic, { ...options, ...(hasAnswered(this.relay) && { offline: options.offline ?? true }) });
+    const offline = hasAnswered(this.relay) && { offline: options.offline ?? true };
+    return Publisher.open(topic, { ...options, ...offline }, this.#memory);
   }
 
   /** Waits for all publishers, and then throws the first failure. */

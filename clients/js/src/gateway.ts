@@ -11,7 +11,7 @@ import { array, hex, integer, jsonOf, type JsonObject, object, string } from "./
 import { isName, NAME_BYTES_MAX, openPolicyHash, type Topic } from "./namespace.js";
 import { probeRelay } from "./probe.js";
 import type { Range } from "./ranges.js";
-import { checkPayload, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
+import { checkPayload, firstOf, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
 import { sharedSocket } from "./relay-socket.js";
 import { replicaQuery, type ReplicaRequest, replicaRequest, type Replication, signersOf } from "./replicas.js";
 import { type HttpAnswer, impairmentOf, parsing, refusal } from "./responses.js";
@@ -83,7 +83,7 @@ export interface Verdict {
 }
 
 export interface Page {
-  readonly records: Iterable<MessageRecord>;
+  readonly records: AsyncIterable<MessageRecord>;
   /** Empty on the last page. */
   readonly cursor: string;
   /** An archive may have more, but did not answer. */
@@ -305,7 +305,7 @@ export class Gateway {
 
   /** Returns the verified header that the relay has for a sequence. */
   async header(lane: string, seq: number, boundNetwork: string): Promise<Header | undefined> {
-    const [record] = (await this.page(lane, [seq, seq], "", boundNetwork)).records;
+    const record = await firstOf((await this.page(lane, [seq, seq], "", boundNetwork)).records);
     return record?.header.namespaceId === lane && record.header.seq === seq ? record.header : undefined;
   }
 

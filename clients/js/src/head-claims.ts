@@ -5,6 +5,7 @@ import type { Gateway, Head } from "./gateway.js";
 import type { Header } from "./header.js";
 import { believedEnd, hasDeleted } from "./proof.js";
 import type { Range } from "./ranges.js";
+import { allOf } from "./records.js";
 
 export class HeadClaims {
   /** The heads that relays have given since a message was last stored. */
@@ -23,7 +24,7 @@ export class HeadClaims {
         const page = await (range
           ? gateway.page(this.lane, [first, last], "", this.boundNetwork())
           : gateway.newest(this.lane, this.boundNetwork()));
-        const headers = [...page.records].map(({ header }) => header).filter((each) => each.namespaceId === this.lane);
+        const headers = (await allOf(page.records)).map(({ header }) => header).filter((each) => each.namespaceId === this.lane);
         found.push(...headers);
         // Not by the relay's cursor, which need never end.
         const highest = headers.at(-1)?.seq ?? 0;

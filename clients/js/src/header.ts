@@ -1,11 +1,11 @@
 /** The message header of LP-6411. */
 
-import { sha3_256 } from "@noble/hashes/sha3.js";
+import { sha3_256 } from "#primitives";
 
 import { concat, equal, fromHex, isZero, toHex, utf8, viewOf, withLength } from "./bytes.js";
 import { RemoteError } from "./errors.js";
 import type { SigningKey } from "./key.js";
-import { SCHEMES, verifySignature } from "./schemes.js";
+import { SCHEMES, verifySignatureAsync } from "./schemes.js";
 
 export const PAYLOAD_BYTES_MAX = 2 * 1024 * 1024;
 const HEADER_BYTES_MAX = 8192;
@@ -106,8 +106,8 @@ function signedHash(
 }
 
 /** Verifies the signature. `boundNetwork` is the network's name if it uses bound signatures. */
-export function verifyHeader(header: Header, boundNetwork = ""): boolean {
-  return verifySignature(header.signature, signedHash(header, boundNetwork), header.senderPubKey);
+export function verifyHeader(header: Header, boundNetwork = ""): Promise<boolean> {
+  return verifySignatureAsync(header.signature, signedHash(header, boundNetwork), header.senderPubKey);
 }
 
 /** Returns whether the payload has a KZG commitment, which this client cannot verify. */

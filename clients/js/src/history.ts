@@ -4,12 +4,12 @@ import type { Connection } from "./connection.js";
 import { ArgumentError, isRelayError, logWarning, RefusedError, RemoteError } from "./errors.js";
 import { type Gap, logEvent, type Refused } from "./events.js";
 import { Failover, orNothing } from "./failover.js";
-import type { Gateway, Page } from "./gateway.js";
+import type { Gateway } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
 import { cursorOf, Message } from "./message.js";
 import { ABSENT_RELAY, OwnerCheck, type Owners } from "./owners/check.js";
-import type { MessageRecord } from "./records.js";
+import { allOf, type MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
 import { requireCount } from "./start.js";
 import { opening } from "./wait.js";
@@ -93,7 +93,7 @@ export async function readHistory(
     const { boundNetwork } = await relays.knownLimits(gateway);
     const page = await gateway.history(count, cursor, boundNetwork);
     for (const gap of page.dropped) dropped.set(gap.lane, { ...gap, topic });
-    return [...checked(page, count, cursor), page.impaired];
+    return [...checked(await allOf(page.records), page.cursor, count, cursor), page.impaired];
   };
   const read = (count: number): Promise<Part> =>
     relays.retrying(async () => {
@@ -171,8 +171,7 @@ function emptyIfNotCarried(error: unknown): Part | undefined {
 }
 
 /** Returns records and cursor of a page that is in order and leads further back. */
-function checked({ records, cursor }: Page, limit: number, before = "g"): [MessageRecord[], string | undefined] {
-  const found = [...records];
+function checked(found: MessageRecord[], cursor: string, limit: number, before = "g"): [MessageRecord[], string | undefined] {
   const cursors = [...found.map(({ header }) => cursorOf(header)), before];
   const ordered = cursors.every((each, index) => each > (cursors[index - 1] ?? "") && each >= cursor);
   if (!ordered || found.length > limit || (cursor && !(CURSOR.test(cursor) && cursor < before))) {

@@ -1,7 +1,8 @@
 /** A sender's key. */
 
+import { signerOf } from "#primitives";
+
 import { concat } from "./bytes.js";
-import { getPublicKey, sign } from "./ed25519.js";
 import { ArgumentError } from "./errors.js";
 import { addressOf, ED25519 } from "./schemes.js";
 
@@ -12,6 +13,7 @@ export class SigningKey {
   /** What subscribers see as `message.sender`. */
   readonly address: string;
   readonly #seed: Uint8Array;
+  readonly #signer: ReturnType<typeof signerOf>;
 
   /** Takes the secret seed of 32 bytes. */
   constructor(seed: Uint8Array) {
@@ -19,7 +21,8 @@ export class SigningKey {
       throw new ArgumentError("a seed is a Uint8Array of 32 bytes");
     }
     this.#seed = new Uint8Array(seed);
-    this.publicField = concat(Uint8Array.of(ED25519), getPublicKey(seed));
+    this.#signer = signerOf(this.#seed);
+    this.publicField = concat(Uint8Array.of(ED25519), this.#signer.publicKey);
     this.address = addressOf(this.publicField);
   }
 
@@ -33,6 +36,6 @@ export class SigningKey {
   }
 
   sign(hash: Uint8Array): Uint8Array {
-    return sign(hash, this.#seed);
+    return this.#signer.sign(hash);
   }
 }

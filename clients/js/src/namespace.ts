@@ -1,6 +1,6 @@
 /** Namespace ids of topics and lanes (LP-6410), as 40 hex digits. */
 
-import { sha3_256 } from "@noble/hashes/sha3.js";
+import { sha3_256 } from "#primitives";
 
 import { concat, fromHex, toHex, utf8 } from "./bytes.js";
 import { ArgumentError } from "./errors.js";

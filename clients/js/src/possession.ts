@@ -1,6 +1,6 @@
 /** A proof that somebody has a key, by which a backend binds the key to one of its users. */
 
-import { sha3_256 } from "@noble/hashes/sha3.js";
+import { sha3_256 } from "#primitives";
 
 import { concat, fromHex, toHex, utf8 } from "./bytes.js";
 import type { SigningKey } from "./key.js";

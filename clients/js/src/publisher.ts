@@ -61,8 +61,8 @@ export interface PublisherOptions {
   /** Gets the start of each outage, a wrong clock, and failed messages that no call waits for; logs a line. */
   onWarning?: (error: Error) => void;
   /**
-   * Whether a topic can be opened when no relay can be reached. By default once a relay has answered; and in a browser
-   * with a store, if that has been used with these relays before or the browser knows that it is offline.
+   * Whether a topic can be opened when no relay can be reached. By default once a relay has answered; and in a browser,
+   * if the store has been used with these relays before or the browser knows that it is offline.
    */
   offline?: boolean;
   /** Has `send` put the records that are waiting into one signed message; readers use `message.records`. */
@@ -124,8 +124,11 @@ export class Publisher {
   /** The failed messages that no call has reported. */
   #unreported: Entry[] = [];
 
-  /** Opens a publisher, after finishing the messages that an earlier one has left in the store. */
-  static async open(topic: string, options: PublisherOptions): Promise<Publisher> {
+  /**
+   * Opens a publisher, after finishing the messages that an earlier one has left in the store. Without a store,
+   * `memory` keeps key and sequences, but no queue, since nothing could read that later.
+   */
+  static async open(topic: string, options: PublisherOptions, memory = memoryStore()): Promise<Publisher> {
     const { relay, waitMs = WAIT_MS, clock = Date.now, onWarning = logWarning } = options;
     requirePositive({ waitMs });
     if (options.key !== undefined && !(options.key instanceof SigningKey))
@@ -133,10 +136,10 @@ export class Publisher {
     const replication = replicationOf(options.replicas, options.trustedRelays);
     const stop = new AbortController();
     const relays = new Failover(relay, topic, stop.signal, "publish", clock);
-    const store = options.store ?? (options.key && storesOfKeys.get(options.key)) ?? memoryStore();
+    if (options.key && !options.store && !storesOfKeys.has(options.key)) storesOfKeys.set(options.key, memory);
+    const store = options.store ?? (options.key && storesOfKeys.get(options.key)) ?? memory;
     return opening(stop, undefined, async () => {
       const key = options.key ?? (await storedKey(store, stop.signal));
-      if (!options.store) storesOfKeys.set(key, store);
       const writing = { key, keyIsShared: !!options.key, replication, store, clock, warn: onWarning };
       const publisher = new Publisher(topic, stop, waitMs, relays, !!options.store, writing);
       publisher.#packs = !!options.pack;
@@ -255,9 +258,9 @@ export class Publisher {
     return entry;
   }
 
-  async #open({ store, offline }: PublisherOptions): Promise<void> {
+  async #open({ offline }: PublisherOptions): Promise<void> {
     const known = await this.#loadNetwork();
-    const online = store && browserIsOnline();
+    const online = browserIsOnline();
     let connected = false;
     try {
       if (!((offline ?? true) && online === false)) await this.#connect();

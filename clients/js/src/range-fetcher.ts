@@ -6,7 +6,7 @@ import { isUnverifiable } from "./header.js";
 import { covers, intersect, minus, type Range } from "./ranges.js";
 import type { Fetch } from "./reader/actions.js";
 import { type Answer, answerOfHead } from "./reader/verdicts.js";
-import type { MessageRecord } from "./records.js";
+import { allOf, type MessageRecord } from "./records.js";
 import type { RelayHeads } from "./relay-heads.js";
 
 /** Pages in a row without a wanted message; an honest relay has a few while it skips expired rows. */
@@ -36,7 +36,7 @@ export async function fetchRanges(
     for (let count = 0, cursor = ""; !count || cursor; count++) {
       if (count === STALE_PAGES_MAX) return {};
       const page = await gateway.page(lane, span, cursor, boundNetwork, { limit, sinceMs, descending });
-      const own = [...page.records].filter(isAsked);
+      const own = (await allOf(page.records)).filter(isAsked);
       // A page of history lists a message without its payload; a stream waits for it.
       const messages = own.filter(({ header, payload }) => descending || !!payload || isUnverifiable(header));
       if (page.unanswered || messages.length < own.length) answer = {};

@@ -18,6 +18,7 @@ import { LaneTable, UNREAD } from "./reader/lanes.js";
 import { Reader } from "./reader/machine.js";
 import { dateOf } from "./reader/retired.js";
 import { type Answer, answerOfHead } from "./reader/verdicts.js";
+import { firstOf } from "./records.js";
 import { RelayHeads } from "./relay-heads.js";
 import type { Senders } from "./senders.js";
 import { after, Condition, sleep } from "./wait.js";
@@ -229,7 +230,7 @@ export class ReaderDriver implements Witnessed {
   /** The timestamp has to match too, or a witness could claim a lane's next sequence in advance. */
   async #prove(witness: Gateway, { lane, latestSeq, latestTimestamp }: LaneEnd): Promise<Answer> {
     const { boundNetwork } = await this.relays.knownLimits(witness);
-    for (const record of (await witness.page(lane, [latestSeq, latestSeq], "", boundNetwork)).records) {
+    for await (const record of (await witness.page(lane, [latestSeq, latestSeq], "", boundNetwork)).records) {
       const { namespaceId, seq, timestamp } = record.header;
       if (namespaceId !== lane || seq !== latestSeq) break;
       if (timestamp === latestTimestamp) return { messages: [record] };
@@ -256,7 +257,7 @@ export class ReaderDriver implements Witnessed {
     const { relays } = this;
     const newest = async (): Promise<void> => {
       const { boundNetwork } = await relays.knownLimits(relays.current);
-      const [record] = (await relays.current.newest(lane, boundNetwork)).records;
+      const record = await firstOf((await relays.current.newest(lane, boundNetwork)).records);
       if (record) this.senders.accepts(record);
     };
     await orNothing(newest());

@@ -49,7 +49,7 @@ export function parentOfFirst(data: Uint8Array): string {
 }
 
 /** Yields the messages of a topic, each after verifying it. */
-export function* verifiedRecords(data: Uint8Array, topic: Topic, boundNetwork: string): Generator<MessageRecord> {
+export async function* verifiedRecords(data: Uint8Array, topic: Topic, boundNetwork: string): AsyncGenerator<MessageRecord> {
   const { namespace } = topic;
   const view = viewOf(data);
   for (let offset = 0; offset < data.length;) {
@@ -68,7 +68,7 @@ export function* verifiedRecords(data: Uint8Array, topic: Topic, boundNetwork: s
     if (header.namespaceId !== namespace && header.namespaceId !== laneOf(namespace, header.senderPubKey)) {
       throw forged(header, "that is not its sender's lane in this topic");
     }
-    if (!verifyHeader(header, boundNetwork)) throw forged(header, "its signature is invalid");
+    if (!(await verifyHeader(header, boundNetwork))) throw forged(header, "its signature is invalid");
     if (payload) checkPayload(header, payload);
     yield {
       type: "record",
@@ -80,4 +80,15 @@ export function* verifiedRecords(data: Uint8Array, topic: Topic, boundNetwork: s
       expiresMs: Number(view.getBigUint64(start - 14)),
     };
   }
+}
+
+export async function allOf(records: AsyncIterable<MessageRecord>): Promise<MessageRecord[]> {
+  const found = [];
+  for await (const record of records) found.push(record);
+  return found;
+}
+
+export async function firstOf(records: AsyncIterable<MessageRecord>): Promise<MessageRecord | undefined> {
+  for await (const record of records) return record;
+  return undefined;
 }

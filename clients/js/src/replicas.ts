@@ -1,6 +1,6 @@
 /** Storage receipts: the signatures by which relays confirm that they have synced messages. */
 
-import { sha3_256 } from "@noble/hashes/sha3.js";
+import { sha3_256 } from "#primitives";
 
 import { concat, fromHex, toHex, utf8 } from "./bytes.js";
 import { ArgumentError } from "./errors.js";

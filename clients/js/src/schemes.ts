@@ -5,7 +5,7 @@ import { ml_dsa65, ml_dsa87 } from "@noble/post-quantum/ml-dsa.js";
 import * as secp256k1 from "@noble/secp256k1";
 
 import { toHex } from "./bytes.js";
-import { verifyEd25519 } from "./ed25519.js";
+import { verifyEd25519, verifyEd25519Async } from "./ed25519.js";
 
 type Verify = (signature: Uint8Array, hash: Uint8Array, key: Uint8Array) => boolean;
 
@@ -43,6 +43,12 @@ export function verifySignature(signature: Uint8Array, hash: Uint8Array, keyFiel
   } catch {
     return false; // the key or the signature is not a point
   }
+}
+
+/** The same verdict, in the way that is fastest for the signatures of messages. */
+export async function verifySignatureAsync(signature: Uint8Array, hash: Uint8Array, keyField: Uint8Array): Promise<boolean> {
+  if (keyField[0] !== ED25519) return verifySignature(signature, hash, keyField);
+  return verifyEd25519Async(signature, hash, keyField.subarray(1)).catch(() => false);
 }
 
 /** Returns the 20-byte address of a key field in hex. Throws if a secp256k1 key is not a point. */

@@ -64,7 +64,29 @@ async function claim(place: SpoolPlace, text: string): Promise<{ name: string; r
   }
 }
 
-const rowsOf = (entries: Entry[]): unknown[] => entries.map(({ number, payload }) => [number, toHex(payload)]);
+/** The payloads that are in no chunk. Each is encoded once, however often the slot is written. */
+class Tail {
+  /** The members of a JSON array. */
+  rows = "";
+  bytes = 0;
+  /** The number of its first payload. */
+  first = Infinity;
+
+  /** `last` is the number of the last payload that is here or in a chunk. */
+  constructor(public last = 0) {}
+
+  /** Takes the entries that are newer than its last. */
+  extend(entries: readonly Entry[]): void {
+    let start = entries.length;
+    while ((entries[start - 1]?.number ?? 0) > this.last) start--;
+    for (const { number, payload } of entries.slice(start)) {
+      this.rows += `${this.rows && ","}[${number},"${toHex(payload)}"]`;
+      this.bytes += payload.length + ROW_BYTES;
+      this.first = Math.min(this.first, number);
+      this.last = number;
+    }
+  }
+}
 
 export class Spool {
   /** In order; none of them is in the saved outbox. */
@@ -76,7 +98,9 @@ export class Spool {
   sinceMs = 0;
   #numbered = 0;
   #slot: { name: string; release: Release } | undefined;
-  #chunks: Chunk[] = [];
+  #chunks: readonly Chunk[] = [];
+  #chunksText = "[]";
+  #tail = new Tail();
   #writing = Promise.resolve();
   #waiting: Promise<void> | undefined;
 
@@ -93,11 +117,10 @@ export class Spool {
       const saved = storedValue(text);
       [spool.id, spool.network] = [string(saved["id"]), string(saved["network"])];
       spool.sinceMs = integer(saved["sinceMs"]);
+      const chunks = array(saved["chunks"]).map(object);
+      spool.#setChunks(chunks.map(({ index, last }) => ({ index: integer(index), last: integer(last) })));
       const parts = [];
-      for (const { index, last } of array(saved["chunks"]).map(object)) {
-        spool.#chunks.push({ index: integer(index), last: integer(last) });
-        parts.push(array(JSON.parse((await place.store.get(`${name}.${integer(index)}`)) ?? "")));
-      }
+      for (const { index } of spool.#chunks) parts.push(array(JSON.parse((await place.store.get(`${name}.${index}`)) ?? "")));
       const rows = [...parts, array(saved["rows"])].flat().map(array);
       spool.entries = rows.map(([number, payload]) => new Entry(fromHex(string(payload)), integer(number)));
       return spool;
@@ -118,6 +141,7 @@ export class Spool {
 
   /** Resolves once the store has every entry. Calls that wait together share a write. */
   save(): Promise<void> {
+    if (!this.place) return this.#writing;
     return (this.#waiting ??= this.#then(() => {
       this.#waiting = undefined;
       return this.#writeOrMove();
@@ -138,7 +162,8 @@ export class Spool {
 
   async unlock(): Promise<void> {
     const slot = this.#slot;
-    [this.#slot, this.#chunks] = [undefined, []];
+    this.#slot = undefined;
+    this.#setChunks([]);
     await slot?.release();
   }
 
@@ -160,26 +185,42 @@ export class Spool {
   async #write(leaving: boolean): Promise<void> {
     const { place } = this;
     if (!place || !(this.#slot ?? this.entries.length)) return;
-    const { name } = (this.#slot ??= await claim(place, this.#text([], [])));
+    const { name } = (this.#slot ??= await claim(place, this.#text("[]", "")));
     const set = (value: string, text: string): Promise<void> => storing(value, () => place.store.set(value, text));
     const before = this.#chunks;
     const first = this.entries[0]?.number ?? Infinity;
-    const chunks = before.filter(({ last }) => last >= first);
-    let tail = this.entries.filter(({ number }) => number > (chunks.at(-1)?.last ?? 0));
-    if (tail.reduce((sum, { payload }) => sum + payload.length + ROW_BYTES, 0) > TAIL_BYTES_MAX) {
-      let index = 0;
-      while (before.some((chunk) => chunk.index === index)) index++;
-      chunks.push({ index, last: tail.at(-1)?.number ?? 0 });
-      await set(`${name}.${index}`, JSON.stringify(rowsOf(tail)));
-      tail = [];
+    if (this.#tail.first < first) this.#tail = new Tail(before.at(-1)?.last);
+    const tail = this.#tail;
+    tail.extend(this.entries);
+    const isFull = tail.bytes > TAIL_BYTES_MAX;
+    const spent = (before[0]?.last ?? Infinity) < first ? before.filter(({ last }) => last < first) : [];
+    if (!isFull && !spent.length) {
+      await set(name, leaving && first === Infinity ? "" : this.#text(this.#chunksText, tail.rows));
+      return;
     }
-    await set(name, leaving && first === Infinity ? "" : this.#text(chunks, tail));
-    this.#chunks = chunks;
-    for (const chunk of before) if (!chunks.includes(chunk)) await set(`${name}.${chunk.index}`, "");
+    const chunks = before.slice(spent.length);
+    if (isFull) {
+      const used = new Set(before.map(({ index }) => index));
+      let index = 0;
+      while (used.has(index)) index++;
+      chunks.push({ index, last: tail.last });
+      await set(`${name}.${index}`, `[${tail.rows}]`);
+    }
+    await set(name, leaving && first === Infinity ? "" : this.#text(JSON.stringify(chunks), isFull ? "" : tail.rows));
+    this.#setChunks(chunks);
+    for (const { index } of spent) await set(`${name}.${index}`, "");
   }
 
-  #text(chunks: Chunk[], tail: Entry[]): string {
+  /** The next write fills the tail again. */
+  #setChunks(chunks: readonly Chunk[]): void {
+    this.#chunks = chunks;
+    this.#chunksText = JSON.stringify(chunks);
+    this.#tail = new Tail(chunks.at(-1)?.last);
+  }
+
+  #text(chunks: string, rows: string): string {
     const { id, network, sinceMs } = this;
-    return JSON.stringify({ format: 1, id, network, sinceMs, chunks, rows: rowsOf(tail), ...this.place?.owner });
+    const others = JSON.stringify({ format: 1, id, network, sinceMs, ...this.place?.owner });
+    return `${others.slice(0, -1)},"chunks":${chunks},"rows":[${rows}]}`;
   }
 }

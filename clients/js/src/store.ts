@@ -1,6 +1,6 @@
 /** Where keys, unconfirmed messages and positions are kept. */
 
-import { sha3_256 } from "@noble/hashes/sha3.js";
+import { sha3_256 } from "#primitives";
 
 import { fromHex, toHex, utf8 } from "./bytes.js";
 import { describe, StoreError } from "./errors.js";

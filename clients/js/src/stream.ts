@@ -148,7 +148,7 @@ export class Stream {
         else if (event && event.type !== "subscribed" && event.type !== "positions") await this.#handle(event);
         if (typeof frame !== "string") {
           if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
-          for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+          for await (const record of verifiedRecords(frame, topic, boundNetwork)) {
             if (!record.late) this.#readingMs = record.header.timestamp;
             await this.senders.owners?.settle(record, stream.arrivedAt);
             await this.#handle(await this.#withPayload(record, gateway));

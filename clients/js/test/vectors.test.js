@@ -1,15 +1,21 @@
 // The conformance vectors of the repository.
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { readdirSync, readFileSync } from "node:fs";
 import { test } from "node:test";
 
+import { Point } from "@noble/ed25519";
+
 import { fromHex, toHex } from "../dist/bytes.js";
+import { verifyEd25519, verifyEd25519Async } from "../dist/ed25519.js";
 import { blobOf, unwrap } from "../dist/envelope.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
 import { OwnerPolicy } from "../dist/owners/policy.js";
 import { attributesOf, lonePack, packOf, rowsOf } from "../dist/pack.js";
+import * as portable from "../dist/primitives.js";
+import * as native from "../dist/primitives-node.js";
 import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
 
@@ -28,11 +34,11 @@ test("malformed headers are refused", () => {
   for (const { name, given } of cases) assert.throws(() => decodeHeader(fromHex(given.header)), RemoteError, name);
 });
 
-test("well-formed headers of all five schemes have the expected fields and verdict", () => {
+test("well-formed headers of all five schemes have the expected fields and verdict", async () => {
   const verdicts = new Set();
   for (const { name, given, expect } of headers.filter(({ expect }) => expect.wellFormed)) {
     const header = decodeHeader(fromHex(given.header));
-    assert.equal(verifyHeader(header), expect.signature, name);
+    assert.equal(await verifyHeader(header), expect.signature, name);
     assert.equal(prefixed(header.contentId), expect.contentId, name);
     if (expect.senderAddress) assert.equal(prefixed(addressOf(header.senderPubKey)), expect.senderAddress, name);
     for (const field of ["seq", "timestamp", "blobLen"]) assert.equal(header[field], expect.json[field], name);
@@ -123,4 +129,47 @@ test("a topic's owner decides whose messages count", () => {
     const counts = given.headers.map((each) => policy.counts(decodeHeader(fromHex(each))));
     assert.deepEqual({ version: policy.newest?.number ?? 0, decidable: !policy.obstacle, counts }, expect, name);
   }
+});
+
+test("each implementation of Ed25519 accepts exactly what relays accept", async () => {
+  const { BASE, ZERO } = Point;
+  const { n } = Point.CURVE();
+  const bytesOf = (number) => Buffer.from(number.toString(16).padStart(64, "0"), "hex").reverse();
+  const orderEight = Point.fromHex("c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a");
+  const torsion = Array.from({ length: 8 }, (_, times) => orderEight.multiplyUnsafe(BigInt(times)));
+  assert.ok(orderEight.isSmallOrder() && !torsion[4].equals(ZERO));
+  /** Signs with the key aB + T and the nonce rB + U; the equation holds if kT + U is zero. */
+  const signedWith = (a, T, r, U, hash) => {
+    const [key, R] = [BASE.multiplyUnsafe(a).add(T).toBytes(), BASE.multiplyUnsafe(r).add(U).toBytes()];
+    const digest = createHash("sha512").update(R).update(key).update(hash).digest();
+    const k = BigInt(`0x${digest.reverse().toString("hex")}`) % n;
+    const s = (r + k * a) % n;
+    const signatureOf = (scalar) => Buffer.concat([R, bytesOf(scalar)]);
+    return { key, signature: signatureOf(s), unreduced: signatureOf(s + n), holds: T.multiplyUnsafe(k).add(U).equals(ZERO) };
+  };
+  const verdicts = new Set();
+  for (const [a, r] of [[7n, 5n], [0n, 5n], [7n, 0n]]) {
+    for (const [T, U] of torsion.flatMap((T) => torsion.map((U) => [T, U]))) {
+      const hash = new Uint8Array(32).fill(1);
+      const { key, signature, unreduced, holds } = signedWith(a, T, r, U, hash);
+      // The second is WebCrypto's.
+      for (const solves of [portable.solves, portable.solvesAsync, native.solves]) {
+        assert.equal(await solves(signature, hash, key), holds);
+        if (holds) assert.equal(await solves(unreduced, hash, key), false);
+      }
+      const expected = holds && a > 0n && r > 0n;
+      assert.equal(verifyEd25519(signature, hash, key), expected);
+      assert.equal(await verifyEd25519Async(signature, hash, key), expected);
+      verdicts.add(`${a} ${r} ${holds}`);
+    }
+  }
+  assert.equal(verdicts.size, 6);
+});
+
+test("pages and Node derive the same keys, signatures and hashes", () => {
+  const [seed, hash] = [new Uint8Array(32).fill(3), new Uint8Array(32).fill(4)];
+  const results = [portable, native].map(({ signerOf, sha3_256, toHex }) =>
+    [signerOf(seed).publicKey, signerOf(seed).sign(hash), sha3_256(seed.subarray(1))].map(toHex),
+  );
+  assert.deepEqual(...results);
 });

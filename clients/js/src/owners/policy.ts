@@ -1,6 +1,6 @@
 /** Whose messages count for a reader that knows only a topic's owner; vectors/owners has the rule. There is no I/O here. */
 
-import { sha3_256 } from "@noble/hashes/sha3.js";
+import { sha3_256 } from "#primitives";
 
 import { toHex } from "../bytes.js";
 import type { Header } from "../header.js";

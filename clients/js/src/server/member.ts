@@ -288,7 +288,7 @@ export class Member implements AsyncIterable<Job> {
       for await (const frame of stream.frames()) {
         if (typeof frame !== "string") {
           if (!this.#stream) throw new RemoteError(`${http.url}: the stream does not start with "joined"`);
-          for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+          for await (const record of verifiedRecords(frame, topic, boundNetwork)) {
             await this.#owners.settle(record, stream.arrivedAt);
             await this.#deliver(record, attempts.get(record.header.contentId) ?? 1, gateway);
           }

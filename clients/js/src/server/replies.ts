@@ -126,7 +126,7 @@ export class Replies {
             this.#relays.succeeded();
           }
         } else {
-          for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+          for await (const record of verifiedRecords(frame, topic, boundNetwork)) {
             await this.#owners.settle(record, stream.arrivedAt);
             const [{ header, payload, late }, refused] = [record, this.#owners.refusal(record)];
             if (refused) logEvent(refused);

@@ -1,0 +1,43 @@
+/** The primitives of `primitives.ts` from Node's OpenSSL. */
+
+import { createHash, createPrivateKey, createPublicKey, getHashes, sign, verify } from "node:crypto";
+
+import { sha3_256 as portableSha3 } from "@noble/hashes/sha3.js";
+
+import { memoized } from "./memoized.js";
+import type { Signer } from "./primitives.js";
+
+const KEYS_MAX = 1024;
+/** What PKCS #8 puts before an Ed25519 seed (RFC 8410). */
+const SEED_PREFIX = Buffer.from("302e020100300506032b657004220420", "hex");
+/** Electron has none. */
+const HAS_SHA3 = getHashes().includes("sha3-256");
+
+const bufferOf = (bytes: Uint8Array): Buffer => Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
+
+export function toHex(bytes: Uint8Array): string {
+  return bufferOf(bytes).toString("hex");
+}
+
+export function sha3_256(bytes: Uint8Array): Uint8Array {
+  return HAS_SHA3 ? createHash("sha3-256").update(bytes).digest() : portableSha3(bytes);
+}
+
+export function signerOf(seed: Uint8Array): Signer {
+  const key = createPrivateKey({ key: Buffer.concat([SEED_PREFIX, seed]), format: "der", type: "pkcs8" });
+  const publicKey = createPublicKey(key).export({ format: "der", type: "spki" }).subarray(-32);
+  return { publicKey, sign: (hash) => new Uint8Array(sign(null, hash, key)) };
+}
+
+const importedKey = memoized(KEYS_MAX, (key) =>
+  createPublicKey({ key: { kty: "OKP", crv: "Ed25519", x: bufferOf(key).toString("base64url") }, format: "jwk" }),
+);
+
+export function solves(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): boolean {
+  return verify(null, hash, importedKey(key), signature);
+}
+
+/** Node's thread pool would take more CPU time in all. */
+export function solvesAsync(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): Promise<boolean> {
+  return Promise.resolve(solves(signature, hash, key));
+}
