@@ -32,7 +32,7 @@ from tests.integration.gateway.conftest import certificate
 from tests.integration.gateway.end_users import Issuer
 
 import luxrelay
-from luxrelay import Subscriber, connect
+from luxrelay import Client
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.node.folder import DataFolder
@@ -176,7 +176,8 @@ def test_two_tabs_and_python_chat_through_a_restart(reader: Reader, browser: Any
     tabs = [open_chat(page, reader.address()) for page in (browser, browser.new_tab())]
     before = [MARKUP, "same words", "same words", "hello from a shell"]
     during = ["tab one, while the relay is down", "tab two, while the relay is down"]
-    with Subscriber("/chat/1/room", relay=connect(reader.gateway), start="latest") as subscriber:
+    with Client(reader.gateway, reader.token) as client:
+        subscriber = client.subscribe("/chat/1/room", start="latest")
         write(tabs[0], MARKUP, "same words")
         write(tabs[1], "same words")
         reader.type(PUB)

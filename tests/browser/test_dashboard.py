@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay import Client, Group, Subscriber, connect
+from luxrelay import Client, Group
 from luxrelay._relay.cluster.consortium.roster import Roster
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
@@ -204,7 +204,8 @@ def test_a_group_shows_its_lag(node: Any, browser: Browser) -> None:
     browser.until(READY)
     assert browser.evaluate(says("groups-note", "None yet"))
 
-    Subscriber(topic, relay=connect(runtime.gateway, token), group="billing").close()
+    with Client(runtime.gateway, token) as client:
+        client.subscribe(topic, group="billing")
     publish(node, runtime, b"job", token, LaneSigner(SigningKey.generate(), topic_namespace(topic)))
     browser.until(says("group-rows", "s old"))
 

@@ -49,6 +49,8 @@ export class Client {
   readonly #readers = new Set<Closable>();
   /** What aborts the readers that still wait for a relay. */
   readonly #opening = new Set<AbortController>();
+  /** Likewise the publishers. */
+  readonly #openingPublishers = new Set<AbortController>();
   #keyIsStored: Promise<unknown> | undefined;
   readonly #recovering: Promise<void> | undefined;
   /** Aborts when `close` begins. */
@@ -123,7 +125,7 @@ export class Client {
     return readStatus(this.relay, [this, ...this.#readers], timeoutMs);
   }
 
-  /** Closes what reads, then flushes and closes what publishes. */
+  /** Closes what reads, then flushes and closes what publishes. Without a flush, calls that still connect fail. */
   async close({ flush = true } = {}): Promise<void> {
     this.#closing.abort();
     this.#health.fail(CLOSED);
@@ -131,6 +133,7 @@ export class Client {
     while (this.#readers.size) await Promise.allSettled([...this.#readers].map((reader) => reader.close()));
     this.#closed = true;
     for (const stop of this.#opening) stop.abort(new ArgumentError("the client is closed"));
+    for (const stop of flush ? [] : this.#openingPublishers) stop.abort(new ArgumentError("the client is closed"));
     await this.#recovering;
     await this.#each((publisher) => publisher.close({ flush }));
   }
@@ -191,8 +194,11 @@ export class Client {
     const options = { ...this.options, offline: true };
     const { key, onWarning = logWarning } = options;
     const openings = [];
+    const warn = (error: Error): void => {
+      if (!(this.#closed && error instanceof ArgumentError)) onWarning(error);
+    };
     for await (const topic of unsentTopics(store, key, this.#closing.signal)) {
-      if (!this.#closed) openings.push(this.withPublisher(topic, () => Promise.resolve(), options).catch(onWarning));
+      if (!this.#closed) openings.push(this.withPublisher(topic, () => Promise.resolve(), options).catch(warn));
     }
     await Promise.all(openings);
   }
@@ -203,7 +209,10 @@ export class Client {
     if (!key) await (this.#keyIsStored ??= storedKey(store).catch(() => undefined));
     // Once the client has reached a relay, a topic's first message outlasts an outage like any other.
     const offline = hasAnswered(this.relay) && { offline: options.offline ?? true };
-    return Publisher.open(topic, { ...options, ...offline }, this.#memory);
+    const stop = new AbortController();
+    this.#openingPublishers.add(stop);
+    const opened = Publisher.open(topic, { ...options, ...offline }, this.#memory, stop.signal);
+    return opened.finally(() => this.#openingPublishers.delete(stop));
   }
 
   /** Waits for all publishers, and then throws the first failure. */

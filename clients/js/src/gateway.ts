@@ -13,7 +13,15 @@ import { probeRelay } from "./probe.js";
 import type { Range } from "./ranges.js";
 import { checkPayload, firstOf, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
 import { sharedSocket } from "./relay-socket.js";
-import { replicaQuery, type ReplicaRequest, replicaRequest, type Replication, signersOf } from "./replicas.js";
+import { RelayState } from "./relay-state.js";
+import {
+  defaultReplicas,
+  replicaQuery,
+  type ReplicaRequest,
+  replicaRequest,
+  type Replication,
+  signersOf,
+} from "./replicas.js";
 import { type HttpAnswer, impairmentOf, parsing, refusal } from "./responses.js";
 import { peerIdOf } from "./shared-address.js";
 import { boundNetworkOf } from "./signing.js";
@@ -38,6 +46,15 @@ export interface Limits {
   readonly hasArchive: boolean;
   /** How many lanes a subscriber may name. */
   readonly positionsMax: number;
+  /** How many relays must have a message unless the application has chosen. */
+  readonly defaultReplicas: number;
+}
+
+/** What a publisher needs of a topic's policies. */
+export interface TopicPolicy {
+  readonly hash: string;
+  /** The mode of one that declares the topic encrypted; empty if none does. */
+  readonly encryption: string;
 }
 
 export interface LaneEnd {
@@ -194,6 +211,7 @@ export class Gateway {
       // A relay does not keep a longer name, and a proxy may refuse its header; only a token's prefix needs it.
       const useful = isName(topic, "topicPrefixes" in value ? Infinity : NAME_BYTES_MAX);
       this.http.namesTopic = useful && !connection.withholdTopics;
+      const others = connection.urls.map((url) => RelayState.of(connection, url).probe.last?.limits ?? {});
       const network = string(value["network"] ?? "");
       return {
         network,
@@ -203,6 +221,7 @@ export class Gateway {
         bodyBytesMax: this.#bodyBytesMax,
         hasArchive: value["archive"] !== "",
         positionsMax: integer(value["positionsMax"]),
+        defaultReplicas: defaultReplicas(value, others),
       };
     });
   }
@@ -212,13 +231,17 @@ export class Gateway {
     return [this.http.topic];
   }
 
-  async policyHash(): Promise<string> {
+  async policy(): Promise<TopicPolicy> {
     const answer = await this.http.send(`/v1/namespaces/${this.namespace}/policy`);
     const value = jsonOf(answer);
     // An open relay starts to carry a topic at its first message; another relay will refuse that.
-    if (answer.status === 404 && value["code"]) return openPolicyHash(this.namespace);
+    if (answer.status === 404 && value["code"]) return { hash: openPolicyHash(this.namespace), encryption: "" };
     if (!value["policyHashes"]) throw this.http.refusal(answer);
-    return parsing(this.http.url, () => hex(array(value["policyHashes"])[0], 32));
+    return parsing(this.http.url, () => {
+      const modes = array(value["policies"] ?? []).map((each) => string(object(each)["encryptionMode"]));
+      const encryption = modes.find((mode) => mode !== "plaintext") ?? "";
+      return { hash: hex(array(value["policyHashes"])[0], 32), encryption: encryption.slice(0, 32) };
+    });
   }
 
   head(lane: string): Promise<Head> {
@@ -321,8 +344,16 @@ export class Gateway {
     return body;
   }
 
-  /** Publishes the encoded messages with these content ids. A refused one has a verdict and is no error. */
-  async publish(body: Uint8Array, contentIds: readonly string[], replication?: Replication): Promise<Verdict[]> {
+  /**
+   * Publishes the encoded messages with these content ids. A refused one has a verdict and is no error.
+   * Without `replication` the relay signs nothing, and waits for as many copies as `replicas` or its default says.
+   */
+  async publish(
+    body: Uint8Array,
+    contentIds: readonly string[],
+    replication?: Replication,
+    replicas?: number,
+  ): Promise<Verdict[]> {
     await requireWithinLimits(this.http, this.subjects, true);
     // A new nonce each time: a receipt from before a relay lost its disk must prove nothing.
     const nonce = crypto.getRandomValues(new Uint8Array(16));
@@ -333,7 +364,8 @@ export class Gateway {
       congestion.hasSigns && !this.http.state.address.hasImpairedRelay
         ? Math.min(LONG_REPLICAS_MS_MAX, 1.5 * connection.timeoutMs, publishMs / 2)
         : Math.min(REPLICAS_MS_MAX, timeoutMs / 2);
-    const wanted = replication && replicaRequest(replication, nonce, waitMs);
+    const unsigned = replicas ? { replicas } : undefined;
+    const wanted = replication ? replicaRequest(replication, nonce, waitMs) : unsigned;
     const { uplink } = this.http.state;
     const [sentAt, togetherBytes] = [performance.now(), Math.max(body.length, uplink.takenBytes)];
     const { receipts, storageReceipts, relays, code } =
@@ -341,7 +373,7 @@ export class Gateway {
     const tookMs = performance.now() - sentAt;
     if (code !== "gateway.replicas") {
       uplink.measured(togetherBytes, tookMs);
-      if (wanted && tookMs > REPLICAS_MS_MAX / 2) congestion.noteSign();
+      if (replication && tookMs > REPLICAS_MS_MAX / 2) congestion.noteSign();
     }
     return parsing(this.http.url, () => {
       if (array(receipts).length !== contentIds.length) throw new TypeError("expected one receipt for each message");
@@ -388,7 +420,7 @@ export class Gateway {
     const { address } = this.http.state;
     address.noteImpaired();
     // A relay that is cut off passes nothing on. The first receipts count, since the copy may be a duplicate.
-    if (!wanted && !value["code"]) await address.elsewhere(post, isImpaired);
+    if (!wanted?.nonce && !value["code"]) await address.elsewhere(post, isImpaired);
     return value;
   }
 

@@ -24,7 +24,9 @@ export class HeadClaims {
         const page = await (range
           ? gateway.page(this.lane, [first, last], "", this.boundNetwork())
           : gateway.newest(this.lane, this.boundNetwork()));
-        const headers = (await allOf(page.records)).map(({ header }) => header).filter((each) => each.namespaceId === this.lane);
+        const headers = (await allOf(page.records))
+          .map(({ header }) => header)
+          .filter((each) => each.namespaceId === this.lane);
         found.push(...headers);
         // Not by the relay's cursor, which need never end.
         const highest = headers.at(-1)?.seq ?? 0;

@@ -171,7 +171,12 @@ function emptyIfNotCarried(error: unknown): Part | undefined {
 }
 
 /** Returns records and cursor of a page that is in order and leads further back. */
-function checked(found: MessageRecord[], cursor: string, limit: number, before = "g"): [MessageRecord[], string | undefined] {
+function checked(
+  found: MessageRecord[],
+  cursor: string,
+  limit: number,
+  before = "g",
+): [MessageRecord[], string | undefined] {
   const cursors = [...found.map(({ header }) => cursorOf(header)), before];
   const ordered = cursors.every((each, index) => each > (cursors[index - 1] ?? "") && each >= cursor);
   if (!ordered || found.length > limit || (cursor && !(CURSOR.test(cursor) && cursor < before))) {

@@ -15,7 +15,7 @@ import { agreedOffsetMs, clocksAgree } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move, orNothing, OTHERS_SHARE } from "./failover.js";
-import type { Gateway, Head, Limits, Verdict } from "./gateway.js";
+import type { Gateway, Head, Limits, TopicPolicy, Verdict } from "./gateway.js";
 import { HeadClaims } from "./head-claims.js";
 import { signHeader } from "./header.js";
 import type { SigningKey } from "./key.js";
@@ -34,7 +34,7 @@ import {
 import { probeRelay } from "./probe.js";
 import { isExcused } from "./proof.js";
 import { encodeRecord } from "./records.js";
-import type { Replication } from "./replicas.js";
+import { type ReplicaOptions, type Replication, replicationOf } from "./replicas.js";
 import { exceeded, isRevocation } from "./responses.js";
 import type { Spool } from "./spool.js";
 import { KEEP_MS_UNKNOWN, type Store, storing, valueName } from "./store.js";
@@ -63,7 +63,9 @@ export const REFUSED_PAUSE_MS = 10_000;
 export interface LaneWriterOptions {
   readonly key: SigningKey;
   readonly keyIsShared: boolean;
-  readonly replication: Replication | undefined;
+  readonly replicas: ReplicaOptions;
+  /** Whether the application has said that it encrypts the payloads. */
+  readonly encrypts: boolean;
   readonly store: Store;
   readonly clock: () => number;
   readonly settled: (entries: Entry[]) => void;
@@ -112,11 +114,12 @@ export class LaneWriter {
     bodyBytesMax: 0,
   };
   #spools: readonly Spool[] = [];
-  #policyHash = "";
+  #policy: TopicPolicy = { hash: "", encryption: "" };
+  #replication: Replication | undefined;
   /** What the last check for a better relay has found, and when the next is due. */
   #move: Move | undefined;
   #checkAt = 0;
-  /** The relay that `#limits` and `#policyHash` come from. */
+  /** The relay that `#limits`, `#policy` and `#replication` come from. */
   #surveyed: Gateway | undefined;
   #surveyedAt = 0;
   /** What is added to the clock. */
@@ -141,14 +144,13 @@ export class LaneWriter {
     this.congestion = Congestion.of(relays.current.http.connection);
     this.lane = laneOf(relays.namespace, options.key.publicField);
     const sign: Sign = (payload, seq, timestamp) => {
-      const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policyHash };
+      const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policy.hash };
       return signHeader(options.key, fields, payload, this.#limits.boundNetwork);
     };
     this.outbox = new Outbox(
       sign,
       options.clock,
       options.keyIsShared,
-      options.replication?.replicas ?? 0,
       relays.all.map(({ http }) => http.url),
     );
     this.#claims = new HeadClaims(this.lane, () => this.#limits.boundNetwork);
@@ -157,7 +159,7 @@ export class LaneWriter {
   /** Finds the end of the lane in a network. One relay may be behind, so all are asked. */
   async open(network: string): Promise<void> {
     const relays = this.#relays;
-    const { store, keyIsShared, replication, warn } = this.#options;
+    const { store, keyIsShared, warn } = this.#options;
     this.#name = valueName("lane", network, this.lane);
     const saved = await storing(this.#name, () => store.get(this.#name));
     this.#savedSeq = Number(/"usedSeq":(\d+)/.exec(saved ?? "")?.[1] ?? 0); // the first turn reads the rest
@@ -176,7 +178,7 @@ export class LaneWriter {
     await relays.askOthers(ask);
 
     // What `replicas` of n relays have acknowledged is on one of any n - replicas + 1 that are ready.
-    const replicas = replication?.replicas ?? 1;
+    const replicas = this.#replication?.replicas ?? 1;
     const needed = Math.max(1, relays.all.length - replicas + 1);
     const lacking = (): boolean => listening && ready.size < needed;
     const mustHear = replicas > 1 && keyIsShared && !saved;
@@ -424,6 +426,7 @@ export class LaneWriter {
     if (this.#surveyed !== gateway || checkClock) await this.#survey(gateway);
     // If the relay is gone, a question leaves no message in doubt.
     else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
+    if (this.#policy.encryption && !this.#options.encrypts) return this.#refuseClearText().then(() => 0);
     const { uplink } = gateway.http.state;
     const { entries } = this.outbox;
     const signed = entries.filter(({ header }) => header);
@@ -480,7 +483,7 @@ export class LaneWriter {
       // It followed a refused message, whose sequence it takes unless another relay stores that.
       if (verdict.code === Code.sequenceGap && (!(entry as Entry).header || this.outbox.disputed.length)) continue;
       if (verdict.stored && holders.size) {
-        const reason = `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`;
+        const reason = `${verdict.storedBy.length} of ${this.#replication?.replicas ?? 1} relays have signed for the message`;
         // Without an earlier sign of overload, the relay is taken to be cut off from its peers.
         const stays = this.#relays.all[1] && congestion.hasSigns && this.#stays(sentAt);
         congestion.noteSign();
@@ -494,6 +497,14 @@ export class LaneWriter {
     }
     this.trouble = refusals[0]?.reason ?? "";
     return askedMs || (unclear.length && this.outbox.headIsAtTolerance ? HEAD_PAUSE_MS : 0);
+  }
+
+  #refuseClearText(): Promise<void> {
+    const why = `the topic's policy declares it encrypted (${this.#policy.encryption}), and this client encrypts nothing`;
+    const advice = `encrypt the payloads and say so with new Client(relay, { encrypted: [topic] })`;
+    this.outbox.withhold(Code.policyViolation, `${why}; ${advice}`);
+    this.#surveyed = undefined; // the policy may change again
+    return this.#settle();
   }
 
   /** Notes that a relay has stored a message, and moves there if it was only visited. */
@@ -519,7 +530,8 @@ export class LaneWriter {
     let reason = `a request of ${body.length} bytes exceeds gateway.body_bytes_max`;
     try {
       // The relay might close the connection on a larger request before its answer is read.
-      if (body.length <= this.#limits.bodyBytesMax) return await gateway.publish(body, ids, this.#options.replication);
+      if (body.length <= this.#limits.bodyBytesMax)
+        return await gateway.publish(body, ids, this.#replication, this.#options.replicas.replicas);
     } catch (error) {
       const unsent = storedNothing(error) || neverLeft(error);
       if (!neverLeft(error))
@@ -560,8 +572,11 @@ export class LaneWriter {
   /** Learns a relay's limits, policy and time, the lane's head there, and what has the slots of refused messages. */
   async #survey(gateway: Gateway, refused: readonly Signed[] = []): Promise<LaneView> {
     const { outbox } = this;
-    this.#limits = await this.#relays.limits(gateway);
-    this.#policyHash = await gateway.policyHash();
+    const limits = await this.#relays.limits(gateway);
+    this.#limits = limits;
+    this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
+    outbox.signersMin = this.#replication?.replicas ?? 0;
+    this.#policy = await gateway.policy();
     let head = await gateway.head(this.lane);
     const slots = refused.length && outbox.slotsToRead(refused, head, await gateway.holes(head));
     if (slots) outbox.shown(refused, await this.#claims.signedHeaders(gateway, slots));
@@ -584,7 +599,7 @@ export class LaneWriter {
       this.#keepMs = Math.ceil(ttlMs + Math.min(ttlMs / 2, MARGIN_MS_MAX));
     }
     [this.#surveyed, this.#surveyedAt] = [gateway, performance.now()];
-    return { relay: gateway.http.url, head, policyHash: this.#policyHash };
+    return { relay: gateway.http.url, head, policyHash: this.#policy.hash };
   }
 
   /** Saves before it reports, or the next publisher could send a message that was called refused. */

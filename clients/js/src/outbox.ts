@@ -22,6 +22,7 @@ import { storedLane } from "./stored-formats.js";
 export const Code = {
   notCarried: 1001,
   sequenceGap: 1002,
+  policyViolation: 1003,
   rateLimited: 1006,
   timestampInvalid: 1008,
   blobTooLarge: 1108,
@@ -177,6 +178,8 @@ export class Outbox {
   shared: boolean | undefined;
   /** Messages that relays have called duplicates of another publisher's. */
   twins = 0;
+  /** Relays that must have signed for a stored message; with fewer it is sent again. */
+  signersMin = 0;
   /** The size of the largest payload that was stored. */
   largestStored = -1;
   /** Lowered when a pack is refused for its size, since relays do not announce all their limits. */
@@ -194,8 +197,6 @@ export class Outbox {
     private readonly ownClock: () => number,
     /** Whether a publisher that does not share our store may have the key. */
     keyIsShared: boolean,
-    /** Relays that must have signed for a stored message; with fewer it is sent again. */
-    private readonly signersMin: number,
     /** The relays that the messages may go to. */
     private readonly relays: readonly string[],
   ) {
@@ -230,6 +231,16 @@ export class Outbox {
       if (entry.outcome || (inDoubt && !(forGood && entry.number))) continue;
       if (inDoubt) this.usedSeq = Math.max(this.usedSeq, entry.header?.seq ?? 0);
       [entry.outcome, entry.cause, entry.verdict] = [inDoubt ? "unknown" : "refused", cause, undefined];
+    }
+  }
+
+  /** Ends all messages without offering them to a relay. */
+  withhold(code: number, reason: string): void {
+    for (const entry of this.entries.filter(({ outcome }) => !outcome)) {
+      const inDoubt = entry.holders.size > 0;
+      if (inDoubt) this.usedSeq = Math.max(this.usedSeq, entry.header?.seq ?? 0);
+      entry.outcome = inDoubt ? "unknown" : "refused";
+      entry.verdict = { stored: false, storedBy: [], accepted: false, code, reason, retryAfterMs: 0 };
     }
   }
 

@@ -4,9 +4,9 @@
  * The checks here apply only the equation without the cofactor; `ed25519.ts` adds the relays' other rules.
  */
 
-import * as ed25519 from "@noble/ed25519";
+import { getPublicKey, hashes, Point, sign } from "@noble/ed25519";
 import { sha512 } from "@noble/hashes/sha2.js";
-import { bytesToHex } from "@noble/hashes/utils.js";
+import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
 
 import { memoized } from "./memoized.js";
 
@@ -15,7 +15,7 @@ export { bytesToHex as toHex };
 
 const KEYS_MAX = 1024;
 
-ed25519.hashes.sha512 = sha512;
+hashes.sha512 = sha512;
 
 export interface Signer {
   readonly publicKey: Uint8Array;
@@ -23,18 +23,17 @@ export interface Signer {
 }
 
 export function signerOf(seed: Uint8Array): Signer {
-  return { publicKey: ed25519.getPublicKey(seed), sign: (hash) => ed25519.sign(hash, seed) };
+  return { publicKey: getPublicKey(seed), sign: (hash) => sign(hash, seed) };
 }
 
 const littleEndian = (bytes: Uint8Array): bigint => BigInt(`0x${bytesToHex(Uint8Array.from(bytes).reverse())}`);
 
 /** Not the library's `verify`, which multiplies by the cofactor and so accepts more than relays do. */
 export function solves(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): boolean {
-  const { Point, etc } = ed25519;
   const { n: order } = Point.CURVE();
   const r = signature.subarray(0, 32);
   const s = littleEndian(signature.subarray(32));
-  const k = littleEndian(sha512(etc.concatBytes(r, key, hash))) % order;
+  const k = littleEndian(sha512(concatBytes(r, key, hash))) % order;
   try {
     const sum = Point.fromBytes(r).add(Point.fromBytes(key).multiplyUnsafe(k));
     return s < order && sum.equals(Point.BASE.multiplyUnsafe(s));
@@ -45,7 +44,9 @@ export function solves(signature: Uint8Array, hash: Uint8Array, key: Uint8Array)
 
 type Bytes = Uint8Array<ArrayBuffer>;
 
-const importedKey = memoized(KEYS_MAX, (key) => crypto.subtle.importKey("raw", key as Bytes, "Ed25519", false, ["verify"]));
+const importedKey = memoized(KEYS_MAX, (key) =>
+  crypto.subtle.importKey("raw", key as Bytes, "Ed25519", false, ["verify"]),
+);
 
 /** As `solves`, but faster. A page without https has no WebCrypto, and some browsers have no Ed25519 in it. */
 export async function solvesAsync(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): Promise<boolean> {

@@ -22,8 +22,9 @@ import { Orphans } from "./orphans.js";
 import type { Entry, Outcome } from "./outbox.js";
 import { prover } from "./proof-file.js";
 import { callsOf, lonePack } from "./pack.js";
+import { covers } from "./patterns.js";
 import { hasAnswered } from "./relay-state.js";
-import { replicationOf } from "./replicas.js";
+import { replicaOptions } from "./replicas.js";
 import { Spool } from "./spool.js";
 import { memoryStore, type Store, storedKey, storing, valueName } from "./store.js";
 import { sweep } from "./sweep.js";
@@ -50,10 +51,12 @@ export interface PublisherOptions {
   store?: Store;
   /** By default the store's key, or a new one without a store. */
   key?: SigningKey;
-  /** A message counts as stored when so many relays have synced it and signed for that: 1. */
+  /** A message counts as stored when so many relays have synced it: by default 2 in a cluster, and otherwise 1. */
   replicas?: number;
   /** The peer ids whose signatures count; by default the relay and the peers that it names. */
   trustedRelays?: readonly string[];
+  /** The topics or patterns whose payloads the application encrypts. To others that are declared encrypted, nothing is sent. */
+  encrypted?: readonly string[];
   /** How long a call waits while no message is stored: 60 s, or five minutes while relays answer that they are busy. */
   waitMs?: number;
   /** The wall clock in Unix milliseconds. If it is wrong, the relay's time is used. */
@@ -76,7 +79,7 @@ export interface Receipt {
   readonly seq: number;
   /** The `header.contentId` that its readers see. */
   readonly contentId: string;
-  /** The peer ids of the relays that have signed for it; empty unless replicas were asked for. */
+  /** The peer ids of the relays that have signed for it; empty if one relay's word was enough. */
   readonly storedBy: readonly string[];
   /** Returns a file for `luxrelay verify`, with the storage receipts. Give it the payload, or null to leave that out. */
   proof(payload: Uint8Array | string | null): string;
@@ -128,19 +131,28 @@ export class Publisher {
    * Opens a publisher, after finishing the messages that an earlier one has left in the store. Without a store,
    * `memory` keeps key and sequences, but no queue, since nothing could read that later.
    */
-  static async open(topic: string, options: PublisherOptions, memory = memoryStore()): Promise<Publisher> {
+  static async open(
+    topic: string,
+    options: PublisherOptions,
+    memory = memoryStore(),
+    signal?: AbortSignal,
+  ): Promise<Publisher> {
     const { relay, waitMs = WAIT_MS, clock = Date.now, onWarning = logWarning } = options;
     requirePositive({ waitMs });
     if (options.key !== undefined && !(options.key instanceof SigningKey))
       throw new ArgumentError("key must be a SigningKey");
-    const replication = replicationOf(options.replicas, options.trustedRelays);
+    const replicas = replicaOptions(options.replicas, options.trustedRelays);
+    const { encrypted = [] } = options;
+    if (!Array.isArray(encrypted) || !encrypted.every((each) => typeof each === "string"))
+      throw new ArgumentError("encrypted must be a list of topics or patterns");
     const stop = new AbortController();
     const relays = new Failover(relay, topic, stop.signal, "publish", clock);
+    const encrypts = encrypted.some((pattern) => covers(pattern, topic));
     if (options.key && !options.store && !storesOfKeys.has(options.key)) storesOfKeys.set(options.key, memory);
     const store = options.store ?? (options.key && storesOfKeys.get(options.key)) ?? memory;
-    return opening(stop, undefined, async () => {
+    return opening(stop, signal, async () => {
       const key = options.key ?? (await storedKey(store, stop.signal));
-      const writing = { key, keyIsShared: !!options.key, replication, store, clock, warn: onWarning };
+      const writing = { key, keyIsShared: !!options.key, replicas, encrypts, store, clock, warn: onWarning };
       const publisher = new Publisher(topic, stop, waitMs, relays, !!options.store, writing);
       publisher.#packs = !!options.pack;
       try {

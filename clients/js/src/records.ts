@@ -49,7 +49,11 @@ export function parentOfFirst(data: Uint8Array): string {
 }
 
 /** Yields the messages of a topic, each after verifying it. */
-export async function* verifiedRecords(data: Uint8Array, topic: Topic, boundNetwork: string): AsyncGenerator<MessageRecord> {
+export async function* verifiedRecords(
+  data: Uint8Array,
+  topic: Topic,
+  boundNetwork: string,
+): AsyncGenerator<MessageRecord> {
   const { namespace } = topic;
   const view = viewOf(data);
   for (let offset = 0; offset < data.length;) {

@@ -166,7 +166,7 @@ export class RelaySocket implements Carrier {
     const usable = this.#hasOpened && this.#streams.size && token === this.token && !this.#refreshes;
     if (!usable || this.#unanswered.size >= UNANSWERED_MAX) return undefined;
     const id = ++this.#lastId;
-    const proof = members["replicas"] ? true : undefined;
+    const proof = members["nonce"] ? true : undefined;
     const head = utf8(JSON.stringify({ type: "publish", id, ...members, proof }));
     if (4 + head.length + body.length > Math.min(bytesMax, PUBLISH_BYTES_MAX)) return undefined;
     const frame = concat(new Uint8Array(4), head, body);

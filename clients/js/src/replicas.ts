@@ -4,7 +4,7 @@ import { sha3_256 } from "#primitives";
 
 import { concat, fromHex, toHex, utf8 } from "./bytes.js";
 import { ArgumentError } from "./errors.js";
-import { array, object, string } from "./json.js";
+import { array, type JsonObject, object, string } from "./json.js";
 import { ED25519, verifySignature } from "./schemes.js";
 
 const REPLICAS_MAX = 16;
@@ -27,25 +27,50 @@ function keyOfPeer(id: unknown): Uint8Array | undefined {
   return digits.startsWith(PEER_ID_PREFIX) ? concat(Uint8Array.of(ED25519), fromHex(digits.slice(-64))) : undefined;
 }
 
-/** Checks a publisher's options; returns undefined if its relay's word is enough. */
-export function replicationOf(replicas = 1, trusted: readonly string[] = []): Replication | undefined {
-  if (!Number.isInteger(replicas) || replicas < 1 || replicas > REPLICAS_MAX) {
+/** What the application has asked for; without a number, the relay's default counts. */
+export interface ReplicaOptions {
+  readonly replicas: number | undefined;
+  readonly trustedRelays: readonly string[];
+}
+
+export function replicaOptions(replicas: number | undefined, trusted: readonly string[] = []): ReplicaOptions {
+  const least = replicas ?? 1;
+  if (!Number.isInteger(least) || least < 1 || least > REPLICAS_MAX) {
     throw new ArgumentError(`replicas must be from 1 to ${REPLICAS_MAX}`);
   }
   const trustedRelays = [...new Set([trusted].flat())];
   const { length } = trustedRelays;
-  if (!trustedRelays.every(keyOfPeer) || length > REPLICAS_MAX || (length && length < replicas)) {
-    throw new ArgumentError(`trustedRelays must be ${replicas} to ${REPLICAS_MAX} different peer ids (12D3KooW...)`);
+  if (!trustedRelays.every(keyOfPeer) || length > REPLICAS_MAX || (length && length < least)) {
+    throw new ArgumentError(`trustedRelays must be ${least} to ${REPLICAS_MAX} different peer ids (12D3KooW...)`);
   }
-  return replicas > 1 || length ? { replicas, trustedRelays } : undefined;
+  return { replicas, trustedRelays };
+}
+
+/**
+ * Returns the copies that a relay's receipt stands for, given its limits and those of the other relays.
+ *
+ * While a cluster is upgraded, a relay that announces nothing gets the number of a peer that does.
+ */
+export function defaultReplicas(own: JsonObject, others: readonly JsonObject[]): number {
+  const peers = array(own["replicaRelays"] ?? []);
+  const speakers = "defaultReplicas" in own ? [own] : others.filter(({ peerId }) => peers.includes(peerId));
+  const announced = speakers.map((limits) => limits["defaultReplicas"]).filter(Number.isInteger) as number[];
+  return Math.max(1, Math.min(Math.max(...announced), peers.length, REPLICAS_MAX));
+}
+
+/** Returns what to demand at a relay with this default; undefined if its word is enough. */
+export function replicationOf({ replicas, trustedRelays }: ReplicaOptions, byDefault: number): Replication | undefined {
+  replicas ??= Math.min(byDefault, trustedRelays.length || Infinity);
+  return replicas > 1 || trustedRelays.length ? { replicas, trustedRelays } : undefined;
 }
 
 /** The members of a `publish` frame that ask for replicas. */
 export interface ReplicaRequest {
   readonly replicas: number;
-  readonly nonce: string;
-  readonly relays: readonly string[];
-  readonly timeoutMs: number;
+  /** Without one, the relay signs nothing. */
+  readonly nonce?: string;
+  readonly relays?: readonly string[];
+  readonly timeoutMs?: number;
 }
 
 export function replicaRequest(
@@ -57,7 +82,8 @@ export function replicaRequest(
 }
 
 /** Returns the same as the query of a POST. */
-export function replicaQuery({ replicas, nonce, relays, timeoutMs }: ReplicaRequest): string {
+export function replicaQuery({ replicas, nonce, relays = [], timeoutMs = 0 }: ReplicaRequest): string {
+  if (!nonce) return `?replicas=${replicas}`;
   return `?replicas=${replicas}&nonce=${nonce}&timeout_ms=${timeoutMs}${relays.length ? `&relays=${relays.join(",")}` : ""}`;
 }
 

@@ -46,7 +46,11 @@ export function verifySignature(signature: Uint8Array, hash: Uint8Array, keyFiel
 }
 
 /** The same verdict, in the way that is fastest for the signatures of messages. */
-export async function verifySignatureAsync(signature: Uint8Array, hash: Uint8Array, keyField: Uint8Array): Promise<boolean> {
+export async function verifySignatureAsync(
+  signature: Uint8Array,
+  hash: Uint8Array,
+  keyField: Uint8Array,
+): Promise<boolean> {
   if (keyField[0] !== ED25519) return verifySignature(signature, hash, keyField);
   return verifyEd25519Async(signature, hash, keyField.subarray(1)).catch(() => false);
 }

@@ -120,7 +120,8 @@ export class Spool {
       const chunks = array(saved["chunks"]).map(object);
       spool.#setChunks(chunks.map(({ index, last }) => ({ index: integer(index), last: integer(last) })));
       const parts = [];
-      for (const { index } of spool.#chunks) parts.push(array(JSON.parse((await place.store.get(`${name}.${index}`)) ?? "")));
+      for (const { index } of spool.#chunks)
+        parts.push(array(JSON.parse((await place.store.get(`${name}.${index}`)) ?? "")));
       const rows = [...parts, array(saved["rows"])].flat().map(array);
       spool.entries = rows.map(([number, payload]) => new Entry(fromHex(string(payload)), integer(number)));
       return spool;

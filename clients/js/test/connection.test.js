@@ -172,6 +172,7 @@ test("a client that has never reached a relay, or may not open offline, queues n
 
 test("however long a line was silent, an attempt to connect waits 15 s at most", async (t) => {
   const line = await lineOf(t, { timeoutMs: 10_000 });
+  await eventually(() => line.sockets[0].readyState === 3); // or the mock would get the calls that clear its timers
   RelayState.of(line.relay, a.url).stalled(16);
   let attempt;
   line.answer = ({ signal }) => new Promise((_, reject) => ((attempt = signal).onabort = reject));

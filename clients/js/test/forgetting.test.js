@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { Failover } from "../dist/failover.js";
+import { HeadPoll } from "../dist/head-poll.js";
 import { Client, logEvent, memoryStore } from "../dist/index.js";
 import { Publisher } from "../dist/publisher.js";
 import { Position } from "../dist/position.js";
@@ -283,15 +285,16 @@ test("an open gap ends when its lane is behind the horizon", async (t) => {
   ]);
 });
 
-test("a head without messages at another relay does not move the reader", async (t) => {
+test("a polled head without messages is no claim", async (t) => {
   const network = new Network();
-  const head = { namespaceId: laneNumber(1), latestSeq: 3, contiguousSeq: 3, floorSeq: 3, latestTimestamp: 1 };
-  let listings = 0;
-  network.onRequest = (url) =>
-    url.includes("/v1/namespaces?") ? (listings++, Response.json({ heads: [head], nextCursor: "" })) : undefined;
-  await openSubscriber(t, { relay: network.connect([a, b], { timeoutMs: 300 }) });
-  await eventually(() => listings > 2);
-  assert.ok(!network.requests.some(({ url }) => url.endsWith(head.namespaceId)));
+  const empty = { namespaceId: laneNumber(1), latestSeq: 3, contiguousSeq: 3, floorSeq: 3, latestTimestamp: 1 };
+  const heads = [empty, { ...empty, namespaceId: laneNumber(2), floorSeq: 2 }];
+  network.onRequest = (url) => (url.includes("/v1/namespaces?") ? Response.json({ heads, nextCursor: "" }) : undefined);
+  const { current } = new Failover(network.connect([a]), topicOf(t), t.signal);
+  assert.deepEqual(
+    (await new HeadPoll(current).next()).map(({ lane }) => lane),
+    [laneNumber(2)],
+  );
 });
 
 test("the default log has a line for each topic and reason, ten in all, and counts the rest", (t) => {

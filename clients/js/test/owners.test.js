@@ -58,7 +58,14 @@ function apart(t) {
       return new Response(frameOf(message), { headers: { "luxrelay-page": "{}" } });
     }
     const documents = isFar ? [version(t, "test", 1, alice)] : [];
-    return Response.json({ documents, nextCursor: "", network: "test", bodyBytesMax: 9999, publishItemsMax: 9 });
+    return Response.json({
+      documents,
+      nextCursor: "",
+      network: "test",
+      bodyBytesMax: 9999,
+      positionsMax: 9,
+      publishItemsMax: 9,
+    });
   };
   const relay = connect(["127.0.0.1:1", "127.0.0.1:2"], "", { fetch: answer, webSocket: () => assert.fail() });
   const relays = Object.assign(new Failover(relay, topicOf(t), stop.signal), { opened: true });

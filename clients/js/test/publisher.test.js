@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { ArgumentError, Client, connect, memoryStore, StoreError, UnreachableError } from "../dist/index.js";
+import { defaultReplicas } from "../dist/replicas.js";
 import * as support from "./support.js";
 import { a, b, direct, inSequence, keyNumber, loseAnswer, loseRequest, Network, numbered } from "./support.js";
 import { openPublisher, storedIn, strict, timeless } from "./support.js";
@@ -219,6 +220,59 @@ test("a message with too few replicas is not signed again when a relay has lost 
 
   assert.match(second.warnings.at(-1).message, /earlier run may have been stored/);
   assert.deepEqual(await storedIn(a, second.lane), []);
+});
+
+test("without options a receipt needs the signatures that the relay announces; an explicit 1 is sent", async (t) => {
+  const [network, peers] = [new Network(), [await peerIdOf(a), await peerIdOf(b)]];
+  let announced = { defaultReplicas: 2, replicaRelays: peers };
+  network.onLimits = (limits) => Object.assign(limits, announced);
+  const queryOf = async (options) => {
+    const publisher = await openPublisher(t, { relay: network.connect([a]), ...options });
+    await publisher.publish("x");
+    return new URL(network.published.at(-1).url).search;
+  };
+  const receipt = { verdict: "accept", stored: true, code: 0, reason: "" };
+  network.onPublish.push(() => (network.down.add(a), Response.json({ receipts: [receipt], storageReceipts: [] })));
+  const publisher = await openPublisher(t, { relay: network.connect([a]) });
+  await publisher.send("on one disk");
+  await support.eventually(() => publisher.warnings.length);
+
+  assert.match(network.published[0].url, /\?replicas=2&nonce=/);
+  assert.match(publisher.warnings[0].message, /0 of 2 relays/);
+  await assert.rejects(publisher.close({ flush: false }));
+  network.down.clear();
+  assert.equal(await queryOf({ replicas: 1 }), "?replicas=1");
+  announced = {};
+  assert.equal(await queryOf({}), "");
+});
+
+test("a relay that announces no default has that of its peers, and of nobody else", () => {
+  const silent = { peerId: "x", replicaRelays: ["x", "y"] };
+  const peer = { peerId: "y", replicaRelays: ["x", "y"], defaultReplicas: 2 };
+  assert.equal(defaultReplicas(silent, [silent, peer]), 2);
+  assert.equal(defaultReplicas(silent, [{ ...peer, peerId: "z" }]), 1);
+  assert.equal(defaultReplicas(silent, [{ ...peer, defaultReplicas: 9 }]), 2);
+  assert.equal(defaultReplicas({ ...silent, defaultReplicas: 1 }, [peer]), 1);
+});
+
+test("no clear text goes to a topic that is declared encrypted", async (t) => {
+  const network = new Network();
+  network.onRequest = async (url) => {
+    if (!url.endsWith("/policy")) return undefined;
+    const { headers } = network.requests.at(-1);
+    const value = await (await fetch(url, { headers })).json();
+    return Response.json({ ...value, policies: [{ encryptionMode: "plaintext" }, { encryptionMode: "tfhe" }] });
+  };
+  const options = { relay: network.connect([a]), key: keyNumber(1) };
+  const clear = await openPublisher(t, { ...options, encrypted: ["/other/**"] });
+  await assert.rejects(clear.publish("clear"), { verdictCode: 1003, message: /declares it encrypted \(tfhe\)/ });
+  await clear.send("clear");
+  await assert.rejects(clear.flush(), ({ payloads }) => payloads.length === 1);
+  assert.deepEqual(network.published, []);
+
+  await (await openPublisher(t, { ...options, encrypted: ["/test/**"] })).publish("cipher");
+  assert.deepEqual(await storedIn(a, clear.lane), [[1, "cipher"]]);
+  await assert.rejects(openPublisher(t, { encrypted: true }), ArgumentError);
 });
 
 test("more replicas than a relay has peers are refused before anything is stored", async (t) => {

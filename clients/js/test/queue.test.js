@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Client, memoryStore } from "../dist/index.js";
+import { Spool } from "../dist/spool.js";
 import {
   a,
   direct,
@@ -209,4 +210,29 @@ test("a refused line is given back even if its tab dies first", async (t) => {
     ["refused"],
   );
   assert.deepEqual(await storedIn(a, lane), []);
+});
+
+test("a record is encoded once however long the queue is, and not at all without a store", async () => {
+  let reads = 0;
+  const counted = (spool) => {
+    const entry = spool.add(new Uint8Array(100));
+    const { payload, number } = entry;
+    Object.defineProperties(entry, {
+      payload: { get: () => (reads++, payload) },
+      number: { get: () => (reads++, number) },
+    });
+  };
+  const place = { store: memoryStore(), name: "queue", owner: { topic: "/t", lane: "00" } };
+  for (const [spool, readsMax] of [
+    [new Spool(place), 8],
+    [new Spool(), 0],
+  ]) {
+    reads = 0;
+    for (let count = 0; count < 3000; count++) {
+      counted(spool);
+      await spool.save();
+    }
+    assert.ok(reads <= 3000 * readsMax, `${reads / 3000} reads for each record`);
+  }
+  assert.equal((await Spool.load(place, "queue.0", () => {})).entries.length, 3000);
 });

@@ -54,8 +54,8 @@ function shortOf(value) {
 
 function readerOf({ lanes = [], retired, retiredMax, idsForgottenMs = 0, ...given }, start, emit) {
   const [ids, contested] = [new RecentIds(Infinity), new RecentIds(Infinity)];
-  ids.restore(given.ids);
-  contested.restore(given.contested);
+  ids.restore(given.ids ?? "");
+  contested.restore(given.contested ?? "");
   ids.forgottenMs = idsForgottenMs;
   const memory = {
     ids,

@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { createServer } from "node:net";
 import { test } from "node:test";
 
-import { memoryStore, proveKey, provenSender, storedKey } from "../dist/index.js";
+import { Client, memoryStore, proveKey, provenSender, storedKey } from "../dist/index.js";
 import { PYTHON } from "./dev-relay.js";
 import { a, b, eventually, jwt, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
 import { inSequence, loseAnswer, put, signed, storedIn, take, timeless, topicOf, untilEvent } from "./support.js";
@@ -283,16 +283,17 @@ test("a refusal does not settle a line whose earlier attempt went unanswered", a
   assert.deepEqual(await storedIn(a, publisher.lane), inSequence(["in doubt", "after"]));
 });
 
-test("opening can be aborted", async (t) => {
-  for (const open of [openPublisher, openSubscriber]) {
-    const abort = new AbortController();
-    const options = withToken(() => (abort.abort("left the page"), new Promise(() => {})));
-    await assert.rejects(open(t, { ...options, signal: abort.signal }), (reason) => reason === "left the page");
-  }
+test("a subscription that is opening can be aborted, and a publish by closing without a flush", async (t) => {
   const abort = new AbortController();
-  const publisher = await openPublisher(t, { signal: abort.signal });
-  abort.abort();
-  await publisher.publish("it was open by then");
+  const options = withToken(() => (abort.abort("left the page"), new Promise(() => {})));
+  await assert.rejects(openSubscriber(t, { ...options, signal: abort.signal }), (reason) => reason === "left the page");
+
+  let isAsked = false;
+  const client = new Client(withToken(() => ((isAsked = true), new Promise(() => {}))).relay);
+  const publishing = assert.rejects(client.publish(topicOf(t), "never sent"), /the client is closed/);
+  await eventually(() => isAsked);
+  await assert.rejects(client.close({ flush: false }), /the client is closed/);
+  await publishing;
 });
 
 test("a token that names a proven key publishes no other's messages", async (t) => {

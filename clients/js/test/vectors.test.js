@@ -145,10 +145,19 @@ test("each implementation of Ed25519 accepts exactly what relays accept", async 
     const k = BigInt(`0x${digest.reverse().toString("hex")}`) % n;
     const s = (r + k * a) % n;
     const signatureOf = (scalar) => Buffer.concat([R, bytesOf(scalar)]);
-    return { key, signature: signatureOf(s), unreduced: signatureOf(s + n), holds: T.multiplyUnsafe(k).add(U).equals(ZERO) };
+    return {
+      key,
+      signature: signatureOf(s),
+      unreduced: signatureOf(s + n),
+      holds: T.multiplyUnsafe(k).add(U).equals(ZERO),
+    };
   };
   const verdicts = new Set();
-  for (const [a, r] of [[7n, 5n], [0n, 5n], [7n, 0n]]) {
+  for (const [a, r] of [
+    [7n, 5n],
+    [0n, 5n],
+    [7n, 0n],
+  ]) {
     for (const [T, U] of torsion.flatMap((T) => torsion.map((U) => [T, U]))) {
       const hash = new Uint8Array(32).fill(1);
       const { key, signature, unreduced, holds } = signedWith(a, T, r, U, hash);
