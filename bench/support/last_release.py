@@ -10,7 +10,7 @@ import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "e0d429f9")
+RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "68c428c2")
 
 
 def unpack_release(folder: Path) -> Path:

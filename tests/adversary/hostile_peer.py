@@ -33,7 +33,12 @@ from luxrelay._base.proto.rpc_pb2 import RPC
 from luxrelay._relay.cluster.replicas.wire import STORAGE, Answer, Ask, Copy
 from luxrelay._relay.core.groups.coordination.frames import MEMBERS
 from luxrelay._relay.core.groups.exchange import GROUPS
-from luxrelay._relay.net._blobs.wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
+from luxrelay._relay.net._blobs.wire import (
+    BLOB_CUT_THROUGH,
+    BLOB_RANGES,
+    BlobRequest,
+    CommitmentKind,
+)
 from luxrelay._relay.net.config import MESHSUB, NetConfig
 from luxrelay._relay.net.exchange import PEERS
 from luxrelay._relay.net.hello import HELLO, Hello
@@ -229,7 +234,7 @@ class PeerAttack:
         asked = BlobRequest(
             commitment=commitment, length=length, kind=kind, offset=offset, count=count
         )
-        return spoiled(rng, asked.encode_range())
+        return spoiled(rng, asked.encode())
 
     def _storage(self, rng: random.Random) -> bytes:
         """Mostly a request for a storage receipt; at times an answer or a copy, unasked."""
@@ -255,7 +260,7 @@ class PeerAttack:
         make: Callable[[random.Random], bytes] = {
             HELLO: self.hello,
             RECONCILE: self.question,
-            BLOBS: self._blob,
+            BLOB_CUT_THROUGH: self._blob,
             BLOB_RANGES: self._range,
             STORAGE: self._storage,
             POLICIES: self._policies,
@@ -283,7 +288,7 @@ class PeerAttack:
             *MESHSUB,
             HELLO,
             IDENTIFY,
-            BLOBS,
+            BLOB_CUT_THROUGH,
             BLOB_RANGES,
             PEERS,
             RECONCILE,
@@ -305,8 +310,8 @@ class PeerAttack:
         self, rng: random.Random, host: RelayHost, relay: Any, door: str, number: int, wanted: int
     ) -> None:
         choice = (RECONCILE,) if door == "reconcile" else (
-            *MESHSUB, *MESHSUB, *MESHSUB, HELLO, IDENTIFY, IDENTIFY_PUSH, PING, BLOBS, BLOB_RANGES,
-            PEERS, STORAGE, POLICIES, GROUPS, MEMBERS,
+            *MESHSUB, *MESHSUB, *MESHSUB, HELLO, IDENTIFY, IDENTIFY_PUSH, PING, BLOB_CUT_THROUGH,
+            BLOB_RANGES, PEERS, STORAGE, POLICIES, GROUPS, MEMBERS,
         )  # fmt: skip
         sent = 0
         if door == "reconcile":

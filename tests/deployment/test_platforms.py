@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.interop.test_old_node import source_of
+from releases import source_of
 
 from luxrelay import __version__
 
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
-RELEASE = "e0d429f9"
 CERTIFICATE = "python -c \"import ssl; print(ssl.get_server_certificate(('{}', 9643)), end='')\""
 
 
@@ -74,14 +73,14 @@ def longest_pause_s(times: dict[str, list[float]]) -> float:
 )
 def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, platform, heading):
     """From the last release; every relay gets a new address."""
-    shutil.copytree(source_of(RELEASE), tmp_path / "src")
+    shutil.copytree(source_of(), tmp_path / "src")
     shell.sandbox.start(platform.namespace)
     shell.sandbox.set_environment(
         platform.image, Path(sys.prefix), {"PYTHONPATH": f"{tmp_path}/src"}
     )
     platform.start(shell)
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
-    assert versions(shell) == {"0.6.0"}
+    assert versions(shell) == {"0.7.0"}
     log.touch()
     program = "python", "-P", str(Path(__file__).with_name("traffic.py"))
     submitter, *workers = (

@@ -20,11 +20,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
-from tests.interop.test_old_node import WITHOUT_ERASURE, source_of
+from releases import source_of
 
 from . import alarms, progress, workloads
 from .events import Finding
-from .faults import FAULTS, repair_if_damaged
+from .faults import FAULTS, repair_if_damaged, upgrade
 from .relays import StuckError
 from .scheduler import SchedulerLag
 from .workload import Run
@@ -81,7 +81,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--seconds", type=float, default=60, help="for which faults begin")
     add("--workloads", type=names, default=["progress"], help=f"of {known}")
     add("--faults", type=names, help=f"of {', '.join(FAULTS)} and the workloads' own; default all")
-    add("--release", help="the commit of a release that the third relay runs")
+    add("--release", action="store_true", help="the third relay runs the last release")
+    add(
+        "--upgrade",
+        action="store_true",
+        help="the last release writes the files and runs all relays; before the faults, they are "
+        "upgraded one at a time",
+    )
     add(
         "--without",
         type=names,
@@ -102,13 +108,13 @@ def prepare(seed: int, folder: Path, options: argparse.Namespace) -> Run:
     patterns = [each for module in modules.values() for each in module.WORKLOAD.patterns]
     tls = any(module.WORKLOAD.tls for module in modules.values())
     (network,) = {module.WORKLOAD.network for module in modules.values()}
-    cluster = network(folder / "cluster", topics, patterns, tls=tls)
+    source = source_of() if options.release or options.upgrade else None
+    release = {"written_by": source} if source else {}
+    cluster = network(folder / "cluster", topics, patterns, tls=tls, **release)
     run = Run(seed, folder, cluster, Random(seed), options.without, echo=options.verbose)
     run.turnover = options.turnover
-    if options.release:
-        cluster.relays[2].source = source_of(options.release)
-    if options.release in WITHOUT_ERASURE:
-        cluster.relays[2].set("node", network_id=None, erase_keys=None)
+    for relay in cluster.relays if options.upgrade else cluster.relays[2:3]:
+        relay.source = relay.source or source
     for relay in cluster.relays:
         relay.prelude = "".join(PRELUDES.get(each, "") for each in options.without)
     run.workloads = {name: module.WORKLOAD(run) for name, module in modules.items()}
@@ -178,6 +184,8 @@ def try_seed(seed: int, options: argparse.Namespace) -> str:
         for workload in run.workloads.values():
             workload.start()
         started = True
+        if options.upgrade:
+            upgrade(run)
         do_harm(run, options.faults, options.seconds)
         found = settle(run, options.settle)
         summaries = [f"{name}: {each.summary()}" for name, each in run.workloads.items()]

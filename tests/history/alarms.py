@@ -39,7 +39,7 @@ def check(history: Sequence[Event], site_of: Callable[[str], int | None]) -> Ite
 
 
 def _gaps(history: Sequence[Event]) -> Iterator[Finding]:
-    """Their number depends on timing. Under 0.3.0 all subscribers together had fewer than this."""
+    """Their number depends on timing. This bounds those of all subscribers together."""
     faults = len(of_kind(history, "fault")) - 1
     gaps = [x for x in of_kind(history, "gap") if x["reason"] not in {"expired", "evicted"}]
     for reader, count in Counter(each.who for each in gaps).items():

@@ -71,14 +71,31 @@ def pause(run: Run) -> None:
     relay.wait_ready()
 
 
-def stop_as_planned(run: Run, relay: Relay) -> None:
+def stop_as_planned(run: Run, relay: Relay, *, ask: bool = True) -> None:
     """Stop a relay as for an upgrade."""
-    if not any(each.source for each in run.cluster.relays):
+    if ask:
         asked = f"the consent to stop {relay.name}"
         wait_for(lambda: relay.command("cluster", "can-stop").returncode == 0, asked)
     run.note("stop", relay=relay.name)
     if code := relay.end(signal.SIGTERM):
         raise StuckError(f"{relay.name} has stopped with exit code {code}")
+
+
+def upgrade(run: Run) -> None:
+    """Take each running relay from the last release to today's, with its files as they are."""
+    run.wait_for_progress()
+    for relay in run.cluster.relays:
+        if not relay.runs:
+            relay.source = None
+            continue
+        run.note("fault", name="upgrade")
+        # Only a cluster of three has two disks for a receipt meanwhile.
+        is_spare = len(relay.peers()) > 1
+        with run.outage(() if is_spare else run.clients):
+            stop_as_planned(run, relay, ask=is_spare)
+            relay.source = None
+            bring_back(run, relay)
+        run.wait_for_progress()
 
 
 def restart(run: Run) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from forked import run_command
 from ports import held_port
+from releases import run_from
 
 from luxrelay import Client, connect
 from luxrelay.bus import Identity, IdentityType, SignedPolicy, SigningKey, topic_namespace
@@ -86,14 +87,19 @@ class FirmRelay(Relay):
 
 
 class Firms:
-    """One token is valid at all relays. ``front`` puts another port before a relay's own."""
+    """One token is valid at all relays. ``front`` puts another port before a relay's own.
+
+    ``written_by`` is the source of the release that writes the firms' files.
+    """
 
     def __init__(
         self,
         folder: Path,
         share: Sequence[str] = (SHARED,),
         front: Callable[[int], int] = lambda port: port,
+        written_by: Path | None = None,
     ) -> None:
+        self._written_by = written_by
         self.folder, self._front, self.token = folder, front, ""
         self.relays: list[FirmRelay] = []
         self.roster = folder / "freight.roster"
@@ -122,7 +128,7 @@ class Firms:
         home, words = self.folder / name, [x for each in private for x in ("--pattern", each)]
         words += ["--topic", f"/{name}/1/own", "--relays", size, "--out", home, "--json"]
         words += ["--roster", self.roster, *(x for y in share or [SHARED] for x in ("--share", y))]
-        made = run_command("cluster", "init", *words)
+        made = run_from(self._written_by, "cluster", "init", *words)
         assert made.returncode == 0, made.stderr
         self.token = self.token or (home / "app.token").read_text().strip()
         relays = []

@@ -11,6 +11,7 @@ import ssl
 import subprocess
 import sys
 import time
+import tomllib
 import urllib.error
 import urllib.request
 from collections import defaultdict
@@ -21,6 +22,7 @@ from pathlib import Path
 
 from forked import ForkedCommand, run_command
 from ports import held_port
+from releases import run_from
 
 from luxrelay import connect
 from luxrelay.client import Checks, RelayClient
@@ -78,6 +80,10 @@ class Relay:
             body = re.sub(rf"(?m)^{key} = (\[\n[^\]]*\]|.*)\n", "", body)
             body = body if value is None else f"{key} = {json.dumps(value)}\n{body}"
         self.config.write_text(before + heading + body + bracket + after)
+
+    def peers(self) -> list[str]:
+        """Return the other relays of its cluster."""
+        return tomllib.loads(self.config.read_text())["gossip"].get("peers", [])
 
     @property
     def runs(self) -> bool:
@@ -179,11 +185,12 @@ class Cluster:
         patterns: Sequence[str] = (),
         *,
         tls: bool = False,
+        written_by: Path | None = None,
     ) -> None:
         named = [word for topic in topics for word in ("--topic", topic)]
         named += [word for each in patterns for word in ("--pattern", each)]
-        made = run_command(
-            "cluster", "init", "--relays", 3, *named, *["--tls"] * tls, "--out", folder
+        made = run_from(
+            written_by, "cluster", "init", "--relays", 3, *named, *["--tls"] * tls, "--out", folder
         )
         assert made.returncode == 0, made.stderr
         self.token = (folder / "app.token").read_text().strip()

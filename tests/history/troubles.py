@@ -71,10 +71,7 @@ class Troubles:
         """Make all clients use the first relay of their lists, and return its site."""
         run = self._run
         sites = Counter(each.site for each in run.clients)
-        # A relay of an earlier release does not step aside.
-        site = max(
-            (n for n in range(3) if not self._cluster.relays[n].source), key=sites.__getitem__
-        )
+        site = max(range(3), key=sites.__getitem__)
         for each in run.clients:
             if each.site != site:
                 restart_client(run, each, site)

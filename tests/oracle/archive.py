@@ -67,6 +67,8 @@ class ListStore:
     """Serves rows from memory, whatever they are; fits `SyncStore`."""
 
     cursor_key = b"key"
+    losers = None
+    _following = None
 
     def __init__(self) -> None:
         self.rows: dict[NamespaceId, list[Row]] = defaultdict(list)
@@ -147,6 +149,10 @@ class ListStore:
             messages=len(seqs),
             size_bytes=0,
             floor=floor,
+            floor_ms=0,
+            newest_ms=0,
+            evicted_seq=0,
+            erased=(),
         )
 
     def heads(self, parent: NamespaceId | None, cursor: bytes, limit: int) -> tuple[Any, bytes]:

@@ -86,7 +86,7 @@ TYPED = {
     "docs/tutorial/spark.md": "manual/test_spark_tutorial.py",
     "docs/tutorial/two-organisations.md": "manual/test_two_organisations.py",
     "docs/how-to/troubleshoot.md": "health/test_doctor.py",
-    "docs/how-to/upgrade.md": "../interop/test_old_node.py",
+    "docs/how-to/upgrade.md": "../interop/test_last_release.py",
     "docs/how-to/write-a-client.md": "manual/test_docs_commands.py",
     "docs/how-to/write-a-policy.md": "manual/test_docs_commands.py",
     "docs/reference/command.md": "manual/test_reference_commands.py",

@@ -54,7 +54,6 @@ class IngestPaths:
         hosted = HostedNamespaces() if hosted is None else hosted
         self.is_unlisted = lambda _address: False
         self.trusts = lambda _proposer, _peer: True
-        self.announced = []
         self.identity = SigningKey.generate()
         self.wanted = WantedBlobs(ttl_ms=ttl_ms)
         self.globals = GlobalTopics(
@@ -84,7 +83,6 @@ class IngestPaths:
             inline_blob_max=INLINE_BLOB_MAX,
             peers_max=128,
             clock_ms=clock_ms,
-            announced=lambda *said: self.announced.append(said),
         )
         audience = Audience(
             is_there=lambda: True,

@@ -11,6 +11,7 @@ import json
 import re
 import threading
 import time
+import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import contextmanager, suppress
@@ -51,6 +52,7 @@ NETWORK = "devnet"
 WAIT_S = 120
 _FRAME_BYTES_MAX = 64 * 1024 * 1024
 _PAUSE_S = 0.25
+_RAW_DEFLATE = -13
 
 
 @cache
@@ -138,7 +140,7 @@ class MockPartner:
         """The relays whose subscriptions it never answers."""
         self.forges_receipts = False
         self.marks: list[bytes] | None = None
-        """With a list, it asks for marks and all losses, and keeps them there."""
+        """With a list, it asks for all losses, and keeps the marks there."""
         self.received: list[Received] = []
         self.subscriptions: dict[PeerId, Selection] = {}
         """What each relay has asked of it."""
@@ -206,19 +208,34 @@ class MockPartner:
                     await tap.stream.reset()
             await trio.sleep(pause_s)
 
-    def subscription(self, protocol: str) -> bytes:
+    def subscription(self) -> bytes:
         """Return the widest frame that subscribes."""
         patterns = "/**", "**", *self.guesses
         whole = frozenset(map(topic_namespace, self.guesses))
         fields = [b"", *Selection(patterns=patterns, whole=whole, others=Share.WHOLE).encode()]
-        return wire.encode(Kind.SUBSCRIBE, fields if protocol == wire.LINK else fields[4:])
+        return wire.encode(Kind.SUBSCRIBE, fields)
 
     async def _subscribe(self, tap: _Tap) -> None:
-        await tap.send(self.subscription(tap.stream.protocol))
+        await tap.send(self.subscription())
+        inflater, deflater = zlib.decompressobj(_RAW_DEFLATE), zlib.compressobj(wbits=_RAW_DEFLATE)
         async for frame in tap:
             while not self.reads:  # noqa: ASYNC110  another thread sets it
                 await trio.sleep(_PAUSE_S)
-            await tap.send(self._answer_link(tap.stream, *wire.decode(frame)))
+            kind, fields = wire.decode(frame)
+            if kind is Kind.DEFLATED_MARK:
+                position = self._take_mark(inflater.decompress(fields[0]))
+                answer = deflater.compress(position) + deflater.flush(zlib.Z_SYNC_FLUSH)
+                await tap.send(wire.encode(Kind.ANSWER, [answer]))
+            else:
+                await tap.send(self._answer_link(tap.stream, kind, fields))
+
+    def _take_mark(self, mark: bytes) -> bytes:
+        """Record a mark as plain text, in which traces can be found; return its answer."""
+        self._records[wire.LINK].append(bytearray(mark))
+        if self.marks is None:
+            return encode_position(MarkPosition(MarkCursor(), {}))
+        self.marks.append(mark)
+        return encode_position(MarkPosition(MarkCursor(), {MarkSource("any", is_member=True): 1}))
 
     def _answer_link(self, stream: RelayStream, kind: Kind, fields: list[bytes]) -> bytes:
         answer = b""
@@ -235,13 +252,10 @@ class MockPartner:
                 held = bytes([self.forges_receipts]) * len(claims)
                 return wire.encode(Kind.STORED, [answer, held, b"s" * 64 * any(held)])
         elif kind is Kind.CURSOR:
-            answer = bytes([Kind.ROUTES, *[Kind.MARK] * (self.marks is not None)])
+            answer = bytes([Kind.PROMPT_OFFER, Kind.ROUTES, Kind.MARK, Kind.DEFLATED_MARK])
         elif kind is Kind.MARK:
-            self.marks += fields
-            answer = encode_position(
-                MarkPosition(MarkCursor(), {MarkSource("any", is_member=True): 1})
-            )
-        elif kind is Kind.OFFER:
+            answer = self._take_mark(b"".join(fields))
+        elif kind in {Kind.OFFER, Kind.PROMPT_OFFER}:
             answer = b"\x01" * len(fields)
         elif kind is Kind.COMPARE:
             answer = bytes(5)

@@ -53,9 +53,8 @@ def _blob_questions(header: MsgHeader) -> Iterator[tuple[str, list[bytes]]]:
         request = blobs.BlobRequest(
             commitment=header.blob_commitment, length=header.blob_len, kind=kind
         )
-        yield blobs.BLOBS, [request.encode()]
-        yield blobs.BLOB_RANGES, [request.encode_range()]
-        yield blobs.BLOB_CUT_THROUGH, [request.encode_range()]
+        yield blobs.BLOB_RANGES, [request.encode()]
+        yield blobs.BLOB_CUT_THROUGH, [request.encode()]
 
 
 def _storage_question(parent: bytes, header: MsgHeader) -> tuple[str, list[bytes]]:
@@ -101,7 +100,6 @@ def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[s
     yield ERASURES, [json.dumps({"lanes": lanes}).encode()]
     yield groups.GROUPS, [groups.encode(groups.Frame(last=True, asks=1))]
     yield members.MEMBERS, [members.encode(members.PingFrame())]
-    yield wire.TOPICS, [mock.subscription(wire.TOPICS)]
     yield RECONCILE, list(_sync_questions(targets))
     for protocol in MESHSUB:
         yield protocol, list(_gossip_questions(mock, targets))

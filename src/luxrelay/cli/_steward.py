@@ -31,7 +31,7 @@ from luxrelay._relay.cluster.consortium.roster import (
 )
 from luxrelay.bus import SigningKey
 from luxrelay.bus._patterns import is_name
-from luxrelay.cli._member_relay import member_config, member_status
+from luxrelay.cli._member_relay import member_config
 from luxrelay.cli.output import print_json, printable
 from luxrelay.cli.passphrase import open_key
 from luxrelay.errors import ConfigError, UsageError
@@ -135,7 +135,7 @@ def share(arguments: argparse.Namespace) -> int:
             notes.append(f"The stored past of {shlex.join(wider)} will cross too.")
         notes.append("A topic crosses only where a firm's own consortium.share has it too.")
         if draft.limits:
-            notes += ["The limits stay.", *_cut_off(draft, None)]
+            notes.append("The limits stay.")
     return 0
 
 
@@ -156,7 +156,7 @@ def limit(arguments: argparse.Namespace) -> int:
             notes.append(f"Where it overlaps {shlex.join(others)}, those limits apply too.")
         if not arguments.lift:
             draft.limits[pattern] = to
-            notes += [*_limit_notes(draft, pattern), *_cut_off(draft, arguments.config)]
+            notes.extend(_limit_notes(draft, pattern))
     return 0
 
 
@@ -171,21 +171,6 @@ def _limit_notes(draft: RosterDraft, pattern: str) -> Iterator[str]:
     if bare and bare != pattern and uncovered([bare], draft.limits):
         command = shlex.join(["luxrelay", "consortium", "limit", bare, "--to", *sorted(to)])
         yield f"It does not cover {bare} itself; to limit that too, run `{command}`."
-
-
-def _cut_off(draft: RosterDraft, config: Path | None) -> Iterator[str]:
-    """Say what relays of 0.5.0 lose; only a running relay knows which those are."""
-    if not (patterns := overlapping(draft.share, draft.limits)):
-        return
-    which = "`luxrelay consortium status` names them"
-    if config is not None:
-        status = member_status(config)["consortium"]
-        rows, old = status["relays"], status.get("without_limits")
-        names = {x["peer_id"]: f"{x['peer_id']} of {x['member']}" for x in rows}
-        unknown = [x["peer_id"] for x in rows if old is None or not x["version"]]
-        found = [*(names.get(x, x) for x in old or ()), *(f"perhaps {names[x]}" for x in unknown)]
-        which = ", ".join(found) or "there are none"
-    yield f"Relays of 0.5.0 are cut off from {shlex.join(patterns)}: {which}."
 
 
 def merge(arguments: argparse.Namespace) -> int:

@@ -122,12 +122,6 @@ def _add_limit(limit: argparse.ArgumentParser) -> None:
         "--to", action="extend", nargs="+", metavar="MEMBER", help="all members that may have it"
     )
     choice.add_argument("--lift", action="store_true", help="remove this pattern's limit")
-    limit.add_argument(
-        "--config",
-        type=local_path,
-        metavar="FILE",
-        help="a running relay's TOML file, to name the relays of 0.5.0 that the limit cuts off",
-    )
 
 
 def _status(arguments: argparse.Namespace) -> int:
@@ -140,8 +134,6 @@ def _status(arguments: argparse.Namespace) -> int:
     print(printable(f"share: {shlex.join(shown['share'])}"))
     for pattern, to in shown.get("limits", {}).items():
         print(printable(f"limit: {_steward.limit_text(pattern, to)}"))
-    if old := shown.get("without_limits"):
-        print(printable(f"relays of 0.5.0, which a limit cuts off: {', '.join(old)}"))
     print()
     columns = "member", "peer_id", "link", "lag_messages", "lag_s"
     rows = [

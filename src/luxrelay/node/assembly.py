@@ -305,7 +305,7 @@ def assemble(
         spread=spread,
         announce_backlog=partial(backlog.keep, announcer.sign_delayed, driver.publish),
         only_copies=only_copies,
-        confirm_copies=confirming_of(base, only_copies, streams, blobs),
+        confirm_copies=confirming_of(base, only_copies),
         blame=blame,
         replicas=replicas,
         policy_streams=policy_streams,
@@ -365,7 +365,6 @@ def _subscribe(parts: Parts) -> None:
     parts.ingest.commits.subscribe(parts.replicas.signer.committed)
     parts.ingest.commits.subscribe(parts.gossip_ingest.committed)
     parts.store.reopened.subscribe(parts.feed.store_reopened)
-    parts.links.compared.subscribe(parts.displaced_sync.start_over)
     parts.links.changed.subscribe(parts.catch_up_due.tell)
     parts.displaced_sync.lost.subscribe(parts.feed.lost)
     parts.displaced_sync.lost.subscribe(lambda _: parts.links.server.changed(WorkKind.COMPARE))

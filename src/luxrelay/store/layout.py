@@ -566,7 +566,7 @@ def decode_state(key: bytes, value: bytes, past: bytes | None = None) -> Namespa
     )
 
 
-def encode_ranges(ranges: Iterable[tuple[int, int]]) -> bytes:
+def encodes(ranges: Iterable[tuple[int, int]]) -> bytes:
     """Return the value of an ``erased/`` row."""
     return b"".join(_SPAN.pack(*each) for each in ranges)
 

@@ -4,8 +4,7 @@ Both sides send the same frame. For each namespace it has the digests of the sen
 versions, and the documents that the receiver's last frame showed it to lack. The answer leaves out
 the namespaces that agree or are unknown, so the usual exchange is one small frame and an empty one.
 
-Rivals and closures are named by short ids, and sent only to a side that asks for them. An earlier
-release ignores those fields, and so never asks.
+Rivals and closures are named by short ids, and sent only to a side that asks for them.
 
 Source: docs/reference/wire-formats.md; retention document, "SyncDomain::Members"; decision H21.
 """

@@ -8,7 +8,7 @@ with a flipped bit, would skip messages and still end in a page marked complete.
 the position. The page size is not included.
 *Length*: a message's position ends with its content id, and the tag replaces the last eight bytes;
 the other 24 suffice to distinguish the contents of a slot. So cursors keep the length and order
-that earlier clients check. For a head's position, which has 20 bytes, the tag is appended.
+that clients check. For a head's position, which has 20 bytes, the tag is appended.
 
 Source: decision P19.
 """

@@ -1,6 +1,6 @@
 """A shipper and two carriers, each with a topic that is limited to it and the shipper. Runs alone.
 
-The shipper has the cluster of relays 1 and 2, of which the second runs 0.5.0. North has relay 3.
+The shipper has the cluster of relays 1 and 2, of which the second runs 0.7.0. North has relay 3.
 South has relay 4 and a mock that records all it can obtain; so does East, which comes and goes.
 """
 
@@ -16,7 +16,7 @@ from pathlib import Path
 from mock_partner import MockPartner
 from partner_lies import send_every_way, signed
 from partner_questions import Target, ask_everything
-from tests.interop.test_old_node import source_of
+from releases import source_of
 from traces import Traces
 
 from luxrelay._relay.cluster.consortium.versions import BRANCHES
@@ -31,7 +31,6 @@ from ..relays import wait_for
 from ..stored import stored_at
 from ..workload import Run, Workload
 
-RELEASE = "625272d3"
 NORTH, SOUTH, NEWS = "/freight/north/rush-orders", "/freight/south/rush-orders", "/news/1/ports"
 SHARE = SHARED, "/news/**"
 LIMITS = {f"/freight/{each}/**": ["shipper", each] for each in ("north", "south")}
@@ -45,11 +44,11 @@ class Network(Firms):
 
     def __init__(self, folder: Path, *_: object, **__: object) -> None:
         self.announced: list[Announced] = []
-        super().__init__(folder, SHARE, self._announce)
+        super().__init__(folder, SHARE, self._announce, written_by=source_of())
         self.variables: dict[str, str] = {}
         for name, size in ("shipper", 2), ("north", 1), ("south", 1):
             self.found(name, size, share=SHARE)
-        self.relays[1].source = source_of(RELEASE)
+        self.relays[1].source = source_of()
 
     def _announce(self, port: int) -> int:
         self.announced.append(Announced(port, self.relays, 4))
@@ -126,7 +125,6 @@ class Competitors(Workload):
             "members": self._change_members,
             "stale-relay": self._return_without_limits,
             "old-copy": self._sign_on_an_old_copy,
-            "upgrade": self._upgrade_and_roll_back,
             "questions": self._ask_and_write,
         }
         return {
@@ -164,7 +162,7 @@ class Competitors(Workload):
         self.firms.wait_for_version(*self.relays)
 
     def _change_members(self) -> None:
-        """The relay of 0.5.0 passes one change on, and learns the other from its peers."""
+        """The relay of 0.7.0 passes one change on, and learns the other from its peers."""
         first, second = self.run.rng.sample((self.old, self.north), 2)
         self.east.compared.clear()
         self._change_roster(first, "add", "east", self.east.address)
@@ -195,12 +193,6 @@ class Competitors(Workload):
         time.sleep(AWAY_S)
         self.firms.steward("fetch", "--config", self.shipper.config)
         self._change_roster(self.shipper, "merge")
-
-    def _upgrade_and_roll_back(self) -> None:
-        for source in (None, self.old.source):
-            with self._down(self.old, "restart", signal.SIGTERM):
-                self.old.source = source
-            time.sleep(AWAY_S)
 
     def _ask_and_write(self) -> None:
         target = Target(NORTH, self.shipper.messages(NORTH)[-1].header)

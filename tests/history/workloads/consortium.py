@@ -43,9 +43,11 @@ AWAY_S = 6
 class Network(Firms):
     """It stands in for `Cluster`. A site's clients know the relays of its own firm alone."""
 
-    def __init__(self, folder: Path, *_: object, **__: object) -> None:
+    def __init__(
+        self, folder: Path, *_: object, written_by: Path | None = None, **__: object
+    ) -> None:
         self._announced: list[Announced] = []
-        super().__init__(folder, front=self._announce)
+        super().__init__(folder, front=self._announce, written_by=written_by)
         self.variables: dict[str, str] = {}
         self.found("shipper", 2, private=["/internal/**"])
         self.found("carrier", share=(SHARED, "/internal/**"))

@@ -98,7 +98,7 @@ class Ids(Messages):
 
     def _lagging(self) -> Iterator[Finding]:
         for relay in self.run.cluster.relays:
-            groups = [] if relay.source else relay.get("/v1/groups")["groups"]
+            groups = relay.get("/v1/groups")["groups"]
             for group in (x for x in groups if x["topic"] == TOPIC and x["lag"]):
                 what = f"{group['group']} has a lag of {group['lag']} at {relay.name}"
                 yield Finding("every copy is finished", what)

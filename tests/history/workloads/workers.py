@@ -122,7 +122,7 @@ class Workers(Messages):
 
     def _lagging(self) -> Iterator[Finding]:
         for relay in self.run.cluster.relays:
-            groups = [] if relay.source else relay.get("/v1/groups")["groups"]
+            groups = relay.get("/v1/groups")["groups"]
             ours = (x for x in groups if x["topic"] == self.topics[0])
             for group in (x for x in ours if x["lag"] > self._lag_allowed()):
                 what = f"{group['group']} has a lag of {group['lag']} at {relay.name}"

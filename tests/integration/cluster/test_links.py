@@ -338,7 +338,7 @@ def test_a_small_message_passes_a_large_payload_that_is_being_sent(
     assert not second.parts.blobs.wanted
 
 
-@pytest.mark.parametrize("why", ["slow link", "earlier release"])
+@pytest.mark.parametrize("why", ["slow link", "no pieces"])
 def test_a_peer_signs_for_a_payload_that_it_must_fetch_only_once_it_has_it(
     why, cluster, monkeypatch
 ):

@@ -13,7 +13,7 @@ from tests.history.firms import SHARED
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._relay.cluster.consortium.versions import BRANCHES, ROSTER
+from luxrelay._relay.cluster.consortium.versions import BRANCHES
 from luxrelay._relay.cluster.link.terms_exchange import TERMS
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.client import Outgoing
@@ -125,8 +125,9 @@ def test_a_relay_of_the_cluster_gets_nothing_until_it_has_the_limit(firms):
     firms.steward("limit", NORTH, "--to", "shipper", "north")
     with closing(MockPartner()) as twin:
         north.set("gossip", peers=[twin.address])
+        north.set("node", default_replicas=1)  # the mock signs no receipts
         start(firms, shipper, north)
-        assert twin.ask(north.address, ROSTER, [before])
+        assert twin.ask(north.address, BRANCHES, [b"{}\0" + before])
         twin.visit(north.address)
         wait_for(lambda: north.peer_id in warning(shipper, "roster-limit"), "the warning")
         publish(north, ORDERS, b"own")
@@ -135,7 +136,8 @@ def test_a_relay_of_the_cluster_gets_nothing_until_it_has_the_limit(firms):
         wait_for(lambda: north.payloads(NEWS), "the news")
         assert (north.payloads(ORDERS), twin.payloads()) == ({b"own"}, set())
 
-        assert twin.ask(north.address, ROSTER, [firms.roster.read_bytes()])
+        limits = json.dumps({NORTH: ["north", "shipper"]}).encode()
+        assert twin.ask(north.address, BRANCHES, [limits + b"\0" + firms.roster.read_bytes()])
         wait_for(lambda: twin.payloads() >= {b"own", b"held back"}, "the orders")
 
 
@@ -246,7 +248,7 @@ def test_a_wider_share_that_would_evict_is_refused(firms):
     relay.end(signal.SIGTERM)
     relay.set("consortium", share=[SHARED])
     assert f"keep {NORTH} beside" in relay.command("node", "check").stderr
-    (relay.folder / "data" / "share.json").unlink()  # as after a run of 0.5.0
+    (relay.folder / "data" / "share.json").unlink()  # as in a folder from before that file
     relay.launch()
     wait_for(lambda: not relay.runs, "the refusal")
 

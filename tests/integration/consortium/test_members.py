@@ -13,7 +13,7 @@ from tests.history.relays import wait_for
 from traces import Traces
 
 from luxrelay._relay.cluster.consortium.branches import SEPARATOR
-from luxrelay._relay.cluster.consortium.versions import BRANCHES, ROSTER
+from luxrelay._relay.cluster.consortium.versions import BRANCHES
 from luxrelay._relay.cluster.link.wire import Kind
 from luxrelay.bus import topic_namespace
 from luxrelay.keyfile import create_key_file, read_key_file
@@ -38,10 +38,8 @@ def command(firms, relay, *words):
 
 
 def offer_roster(mock, relay, roster):
-    """Offer it in both protocols; return None if either is refused."""
-    frames = {ROSTER: roster, BRANCHES: b"{}" + SEPARATOR + roster}
-    answers = [mock.ask(relay.address, protocol, [each]) for protocol, each in frames.items()]
-    return None if None in answers else answers
+    """Return the answer; None if the offer is refused."""
+    return mock.ask(relay.address, BRANCHES, [b"{}" + SEPARATOR + roster])
 
 
 def test_a_new_topic_crosses_with_all_sizes_and_packs_and_partners_sign_for_it(firms):

@@ -14,7 +14,6 @@ from ports import held_ports
 from tests.history.firms import FirmRelay
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
-from tests.interop.test_old_node import source_of
 
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Outgoing
@@ -85,10 +84,9 @@ def test_a_retired_relay_gets_a_new_disk_and_its_firm_leaves_without_a_loss(firm
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("state", ["linked", "away", "of 0.6.0"])
+@pytest.mark.parametrize("state", ["linked", "away"])
 def test_a_limit_on_a_busy_topic_is_a_loss_only_where_messages_may_stay_behind(firms, state):
     (shipper,), (south,) = firms.found("shipper"), firms.found("south")
-    south.source = source_of("e0d429f9") if state == "of 0.6.0" else None
     firms.start(shipper, south)
     exchange_marks(shipper, south)
     since, stop = now_ms(), Event()
@@ -115,8 +113,7 @@ def test_a_limit_on_a_busy_topic_is_a_loss_only_where_messages_may_stay_behind(f
     if state == "away":
         firms.start(shipper)
     found = resolved(shipper, since, now_ms(), topic="/freight/**")
-    topic = "/freight/**" if state == "of 0.6.0" else ORDERS
-    assert reasons(found) == (set() if state == "linked" else {("south", topic, "removed")})
+    assert reasons(found) == (set() if state == "linked" else {("south", ORDERS, "removed")})
     assert found.state == ("complete" if state == "linked" else "lost")
     assert b"limited" not in shipper.payloads(ORDERS)
 

@@ -20,7 +20,7 @@ from luxrelay._relay.cluster.link import wire
 from luxrelay._relay.cluster.replicas.wire import STORAGE
 from luxrelay._relay.cluster.seals import SEALS
 from luxrelay._relay.core.access.revocations import user_id
-from luxrelay._relay.net._blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS
+from luxrelay._relay.net._blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES
 from luxrelay._relay.net.reconcile import RECONCILE
 from luxrelay.bus import topic_namespace
 from luxrelay.sync._policy_exchange import POLICIES
@@ -50,6 +50,7 @@ class Scene:
         (self.relay,) = firms.found("shipper", private=patterns, share=(SHARED, "/offers/**"))
         firms.steward("add", "liar", self.partner.address)
         self.relay.set("gossip", peers=[self.insider.address])
+        self.relay.set("node", default_replicas=1)  # a mock signs no receipts
         self.relay.set("sync", refill_wait_ms=1, start_wait_ms=0)  # a mock completes no refill
         self.clerk, owner = new_sender(), new_sender()
         self.relay.carry(SALARIES, policy := allowing(SALARIES, owner, self.clerk))
@@ -136,7 +137,7 @@ def test_a_peer_outside_the_roster_obtains_not_a_byte(scene):
 def test_the_same_questions_find_every_kind_of_trace_within_the_cluster(scene):
     found = scene.private.found_in(scene.insider.recording())
     assert found.keys() == scene.private.kinds
-    assert found["payload"] >= {wire.LINK, RECONCILE, BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH}
+    assert found["payload"] >= {wire.LINK, RECONCILE, BLOB_RANGES, BLOB_CUT_THROUGH}
     assert POLICIES in found["policy"]
     assert SEALS in found["lane"]
 

@@ -9,7 +9,6 @@ from forked import run_command
 from partner_lies import frame, new_sender, signed
 from tests.history.relays import wait_for
 from tests.history.rights import now_ms
-from tests.interop.test_old_node import source_of
 
 from luxrelay import Client, connect
 from luxrelay._base.times import utc_text
@@ -178,14 +177,13 @@ def test_a_payload_that_the_receiver_does_not_keep_is_a_loss(firms):
 
 
 @pytest.mark.long
-def test_a_frozen_relay_is_away_and_an_idle_one_of_the_last_release_is_live(firms):
+def test_a_frozen_relay_is_away_and_an_idle_one_is_live(firms):
     def links():
         return {x["member"]: x["link"] for x in shipper.get("/v1/status")["consortium"]["relays"]}
 
-    (shipper,), (frozen,), (old,) = map(firms.found, ("shipper", "frozen", "old"))
-    old.source = source_of("625272d3")
-    firms.start(shipper, frozen, old)
-    linked = {"shipper": "self", "frozen": "live", "old": "live"}
+    (shipper,), (frozen,), (idle,) = map(firms.found, ("shipper", "frozen", "idle"))
+    firms.start(shipper, frozen, idle)
+    linked = {"shipper": "self", "frozen": "live", "idle": "live"}
     wait_for(lambda: links() == linked, "the links")
     frozen.send_signal(signal.SIGSTOP)
     try:
@@ -194,29 +192,6 @@ def test_a_frozen_relay_is_away_and_an_idle_one_of_the_last_release_is_live(firm
     finally:
         frozen.send_signal(signal.SIGCONT)
     wait_for(lambda: links() == linked, "the link's return")
-
-
-@pytest.mark.long
-def test_a_member_of_the_last_release_is_unknown_until_its_upgrade(firms):
-    (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
-    carrier.source = source_of("625272d3")
-    firms.start(shipper, carrier)
-    since = now_ms()
-    publish(shipper, b"order"), publish(carrier, b"offer")
-    period = since, now_ms()
-    wait_for(lambda: all(len(x.payloads(ORDERS)) == 2 for x in firms.relays), "both messages")
-    assert [resolved(x, *period).resolved_ms for x in firms.relays] == [None, None]
-    assert resolved(shipper, *period, members=[]).complete
-    carrier.end()
-    carrier.source = shipper.source
-    firms.start(carrier)
-    since = now_ms()
-    exchange_marks(shipper, carrier)
-    assert resolved(shipper, since).complete
-    assert resolved(shipper, *period).state == "unknown"
-    for carrier.source in source_of("625272d3"), shipper.source:  # a rollback keeps no records
-        carrier.end(), firms.start(carrier)
-    assert resolved(carrier, since, timeout_s=0).state == "unknown"
 
 
 @pytest.mark.long

@@ -6,11 +6,9 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
-from luxrelay._relay.api.grpc import node_service as calls
 from luxrelay.bus import Code, NamespaceId, SigningKey
 from luxrelay.cli.main import main
 from luxrelay.client import (
@@ -23,7 +21,6 @@ from luxrelay.client import (
     Waiting,
     subscribe,
 )
-from luxrelay.errors import SyncRemoteError
 from luxrelay.sync import WireMessage
 from luxrelay.sync.following import (
     Followed,
@@ -31,7 +28,6 @@ from luxrelay.sync.following import (
     FollowedWaiting,
     SubscribeWanted,
 )
-from luxrelay.sync.rpc import subscription_frames as frames
 
 from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import served
@@ -164,21 +160,3 @@ def test_the_command_shows_it(
     assert code == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [line["header"]["seq"] for line in lines if "header" in line] == [1]
-
-
-@pytest.mark.parametrize(
-    "asked",
-    [{"ordered": True}, {"senders": [b"\1" * 20]}, {"max_rate": 1}, {"blobs": "later"}],
-    ids=lambda asked: next(iter(asked)),
-)
-def test_a_node_that_does_not_know_it_is_found_out(
-    stand: RunningGateway, writer: Writer, asked: dict[str, Any]
-) -> None:
-    """An older node passes over what it does not know, and does not say that it knows it."""
-    stand.publish([writer.message(1)])
-    older = {"KNOWS": 6}
-    wanted = SubscribeWanted(namespaces=[writer.lane], **asked)
-    with served(stand) as client, patch.multiple(frames, **older), patch.multiple(calls, **older):
-        events = client.subscribe(wanted)
-        with closing(events), pytest.raises(SyncRemoteError, match="older version"):
-            next(events)

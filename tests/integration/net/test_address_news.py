@@ -149,7 +149,7 @@ async def test_news_is_believed_as_far_as_its_signature_goes(world: Any) -> None
         nursery.cancel_scope.cancel()
 
 
-async def test_a_peer_of_an_earlier_version_is_told_nothing_and_kept(world: Any) -> None:
+async def test_a_peer_without_the_protocol_is_told_nothing_and_kept(world: Any) -> None:
     """Who does not speak the protocol hears of it by the next hello."""
     async with trio.open_nursery() as nursery:
         older = await world.relay(nursery, "older")

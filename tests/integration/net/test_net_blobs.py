@@ -15,7 +15,6 @@ from luxrelay._base.limits.metering import SharedMeter
 from luxrelay._relay.net._blobs.response import BlobAnswerStream
 from luxrelay._relay.net._blobs.wire import (
     BLOB_RANGES,
-    BLOBS,
     BlobRequest,
     BlobStatus,
     CommitmentKind,
@@ -236,14 +235,14 @@ async def test_half_open_and_slow_readers_hold_nobody_up(world: Any) -> None:
         host, served = await server(nursery, world, b"a", LARGEST, config=config)
         rogue = await world.host(nursery, "rogue")
         await rogue.dial(host.addresses[0])
-        silent = await rogue.open_stream(host.peer_id, BLOBS)
-        deaf = await rogue.open_stream(host.peer_id, BLOBS)
+        silent = await rogue.open_stream(host.peer_id, BLOB_RANGES)
+        deaf = await rogue.open_stream(host.peer_id, BLOB_RANGES)
         await deaf.send_all(encode_frame(request(LARGEST).encode()))
         await world.until(lambda: served.serving == 2)
 
-        third = await rogue.open_stream(host.peer_id, BLOBS)
+        third = await rogue.open_stream(host.peer_id, BLOB_RANGES)
         await third.send_all(encode_frame(request(b"a").encode()))
-        assert await read_frame(third, 10) == bytes([BlobStatus.BUSY])
+        assert await third.receive_some(10) == bytes([BlobStatus.BUSY])
         ours = await asker(nursery, world, host)
         status, _ = await ours.ask(host.peer_id, request(b"a"), silence_s=30.0)
         assert status is BlobStatus.FOUND
@@ -265,7 +264,7 @@ async def test_malformed_questions_end_their_stream(world: Any, data: bytes) -> 
         host, served = await server(nursery, world, config=config)
         rogue = await world.host(nursery, "rogue")
         await rogue.dial(host.addresses[0])
-        stream = await rogue.open_stream(host.peer_id, BLOBS)
+        stream = await rogue.open_stream(host.peer_id, BLOB_RANGES)
 
         await stream.send_all(data)
 
@@ -278,11 +277,11 @@ async def test_malformed_questions_end_their_stream(world: Any, data: bytes) -> 
 @pytest.mark.parametrize(
     ("answer", "status"),
     [
-        (encode_frame(b"\x00longer"), BlobStatus.BROKEN),
-        (encode_frame(b"\x00sho"), BlobStatus.BROKEN),
-        (encode_frame(b"\x01four"), BlobStatus.BROKEN),
-        (encode_frame(b"\x07"), BlobStatus.BROKEN),
-        (b"\x00", BlobStatus.BROKEN),
+        (b"\x00\x00\x00\x00\x06longer", BlobStatus.BROKEN),
+        (b"\x00\x00\x00\x00\x03sho", BlobStatus.BROKEN),
+        (b"\x01four", BlobStatus.BROKEN),
+        (b"\x07", BlobStatus.BROKEN),
+        (b"\x06\x00\x00\x00\x04four", BlobStatus.BROKEN),
         (b"\xff\xff\xff\x7f", BlobStatus.BROKEN),
         (b"", BlobStatus.FAILED),
     ],
@@ -297,7 +296,7 @@ async def test_lying_answers_are_bounded(world: Any, answer: bytes, status: Blob
 
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "liar")
-        host.handle(BLOBS, lie)
+        host.handle(BLOB_RANGES, lie)
         ours = await asker(nursery, world, host)
 
         assert (await ours.ask(host.peer_id, request(b"four"), silence_s=0.5))[0] is status
@@ -328,7 +327,7 @@ async def test_questions_to_others_are_bounded(world: Any) -> None:
     """A question above ``asks_max`` fails without being asked."""
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "silent")
-        host.handle(BLOBS, hold)
+        host.handle(BLOB_RANGES, hold)
         ours = await asker(nursery, world, host, asks_max=1)
         results: list[BlobStatus] = []
 
@@ -366,18 +365,17 @@ async def test_a_sidecar_is_asked_for_by_the_most_it_may_have(world: Any) -> Non
         nursery.cancel_scope.cancel()
 
 
-async def test_a_peer_that_knows_no_sidecars_is_not_to_blame(world: Any) -> None:
-    """A node of an earlier version ends the stream unanswered: a failure, no broken answer."""
+async def test_a_peer_that_ends_the_stream_unanswered_is_not_to_blame(world: Any) -> None:
     seen: list[int] = []
 
-    async def earlier(stream: RelayStream) -> None:
+    async def silent(stream: RelayStream) -> None:
         frame = await read_frame(stream, 64)
         seen.append(frame[1])
         await stream.send_eof()
 
     async with trio.open_nursery() as nursery:
-        host = await world.host(nursery, "earlier")
-        host.handle(BLOBS, earlier)
+        host = await world.host(nursery, "silent")
+        host.handle(BLOB_RANGES, silent)
         ours = await asker(nursery, world, host)
 
         status, blob = await ours.ask(host.peer_id, sidecar_request(b"four", 9), silence_s=10)
@@ -394,13 +392,9 @@ def part(blob: bytes, offset: int, count: int = 0) -> BlobRequest:
     )
 
 
-@pytest.mark.parametrize("old", [False, True])
-async def test_a_part_is_asked_for_of_new_and_old_nodes(world: Any, old: bool) -> None:
-    """A node of version 1.0.0 sends the whole; only what was asked for is handed on."""
+async def test_only_the_part_that_is_asked_for_is_sent(world: Any) -> None:
     async with trio.open_nursery() as nursery:
         host, served = await server(nursery, world, LARGEST)
-        if old:
-            host.unhandle(BLOB_RANGES)
         ours = await asker(nursery, world, host)
         for offset, count in ((0, 7), (5, 0), (MAX_BLOB_BYTES - 1, 0), (70_000, 70_000)):
             answer = await ours.open(host.peer_id, part(LARGEST, offset, count))
@@ -411,11 +405,9 @@ async def test_a_part_is_asked_for_of_new_and_old_nodes(world: Any, old: bool) -
                 came += data
             await answer.close()
             assert came == LARGEST[offset : offset + count if count else None]
-        sent = 4 * MAX_BLOB_BYTES if old else 7 + (MAX_BLOB_BYTES - 5) + 1 + 70_000
-        # The last one of an old node is ended early: it has sent what was asked for.
+        sent = 7 + (MAX_BLOB_BYTES - 5) + 1 + 70_000
         await world.until(lambda: served.counters.served + served.counters.unfinished == 4)
-        assert served.counters.served_bytes <= sent
-        assert (served.counters.served_bytes == sent) is not old
+        assert served.counters.served_bytes == sent
         nursery.cancel_scope.cancel()
 
 
@@ -608,17 +600,17 @@ async def test_a_question_comes_with_its_proposal_once_the_protocol_is_known(wor
     async def missing(stream: Any) -> None:
         waiting.append(bool(stream.raw.muxed_stream.buffer))
         await read_frame(stream, 64)
-        status = bytes([BlobStatus.MISSING])
-        await stream.send_all(status if stream.protocol == BLOB_RANGES else encode_frame(status))
+        await stream.send_all(bytes([BlobStatus.MISSING]))
 
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "server")
         host.handle(BLOB_RANGES, missing)
-        host.handle(BLOBS, missing)
         ours = await asker(nursery, world, host)
         found = [await ours.ask(host.peer_id, request(b"a")) for _ in range(2)]
         host.unhandle(BLOB_RANGES)
-        found += [await ours.ask(host.peer_id, request(b"a")) for _ in range(2)]
+        found.append(await ours.ask(host.peer_id, request(b"a")))
+        host.handle(BLOB_RANGES, missing)
+        found.append(await ours.ask(host.peer_id, request(b"a")))
 
         assert waiting[1]
         assert [status.name for status, _ in found] == ["MISSING", "MISSING", "FAILED", "MISSING"]

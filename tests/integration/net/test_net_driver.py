@@ -243,7 +243,7 @@ async def test_peer_that_restarted_is_heard_at_once(world: Any) -> None:
 
 @pytest.mark.slow
 async def test_peer_that_restarted_without_batches_gets_none(world: Any) -> None:
-    """G43: what its hello said over the old connection does not hold for an older release."""
+    """G43: what its hello said over the old connection does not hold after a restart."""
     key, parent = signing_key(), NamespaceId(b"\x22" * 20)
 
     def batch(*seqs: int) -> bytes:

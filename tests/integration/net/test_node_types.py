@@ -11,7 +11,6 @@ import pytest
 from ports import held_port
 from relay_pages import get, problems
 from tests.integration.node.test_blocks import metric
-from tests.interop.test_old_node import source_of
 
 from luxrelay import Client
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -63,9 +62,8 @@ class Node:
         return state | {"held": sum(row[0] for row in state["topics"].values())}
 
 
-def pair(new_node, eventually, source=None, **light_sections):
+def pair(new_node, eventually, **light_sections):
     relay = Node(new_node, "relay")
-    relay.process.source = source
     light = Node(new_node, "light", "light", relay.start(), **light_sections).start()
     eventually(lambda: relay.status()["peers"] and light.status()["peers"])
     time.sleep(1)  # for their subscriptions
@@ -175,21 +173,6 @@ def test_a_relay_that_has_only_a_light_node_left_is_cut_off(new_node, eventually
     eventually(lambda: metric(relay.at, STORED_BYTES) >= 30)
     assert "them: 2 " in eventually(lambda: problems(relay.at).get("only-copy-lost"), 60)
     assert "them: 3 " in eventually(lambda: problems(light.at).get("only-copy-lost"), 60)
-
-
-@pytest.mark.long
-@pytest.mark.interop
-def test_a_relay_of_the_last_release_confirms_too(new_node, eventually):
-    relay, light = pair(new_node, eventually, source_of("e0d429f9"))
-
-    for size in 0, 100, 9_000:
-        light.send(20, size)
-    relay.send(20, 60_000)
-
-    total = 20 * (100 + 9_000 + 60_000)
-    eventually(lambda: metric(relay.at, STORED_BYTES) == metric(light.at, STORED_BYTES) == total)
-    eventually(lambda: light.saved()["held"] == 0)
-    assert light.saved()["lost"] == 0
 
 
 @pytest.mark.long

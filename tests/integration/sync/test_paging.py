@@ -140,12 +140,11 @@ def sequences(spans):
 @given(SHAPES, SERVERS, BYTES)
 @example([[1, 5_000], [1]], SyncServerConfig(), 5_000)
 def test_only_the_last_lane_of_a_page_has_more(shapes, config, size):
-    """Clients before 0.5.0 refuse any other page."""
+    """Clients refuse any other page."""
     stored = [x.stored for sent in signed(PARENT, shapes, BASE_MS) for x in sent]
     ranges = [LaneRange(namespace_id=x.header.namespace_id) for x in stored if x.header.seq == 1]
     with ExitStack() as stack:
         harbour, address = serving(stack, None, stored, config)
-        stack.enter_context(patch("luxrelay.sync.rpc.frames.PageOverrunError", ValueError))
 
         assert served(harbour.client(address).iter_lanes(ranges, max_bytes=size)) == wire(stored)
 

@@ -6,7 +6,6 @@ import hashlib
 from typing import TYPE_CHECKING
 
 import pytest
-from grpc import ServicerContext, StatusCode
 
 from luxrelay.bus import NamespaceId, sha3_commitment
 from luxrelay.errors import SyncArgumentError, SyncRemoteError
@@ -20,7 +19,6 @@ from luxrelay.sync import (
     Watermark,
 )
 from luxrelay.sync.rpc.config import LANES_MAX, WATERMARKS_MAX
-from luxrelay.sync.rpc.reading import SyncServicer
 from luxrelay.sync.rpc.uplink import BlobUplink
 
 if TYPE_CHECKING:
@@ -218,17 +216,9 @@ def test_fetch_a_blob_of_the_own_store(harbour: SyncHarness) -> None:
     assert client.get_blob(sha3_commitment(b"another")) is None
 
 
-@pytest.mark.parametrize("old", [False, True])
-def test_parts_of_a_blob(harbour: SyncHarness, monkeypatch: pytest.MonkeyPatch, old: bool) -> None:
-    """Frames of 32 KiB from the byte asked for; of an earlier relay the whole, cut here."""
+def test_parts_of_a_blob(harbour: SyncHarness) -> None:
+    """Frames of 32 KiB from the byte asked for."""
     blob = bytes(range(256)) * 400
-    if old:
-
-        def unknown(self: SyncServicer, request: object, context: ServicerContext) -> None:
-            del self, request
-            context.abort(StatusCode.UNIMPLEMENTED, "Method not found!")
-
-        monkeypatch.setattr(SyncServicer, "GetBlobParts", unknown)
     client: RelaySyncClient = harbour.relay([harbour.author(1).message(1, blob=blob)])
     key = sha3_commitment(blob)
 
@@ -238,11 +228,10 @@ def test_parts_of_a_blob(harbour: SyncHarness, monkeypatch: pytest.MonkeyPatch, 
         parts = list(answer.parts)
         assert b"".join(parts) == blob[offset : offset + count if count else None]
         assert answer.total == len(blob)
-        assert old or max(map(len, parts)) <= 32 * 1024
+        assert max(map(len, parts)) <= 32 * 1024
     assert client.get_blob_parts(sha3_commitment(b"another")) is None
-    if not old:
-        with pytest.raises(SyncRemoteError, match="of 102400"):
-            client.get_blob_parts(key, len(blob))
+    with pytest.raises(SyncRemoteError, match="of 102400"):
+        client.get_blob_parts(key, len(blob))
     with pytest.raises(SyncArgumentError):
         client.get_blob_parts(key, -1)
 

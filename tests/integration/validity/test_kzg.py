@@ -16,7 +16,7 @@ import grpc
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from tests.conftest import NodeProcess, eventually
-from tests.interop.test_old_node import meshed
+from tests.interop.test_last_release import meshed
 
 from luxrelay import Publisher, Subscriber, connect
 from luxrelay._base.proto import relay_sync_pb2 as pb

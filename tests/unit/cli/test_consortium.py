@@ -88,7 +88,7 @@ def test_a_refused_command_changes_nothing(run, line, words):
 def test_only_lifting_ends_a_limit(run):
     for name, address in {"shipper": A, "north": B, "south": C}.items():
         run(f"consortium add {name} {address}")
-    assert "cut off from '/freight/**'" in run("consortium limit /freight/n/** --to shipper north")
+    run("consortium limit /freight/n/** --to shipper north")
     run("consortium share /customs/**")
     run("consortium share **")
     run("consortium remove north")

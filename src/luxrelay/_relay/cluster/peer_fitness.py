@@ -5,7 +5,7 @@ that the peer offers, its time, and a digest of the topics that it carries.
 
 A relay refuses clients on the word of a peer, so every doubt counts against that word: no offer is
 known of a peer that is silent, carries other topics, has no gateway, does not name this relay, or
-is of a release that declines the protocol.
+declines the protocol.
 
 It also knows which of them it reaches. Messages go round a broken link, so nothing else shows one.
 The first question on a stream also asks how much the peer keeps (`retention.py`).

@@ -2,8 +2,7 @@
 
 With a gossip peer: when it connects, after each change, before a comparison of messages, and every
 `INTERVAL_S` unless it has a link. With a sync peer: before each catch-up. Either way both sides
-learn. A relay of an earlier release declines the protocol or the call, and a relay without signed
-policies asks nobody.
+learn. A relay without signed policies asks nobody.
 """
 
 from __future__ import annotations

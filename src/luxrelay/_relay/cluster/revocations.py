@@ -5,7 +5,7 @@ It does not wait long for a peer that is down, or one lost relay would lock ever
 
 A relay that knows a revocation keeps one stream to each peer. It sends all of them on a new stream,
 and later those that have changed, also those that it has from another peer. Each frame is answered
-once it is saved. A relay of an earlier release declines the protocol.
+once it is saved.
 
 Source: docs/reference/wire-formats.md.
 """

@@ -1,7 +1,7 @@
 """`SealStreams`: fetches the seals of the cluster's and the partners' relays, and serves ours.
 
 A request is one frame, and so is its answer: a note, or a refusal. A stream serves any number of
-them, one at a time. A relay of an earlier release declines the protocol.
+them, one at a time.
 
 Source: docs/reference/wire-formats.md.
 """
@@ -23,14 +23,13 @@ from luxrelay._relay.core.membership import PeerMembership
 from luxrelay._relay.core.seals.service import no_seal
 from luxrelay._relay.core.seals.signer import SealSigner
 from luxrelay._relay.net import RelayHost
-from luxrelay._relay.net.host import declined
 from luxrelay._relay.net.peer_streams import BROKEN, InboundStreams, refuse
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.bus._patterns import NAME_BYTES_MAX
 from luxrelay.bus._seals.collect import FETCH_S, SealRequest
 from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, NOTE_BYTES_MAX, SealPeriod
 from luxrelay.bus._storage_receipt import peer_key
-from luxrelay.errors import FrameError, NetError
+from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId, peer_id_of
 
 SEALS: Final = "/lux/relay/seals/1.0.0"
@@ -80,8 +79,7 @@ class SealStreams:
                     answer = await self._exchange(peer, outbound, frame)
         except BROKEN as error:
             why = "it does not answer" if self._host.is_connected(peer) else "it is not connected"
-            is_old = isinstance(error, NetError) and declined(error)
-            raise no_seal(request, "it is of a release before 0.7.0" if is_old else why) from error
+            raise no_seal(request, why) from error
         if answer == _REFUSED:
             raise no_seal(request, "it does not share the topic with this relay")
         return answer.decode(errors="replace")

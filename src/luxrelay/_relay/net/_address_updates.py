@@ -189,7 +189,7 @@ class AddressUpdates:
         try:
             stream = await self._host.open_stream(peer, MOVED)
         except NetError:
-            self.counters.untold += 1  # it runs an earlier version, or is gone
+            self.counters.untold += 1  # it lacks the protocol, or is gone
             return
         told = False
         try:

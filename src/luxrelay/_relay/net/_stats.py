@@ -163,8 +163,8 @@ class AddressUpdateCounters:
     )
     untold: int = counter(
         "luxrelay_net_news_untold",
-        "Address updates not delivered because the peer was too old a version, gone or "
-        "unresponsive.",
+        "Address updates not delivered because the peer was gone, unresponsive or without the "
+        "protocol.",
     )
     followed: int = counter(
         "luxrelay_net_news_followed",

@@ -3,8 +3,8 @@
 The file is one JSON object and is replaced as a whole, so a crash leaves the old one or the new
 one. A ban runs on the monotonic clock, and the file has the milliseconds that remain, so setting
 the wall clock neither ends nor prolongs it. Downtime does not count, because only the wall clock
-could measure it. The file of an older node has wall times instead of ``left_ms``; the remaining
-time of such a ban is capped at `OLD_BAN_MAX_MS`.
+could measure it. For a row that has a wall time instead of ``left_ms``, the remaining time
+is capped at `OLD_BAN_MAX_MS`.
 
 Source: LP-6420 §5.3; decisions G16.
 """
@@ -68,7 +68,7 @@ class BanList:
         bans_max: The bound.
         path: Where the list is kept, or None for memory alone.
         steady_ms: The monotonic clock of all times in the list, in milliseconds.
-        wall_ms: The wall clock, for files of an older version and for people; milliseconds.
+        wall_ms: The wall clock, for rows without ``left_ms`` and for people; milliseconds.
 
     """
 

@@ -22,7 +22,6 @@ from luxrelay._relay.net._blobs.wire import (
     BLOB_BATCHES,
     BLOB_CUT_THROUGH,
     BLOB_RANGES,
-    BLOBS,
     BlobRequest,
     BlobStatus,
 )
@@ -92,7 +91,7 @@ class BlobExchange:
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests until cancelled; sending requests works without it."""
-        protocols = (BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH, BLOB_BATCHES)
+        protocols = (BLOB_RANGES, BLOB_CUT_THROUGH, BLOB_BATCHES)
         for protocol in protocols:
             self._host.handle(protocol, self._server.serve)
         try:
@@ -187,22 +186,21 @@ class BlobExchange:
     async def _open(
         self, peer: PeerId, request: BlobRequest, *, cut_through: bool
     ) -> BlobAnswerStream | None:
-        protocols = (BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS)[not cut_through :]
+        protocols = (BLOB_CUT_THROUGH, BLOB_RANGES) if cut_through else (BLOB_RANGES,)
         try:
-            question = encode_frame(request.encode_range())
+            question = encode_frame(request.encode())
             stream = await self._host.open_stream(peer, *protocols, first=question)
         except NetError:
             return None
         done = False
         try:
-            ranges = stream.protocol != BLOBS
             if stream.protocol != protocols[0]:
-                await stream.send_all(question if ranges else encode_frame(request.encode()))
-            answer = await open_response(stream, request, ranges=ranges, counters=self.counters)
+                await stream.send_all(question)
+            answer = await open_response(stream, request, counters=self.counters)
             done = True
         except trio.BrokenResourceError:
             # Includes `FrameCutError`. An honest peer ends a stream unanswered if the request came
-            # too late or lost its slot, and so does an earlier version when asked for a sidecar.
+            # too late or lost its slot.
             return None
         except FrameError:
             done = True

@@ -40,7 +40,7 @@ class NetConfig:
     validator_proof: bytes = b""
     """The proof that a validator vouches for us, sent in hello."""
     agent: str = "luxrelay"
-    """The agent name in our hello, for people to read."""
+    """The agent name in our hello."""
     inline_blob_max: int = setting(
         48 * 1024, key="gossip.inline_blob_max", unit="bytes", high=60 * 1024
     )

@@ -718,7 +718,7 @@ class GossipDriver:
             while live := self._host.connections(link.peer):
                 if any(conn not in greeted_over for conn in live):
                     greeted_over = live
-                    await self._confirm_batches(link)
+                    await self._greet_again(link)
                 began = trio.current_time()
                 try:
                     stream = await self._host.open_stream(link.peer, *MESHSUB)
@@ -749,11 +749,8 @@ class GossipDriver:
             self._router.peer_disconnected(link.peer, self._clock())
             self._act()
 
-    async def _confirm_batches(self, link: GossipLink) -> None:
-        """Repeat the hello on a new connection: the peer may have restarted as an older release.
-
-        Such a relay would count every batch as an invalid message of ours.
-        """
+    async def _greet_again(self, link: GossipLink) -> None:
+        """Repeat the hello on a new connection: the peer may have restarted with other settings."""
         if link.hello is not None and link.hello.batches:
             again = await self._greeter.ask_over(link.peer, None)
             link.hello = replace(

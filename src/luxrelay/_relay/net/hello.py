@@ -4,8 +4,8 @@ Each side opens its own stream, sends its hello and gets the other's in return. 
 the other in one round trip, whichever dialled, and a peer without the protocol is recognised at
 once. The message is one frame of JSON.
 
-It also has the sender's time, and may be repeated to measure that again. Older peers ignore that
-key, and a peer that sends no time is not asked again.
+It also has the sender's time, and may be repeated to measure that again. A peer that sends no
+time is not asked again.
 
 Source: LP-6420 §1.1; decisions G32, G36, G42; requirement 20-55.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -29,6 +30,9 @@ HELLO: Final = "/lux/relay/hello/1.0.0"
 VERSION: Final = 1
 HELLO_MAX: Final = 32 * 1024
 """The largest message, in bytes."""
+OLDEST_RELEASE: Final = (0, 7, 0)
+"""Of LuxRelay peers. Other implementations are judged by `VERSION` alone."""
+_OUR_AGENT: Final = re.compile(r"luxrelay/([0-9]+)\.([0-9]+)\.([0-9]+)")
 _TEXTS_MAX: Final = 8
 _TEXT_MAX: Final = 64
 _LIMIT_MAX: Final = 2**53 - 1
@@ -45,20 +49,20 @@ class Hello:
     roles: tuple[str, ...] = ("relay",)
     """At most eight; one that is no `NodeRole` is ignored."""
     agent: str = ""
-    """Program and version, for people."""
+    """Program and version, such as ``luxrelay/0.8.0``."""
     frame_max: int = 1024 * 1024
     """The longest frame that it accepts, in bytes."""
     inline_blob_max: int = 0
     """The longest blob that it accepts inside an announcement, in bytes."""
     passes_on: bool = False
     """Whether it derives ``headers/global`` from the namespace topics, and so needs no second copy
-    of a header; earlier versions omit it."""
+    of a header."""
     lazy_push: bool = False
-    """Whether large messages may be forwarded to it as their ids; earlier versions omit it."""
+    """Whether large messages may be forwarded to it as their ids."""
     batches: bool = False
-    """Whether it accepts many headers in one envelope; earlier versions omit it."""
+    """Whether it accepts many headers in one envelope."""
     kzg: bool = False
-    """Whether it verifies and stores blobs with KZG commitments; earlier versions omit it."""
+    """Whether it verifies and stores blobs with KZG commitments."""
     checks_blocks: bool = False
     """Whether it forwards only the block announcements of validators that it knows."""
     protocols: tuple[str, ...] = ()
@@ -72,7 +76,7 @@ class Hello:
     announces: bool = False
     """Whether the operator configured the addresses in its record."""
     names_you: bool = False
-    """Whether its configuration names the receiver as a peer; earlier versions omit it."""
+    """Whether its configuration names the receiver as a peer."""
     clash: tuple[str, ...] = ()
     """Up to 8 multiaddresses of other nodes that have the receiver's identity."""
     reached_you: bool | None = None
@@ -157,6 +161,10 @@ class Hello:
             return f"it speaks version {theirs.version}, not {self.version}"
         if theirs.network != self.network:
             return f"it is of network {theirs.network!r}, not {self.network!r}"
+        release = _OUR_AGENT.match(theirs.agent)
+        if release and tuple(map(int, release.groups())) < OLDEST_RELEASE:
+            oldest = ".".join(map(str, OLDEST_RELEASE))
+            return f"it runs {release[0]}, which is too old; upgrade it to {oldest} first"
         return ""
 
 

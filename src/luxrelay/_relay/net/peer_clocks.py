@@ -6,9 +6,7 @@ Its inputs are two clocks in milliseconds: the wall clock, which may be wrong, a
 *Evidence*: one reading for each connected peer. It is the time in the peer's answer, assumed to be
 from the middle of the round trip. Half of the round trip is its error, and the reading is moved
 towards our own clock by that much. It is stored as the difference between the peer's wall clock and
-our steady one, so a jump of our own wall clock shows at once. A peer of the first release tells no
-time, so the announcements that it signed itself are used. Their delay is unknown, so they can cause
-a warning and no more.
+our steady one, so a jump of our own wall clock shows at once.
 
 *Which peers count*: the configured ones, while their reading is recent.
 
@@ -34,8 +32,6 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
-ANNOUNCED_MS: Final = 60_000
-"""How long a peer's best announcement stamp is kept before a worse one replaces it, in ms."""
 RECENT_MS: Final = 150_000
 """How long a reading stays valid; over a slow link a peer is asked every two minutes."""
 ALONE_MS: Final = 60_000
@@ -94,7 +90,6 @@ class _PeerTime:
     base_ms: int | None = None
     """Its wall clock minus our steady one."""
     error_ms: int = 0
-    by_hello: bool = False
     at_ms: int = 0
     """When it was taken, by the steady clock."""
 
@@ -167,28 +162,16 @@ class PeerClocks:
             if known is None:
                 return
             # An answer that a pause has delayed agrees with almost any clock.
-            vague = known.by_hello and error_ms > max(_VAGUE_MS, known.error_ms)
+            vague = known.base_ms is not None and error_ms > max(_VAGUE_MS, known.error_ms)
             if not vague or abs(base_ms - (known.base_ms or 0)) > error_ms + known.error_ms:
                 known.base_ms, known.error_ms = base_ms, error_ms
-            known.by_hello, known.at_ms = True, answered_ms
+            known.at_ms = answered_ms
             self._outdate()
-
-    def announced(self, peer: bytes, stamp_ms: int, steady_ms: int) -> None:
-        """Record the timestamp of an announcement that the peer signed itself."""
-        with self._lock:
-            reading = self._readings.get(peer)
-            if reading is None or reading.by_hello:
-                return
-            base = stamp_ms - steady_ms
-            old = steady_ms - reading.at_ms >= ANNOUNCED_MS
-            if reading.base_ms is None or base >= reading.base_ms or old:
-                reading.base_ms, reading.at_ms = base, steady_ms
-                self._outdate()
 
     def tellers(self) -> list[bytes]:
         """Return the peers whose hello includes their time, and so can be asked again."""
         with self._lock:
-            return [peer for peer, reading in self._readings.items() if reading.by_hello]
+            return [peer for peer, each in self._readings.items() if each.base_ms is not None]
 
     def offsets(self, wall_ms: int, steady_ms: int) -> dict[bytes, int]:
         """Return how far our clock is ahead of each peer's known clock, in milliseconds."""
@@ -221,19 +204,18 @@ class PeerClocks:
         return verdict
 
     def _judge(self, last: _Verdict, ahead_ms: int, steady_ms: int) -> _Verdict:
-        reported = [
-            (offset, reading.by_hello)
+        measured = [
+            offset
             for peer, reading in self._readings.items()
             if peer in self._configured
             and steady_ms - reading.at_ms <= RECENT_MS
             and (offset := reading.offset_ms(ahead_ms)) is not None
         ]
-        measured = [offset for offset, by_hello in reported if by_hello]
         base_ms = self._other_base_ms(measured, last.base_ms, ahead_ms, steady_ms)
         jumped = abs(ahead_ms - last.ahead_ms) > LIVE_TOLERANCE_MS
         if jumped:
             self._jump = self._jump[0] + ahead_ms - last.ahead_ms, steady_ms
-        confirmed = any(abs(each) <= LIVE_TOLERANCE_MS for each, _ in reported)
+        confirmed = any(abs(each) <= LIVE_TOLERANCE_MS for each in measured)
         undone = abs(self._jump[0]) <= LIVE_TOLERANCE_MS
         if confirmed or undone or steady_ms - self._jump[1] > JUMP_SHOWN_MS:
             self._jump = 0, 0
@@ -243,7 +225,7 @@ class PeerClocks:
         elif measured or jumped:
             self._expires_from_ms = -math.inf
         view = replace(
-            _summary([each for each, _ in reported], self._peers_min),
+            _summary(measured, self._peers_min),
             may_expire=steady_ms >= self._expires_from_ms,
             jump_ms=self._jump[0],
         )

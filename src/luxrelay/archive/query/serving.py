@@ -67,6 +67,10 @@ class ArchiveHead:
     messages: int = 0
     size_bytes: int = 0
     floor: int = 0
+    floor_ms: int = 0
+    newest_ms: int = 0
+    evicted_seq: int = 0
+    erased: tuple[tuple[int, int], ...] = ()
 
 
 _TIMED_ROWS: Final = 1_000
@@ -83,6 +87,8 @@ class ArchiveStore:
 
     cursor_key = b""
     """None: a gateway joins these pages with its store's by positions that it makes."""
+    losers = None
+    _following = None
 
     def __init__(self, path: Root) -> None:
         self._lock, self._search_lock = threading.Lock(), threading.Lock()

@@ -79,7 +79,7 @@ def member_name(process: str, unique: str) -> str:
 
 
 def knows_envelopes(member: str) -> bool:
-    """Return whether a member removes envelopes; before 0.3.0 it had no name, or a random one."""
+    """Return whether a member removes envelopes; one with no name or a random one may not."""
     return re.fullmatch(r"([0-9a-f]{32})?", member) is None
 
 

@@ -145,7 +145,7 @@ def base_of(
         hosted=hosted,
         host=host,
         clock_ms=clock.now_ms,
-        rolled_back=known.ran_without_marks,
+        is_outdated=known.ran_without_marks,
     )
     return BaseParts(
         config=config,

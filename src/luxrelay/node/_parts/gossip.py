@@ -15,7 +15,6 @@ from luxrelay._relay.mesh.catch_up.state import CatchUpState
 from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
 from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
 from luxrelay._relay.net import GossipDriver
-from luxrelay._relay.net.bans import steady_ms
 from luxrelay.node._parts.catch_up import may_replace_gossip
 from luxrelay.node._parts.foundation import BaseParts
 
@@ -29,7 +28,6 @@ def gossip_ingest_of(base: BaseParts, ingest: Ingest, globals_: GlobalTopics) ->
         inline_blob_max=base.host.config.inline_blob_max,
         peers_max=2 * base.config.connections_max,  # those that left lately are still of interest
         clock_ms=base.clock.now_ms,
-        announced=lambda peer, stamp_ms: base.peer_clocks.announced(peer, stamp_ms, steady_ms()),
     )
 
 

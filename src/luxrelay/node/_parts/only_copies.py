@@ -9,17 +9,14 @@ import trio
 
 from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.mesh.only_copies.confirmations import DerivedConfirmations, PeerConfirmations
+from luxrelay._relay.mesh.only_copies.confirmations import PeerConfirmations
 from luxrelay._relay.mesh.only_copies.keeper import NodeStanding, OnlyCopyKeeper
 from luxrelay._relay.mesh.only_copies.peers import Confirmers
 from luxrelay._relay.net import GossipDriver
-from luxrelay._relay.net._blobs.wire import CONFIRMATIONS
 from luxrelay._relay.net.addresses import parse_peer_address
-from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import NodeRole, PeerId, topic_for_namespace
 from luxrelay.node._health.network import ALONE_S
-from luxrelay.node._parts.blobs import BlobSide
 from luxrelay.node._parts.foundation import BaseParts
 
 
@@ -55,7 +52,6 @@ def only_copies_of(base: BaseParts, ingest: Ingest, driver: GossipDriver) -> Onl
         is_cut_off=is_cut_off,
         names_peers=names_peers,
         is_light=is_light,
-        confirms=partial(gossip.serves, protocol=CONFIRMATIONS),
     )
     confirmers = Confirmers(
         gossip, subscribers, lambda x: x in listed or driver.book.was_dialled(x), is_cut_off
@@ -74,22 +70,13 @@ def only_copies_of(base: BaseParts, ingest: Ingest, driver: GossipDriver) -> Onl
     return keeper
 
 
-def confirming_of(
-    base: BaseParts, keeper: OnlyCopyKeeper | None, streams: ReconcileStreams, blobs: BlobSide
-) -> Callable[[], Awaitable[None]]:
+def confirming_of(base: BaseParts, keeper: OnlyCopyKeeper | None) -> Callable[[], Awaitable[None]]:
     """Return the keeper's background task. Every relay answers its peers' questions from now on."""
-    direct = PeerConfirmations(
+    confirmations = PeerConfirmations(
         base.host,
         lambda each: base.store.is_whole(each, base.clock.now_ms()),
         bool if keeper is None else keeper.is_cut_off,
     )
     if keeper is None:
         return trio.sleep_forever
-    derived = DerivedConfirmations(
-        streams,
-        blobs.exchange,
-        was_fetched=blobs.uplink.was_given,
-        inline_blob_max=base.config.inline_blob_max,
-        rng=base.rng,
-    )
-    return partial(keeper.keep, direct, derived)
+    return partial(keeper.keep, confirmations)

@@ -25,7 +25,7 @@ def resolved_of(
     hosted: HostedNamespaces,
     host: RelayHost,
     clock_ms: Callable[[], int],
-    rolled_back: bool,
+    is_outdated: bool,
 ) -> ResolvedTime:
     """Return it as the store has saved it."""
 
@@ -56,7 +56,7 @@ def resolved_of(
         is_open=is_open,
         has_unlisted_peers=has_unlisted_peers,
         clock_ms=clock_ms,
-        rolled_back=rolled_back,
+        is_outdated=is_outdated,
         # With more of them than the cluster has relays, some belong to another cluster.
         sync_peers=config.sync_peers if len(config.sync_peers) <= len(config.gossip_peers) else (),
     )

@@ -116,7 +116,7 @@ def stage_state(batch: RowBatch, state: NamespaceState, before: NamespaceState |
     elif before is not None and layout.has_past(before):
         batch.delete(layout.META, layout.PAST_PREFIX + name)
     if state.erased != (() if before is None else before.erased):
-        batch.put(layout.META, layout.ERASED_PREFIX + name, layout.encode_ranges(state.erased))
+        batch.put(layout.META, layout.ERASED_PREFIX + name, layout.encodes(state.erased))
 
 
 class Rows:

@@ -73,7 +73,7 @@ class ChangedHeadsAnswers:
         ), heads
 
     def _all(self, store: RelayStore, given: bytes) -> _Page:
-        """Answer a reader of a release before 0.7.0."""
+        """Answer a request without ``selected``: the heads of all topics."""
         cursor = given.removeprefix(self._instance) if given.startswith(self._instance) else b""
         if (scope := TOPIC_SCOPE.get()) is None:
             page = store._changed_heads(cursor, self._heads_max)

@@ -75,7 +75,7 @@ class ChangedHeadsCalls(RelayConnection):
         Raises:
             SyncUnreachableError: no answer in time.
             SyncRemoteError: an answer that cannot be used, or more than ``heads_max`` heads;
-                ``unimplemented`` from an older relay.
+                ``unimplemented`` from an archive.
 
         """
         count, pace = 0, self._pace()

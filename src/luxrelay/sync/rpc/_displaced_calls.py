@@ -34,7 +34,7 @@ class DisplacedCalls(RelayConnection):
 
         Raises:
             SyncUnreachableError: no answer in time.
-            SyncRemoteError: an answer that cannot be used; ``unimplemented`` from an older relay.
+            SyncRemoteError: an answer that cannot be used; ``unimplemented`` from an archive.
 
         """
         request = pb.ListDisplacedRequest(

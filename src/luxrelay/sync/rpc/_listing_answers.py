@@ -9,7 +9,7 @@ from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.rpc._listing_frames import listing_frames
-from luxrelay.sync.rpc.backing import KeyedStore, StoreHead
+from luxrelay.sync.rpc.backing import StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import ServedCall
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.stats import SyncCounters
@@ -31,7 +31,7 @@ class ListingAnswers:
     def frames(
         self,
         request: pb.ListHeadsRequest | pb.ListHeldRequest,
-        store: KeyedStore,
+        store: SyncStore,
         call: ServedCall,
         entry_of: Callable[[StoreHead], _Entry],
         size_of: Callable[[_Entry], int],

@@ -27,6 +27,6 @@ def listing_frames(entries: Sequence[_Entry], *, batched: bool) -> Iterator[_Ent
 
 
 def listing_entries(frames: Iterable[_Entry]) -> Iterator[_Entry]:
-    """Yield the entries of frames of either form; earlier releases send no batches."""
+    """Yield the entries of frames of either form."""
     for frame in frames:
         yield from frame.batch or (frame,)

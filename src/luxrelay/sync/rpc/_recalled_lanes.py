@@ -22,7 +22,7 @@ _PAGE_COST: Final = 100
 
 
 class RecalledLanes:
-    """A relay of an earlier release, and any relay without a time, names one lane of a topic."""
+    """Without a time, a relay names only one lane of a topic."""
 
     def __init__(self) -> None:
         self.since_ms: int | None = None

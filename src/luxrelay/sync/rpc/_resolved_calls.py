@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus._model.resolution import (
-    OLDER_RELAY,
     Holder,
     MemberShare,
     PossibleLoss,
@@ -30,7 +29,7 @@ class ResolvedCalls(RelayConnection):
         until_ms: int = 0,
         members: Sequence[str] | None = None,
     ) -> Resolution:
-        """Return whether the relay has all messages of a period; an older relay is ``unknown``.
+        """Return whether the relay has all messages of a period; an archive says ``unknown``.
 
         Args:
             parents: The ids of topics whose names the relay knows.
@@ -58,7 +57,7 @@ class ResolvedCalls(RelayConnection):
             found = self._unary(lambda x: RelaySyncStub(x).GetResolved(request, timeout=timeout_s))
         except SyncRemoteError as error:
             if error.unimplemented:
-                return OLDER_RELAY
+                return Resolution(state="unknown", reason="the server has no resolved time")
             raise
         losses = ((x.source, x.topic, x.since_ms, x.until_ms, x.reason) for x in found.losses)
         return Resolution(

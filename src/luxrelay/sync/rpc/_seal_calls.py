@@ -23,7 +23,7 @@ def ask_seal(client: RelayConnection, request: SealRequest) -> SealAnswer:
 
     Raises:
         SyncUnreachableError: no answer in time.
-        SyncRemoteError: the signer cannot be reached or refuses; ``unimplemented`` before 0.7.0.
+        SyncRemoteError: the signer cannot be reached or refuses.
 
     """
     topic, (since_ms, until_ms), signer, start, name = request

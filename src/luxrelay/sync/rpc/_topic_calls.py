@@ -39,7 +39,7 @@ class TopicCalls(RelayConnection):
         Raises:
             BusArgumentError: a pattern is invalid.
             SyncUnreachableError: no answer in time.
-            SyncRemoteError: an answer that cannot be used; ``unimplemented`` from an older relay.
+            SyncRemoteError: an answer that cannot be used; ``unimplemented`` from an archive.
 
         """
         parsed = list(map(TopicPattern.parse, patterns))

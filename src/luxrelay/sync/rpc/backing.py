@@ -20,6 +20,8 @@ from luxrelay.sync.messages import PublishItem, PublishReceipt, QuotaUse
 
 if TYPE_CHECKING:  # naming a store must not load RocksDB
     from luxrelay.store import BucketQuery, NamespaceQuery
+    from luxrelay.store.displaced.reading import DisplacedMessages
+    from luxrelay.store.reading.following import FollowerReads
 
 Hold = Callable[[float], Verdict]
 """Waits up to the given seconds until the heads are current enough to sign new messages from."""
@@ -164,9 +166,44 @@ class StoreHead(Protocol):
         """Nothing at or below is expected any more."""
         ...
 
+    @property
+    def floor_ms(self) -> int:
+        """The newest timestamp among the messages up to the floor."""
+        ...
+
+    @property
+    def newest_ms(self) -> int:
+        """The newest timestamp that was ever stored."""
+        ...
+
+    @property
+    def evicted_seq(self) -> int:
+        """The highest sequence that was deleted before its time."""
+        ...
+
+    @property
+    def erased(self) -> Sequence[tuple[int, int]]:
+        """The ranges of sequences that were erased."""
+        ...
+
 
 class SyncStore(Protocol):
     """The store methods that RelaySync needs."""
+
+    @property
+    def cursor_key(self) -> bytes:
+        """Authenticates the cursors that clients are given; empty if they are plain positions."""
+        ...
+
+    @property
+    def losers(self) -> DisplacedMessages | None:
+        """The displaced messages; None for an archive."""
+        ...
+
+    @property
+    def _following(self) -> FollowerReads | None:
+        """The log of changed heads; None for an archive."""
+        ...
 
     def query(self, query: NamespaceQuery, now_ms: int) -> StorePage:
         """Return one page of a namespace."""
@@ -227,15 +264,6 @@ class SyncStore(Protocol):
 
     def bucket_ids(self, query: BucketQuery, now_ms: int) -> tuple[Sequence[ContentId], bytes]:
         """Return a bucket's content ids, except those older than a cut-off, and the next cursor."""
-        ...
-
-
-class KeyedStore(SyncStore, Protocol):
-    """A store with a key for cursors; the server gives out plain positions for any other."""
-
-    @property
-    def cursor_key(self) -> bytes:
-        """Authenticates the cursors that clients are given; empty if they are plain positions."""
         ...
 
 

@@ -62,7 +62,6 @@ from luxrelay.sync.rpc.config import (
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
 from luxrelay.sync.rpc.frames import (
     PageCheck,
-    PageOverrunError,
     read_page_frame,
     to_head,
     to_message,
@@ -192,7 +191,7 @@ class RelaySyncClient(
             from_time: Inclusive lower bound of header timestamps, Unix milliseconds.
             to_time: Inclusive upper bound, Unix milliseconds; 0 for none.
             cursor: ``status.next_cursor`` of the previous page; keep the other arguments.
-            descending: Read the range from its upper end; raises if the relay is too old for it.
+            descending: Read the range from its upper end; raises if the relay cannot.
             max_bytes: Bytes of headers and blobs; 0 for 16 MiB, which is the most.
             held: Include expired messages that are kept until the archive has read them.
             deadline_s: Seconds; the configuration's when not given.
@@ -225,7 +224,7 @@ class RelaySyncClient(
 
     def _descended(self, page: SyncPage) -> SyncPage:
         """Check that a page is descending, as requested, and return it."""
-        if not page.status.descending:  # an older relay ignores the request's unknown field
+        if not page.status.descending:  # LP-6421 has no such field, so others may ignore it
             raise _ascends_only(self.address)
         for one, other in pairwise(page.messages):
             if other.seq > one.seq:
@@ -619,7 +618,7 @@ class RelaySyncClient(
 
         size = 0
         try:
-            with closing(self._stream(start, scope)) as frames, suppress(PageOverrunError):
+            with closing(self._stream(start, scope)) as frames:
                 for frame in frames:
                     check.take(frame)
                     if flow is not None:
@@ -669,7 +668,7 @@ def _ascends_only(address: str) -> SyncRemoteError:
     error = SyncRemoteError(
         "the relay does not know descending order, and sent its oldest messages",
         where=address,
-        hint="upgrade it, or read in ascending order from a sequence below its head",
+        hint="read in ascending order from a sequence below its head",
     )
     error.unimplemented = True
     return error

@@ -80,13 +80,6 @@ class _IncomingLane:
     status: SyncStatus | None = None
 
 
-class PageOverrunError(Exception):
-    """A lane follows one that has more. The page ends before it, and is valid up to there.
-
-    Relays before 0.5.0 go on to the next lane when a lane's next message does not fit.
-    """
-
-
 class PageCheck:
     """Gathers the frames of one SyncNamespace answer and checks each against the request.
 
@@ -127,7 +120,6 @@ class PageCheck:
 
         Raises:
             ValueError: the frame has something that was not requested.
-            PageOverrunError: the page is complete, and the rest of the answer is to be ignored.
 
         """
         if isinstance(frame, list):
@@ -278,7 +270,7 @@ class PageCheck:
             if not self._waiting:
                 raise ValueError("a frame follows the status")
             if self._done and _status_of(self._done[-1]).has_more:
-                raise PageOverrunError
+                raise ValueError("a lane follows one that has more")
             self._lane = self._waiting.pop()
         if namespace_id != self._lane.asked.namespace_id:
             raise ValueError("a message of another namespace")

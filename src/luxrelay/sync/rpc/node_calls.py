@@ -14,7 +14,7 @@ from luxrelay._base.proto import relay_node_pb2 as node_pb
 from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import TIMEOUT_MS, ReplicaRequest, replica_request
-from luxrelay.errors import ReplicationError, SyncArgumentError, SyncRemoteError
+from luxrelay.errors import ReplicationError, SyncArgumentError
 from luxrelay.sync._policy_exchange import ROUNDS_MAX
 from luxrelay.sync.following import FollowEvent, SubscribeWanted
 from luxrelay.sync.messages import PublishItem, PublishReceipt, QuotaUse, Watermark
@@ -30,7 +30,7 @@ from luxrelay.sync.rpc.config import (
 )
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
 from luxrelay.sync.rpc.frames import publish_frames, to_quota, to_receipt, to_watermark
-from luxrelay.sync.rpc.subscription_frames import from_wanted, needs, to_events
+from luxrelay.sync.rpc.subscription_frames import from_wanted, to_events
 
 
 class NodeCalls(RelayConnection):
@@ -72,7 +72,6 @@ class NodeCalls(RelayConnection):
         rounds = 1 + len(checked) // config.publish_items + size // config.publish_bytes
         if (wanted := _wanted(replicas, trusted_relays, wait_s)) is not None:
             return self._publish_replicated(checked, wanted)
-        with_sidecar = any(item.sidecar for item in checked)
         sent: list[int] = []
 
         def requests() -> Iterator[node_pb.PublishRequest]:
@@ -91,8 +90,6 @@ class NodeCalls(RelayConnection):
         ):
             if answered >= len(sent) or len(answer.receipts) != sent[answered]:
                 raise self._bad("receipts that do not match the items")
-            if with_sidecar and answer.knows < node_pb.PublishItem.SIDECAR_FIELD_NUMBER:
-                raise self._bad("it is of an older version and takes messages without sidecars")
             try:
                 receipts += [to_receipt(each) for each in answer.receipts]
             except ValueError as error:
@@ -125,10 +122,6 @@ class NodeCalls(RelayConnection):
                     short.append(error)
         except ValueError:
             raise self._bad("receipts that do not match the items") from None
-        except SyncRemoteError as error:
-            if error.unimplemented:
-                error.hint = "replicas need a relay of a later release that takes messages here"
-            raise
         if short:
             worst = min(short, key=lambda each: each.copies)
             worst.receipts = receipts
@@ -137,14 +130,12 @@ class NodeCalls(RelayConnection):
 
     def _follow(self, wanted: SubscribeWanted) -> Generator[FollowEvent, None, None]:
         """Yield the node's events, as `RelaySyncClient.subscribe` does without filling gaps."""
-        request, (needed, name) = from_wanted(wanted), needs(wanted)
+        request = from_wanted(wanted)
         silence_s = self.config.silence_s
         for frame in self._stream(
             lambda channel: with_idle_timeout(RelayNodeStub(channel).Subscribe(request), silence_s),
             None,
         ):
-            if frame.knows < needed:
-                raise self._bad(f"it is of an older version and does not know {name!r}")
             try:
                 events = to_events(frame)
             except ValueError as error:
@@ -190,8 +181,7 @@ class NodeCalls(RelayConnection):
         Raises:
             SyncArgumentError: too many, or one that has not 32 bytes.
             SyncUnreachableError: no answer in time.
-            SyncRemoteError: the node takes no messages or is of an older version, or its answer
-                cannot be used.
+            SyncRemoteError: the node takes no messages, or its answer cannot be used.
 
         Source: S7.
 
@@ -259,7 +249,7 @@ class NodeCalls(RelayConnection):
             raise self._bad("watermarks of other namespaces")
         return stand
 
-    def set_holds(self, add: Sequence[str] = (), drop: Sequence[str] = ()) -> list[str] | None:
+    def set_holds(self, add: Sequence[str] = (), drop: Sequence[str] = ()) -> list[str]:
         """Return the relay's holds, durably, after it has added and dropped these.
 
         A hold gives each lane of some topics, also of later ones, a watermark of 0 until it has its
@@ -268,9 +258,6 @@ class NodeCalls(RelayConnection):
         Args:
             add: Each ``all``, ``pattern:/fleet/**``, or ``parent:`` and a topic's id as hex.
             drop: Holds to end, with the watermarks that no other hold covers.
-
-        Returns:
-            None from a relay before 0.3.0, which keeps no holds.
 
         Raises:
             SyncUnreachableError: no answer in time.
@@ -283,7 +270,7 @@ class NodeCalls(RelayConnection):
                 request, timeout=self.config.publish_s
             )
         )
-        return list(answer.holds.holds) if answer.HasField("holds") else None
+        return list(answer.holds.holds)
 
 
 def _wanted(

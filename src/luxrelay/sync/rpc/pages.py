@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import accumulate
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from luxrelay._base.parsing.wire import varint
 from luxrelay._base.proto import relay_sync_pb2 as pb
@@ -77,7 +77,7 @@ class FrameBytes:
         grouped: bool,
         blob_max: int = 0,
         marks: bool = False,
-        was_deleted: Callable[[StoreRow], bool] | None = None,
+        was_deleted: Callable[[Any], bool] | None = None,
     ) -> None:
         self._grouped, self._marks, self._was_deleted = grouped, marks, was_deleted
         self._blob_max = blob_max or c.MAX_BLOB_BYTES
@@ -218,7 +218,7 @@ class ServedPageRequest:
             size=min(request.max_bytes or config.page_bytes_max, config.page_bytes_max),
             frame_rows=min(request.max_frame_messages or 1, config.frame_messages_max),
             frame_size=min(request.max_frame_bytes or config.frame_bytes, config.frame_bytes),
-            # Earlier releases blame a relay for more, which only KZG proofs can add.
+            # A caller that names no limit would blame us for more, which only KZG proofs can add.
             blob_size=request.max_blob_bytes or c.MAX_BLOB_BYTES,
             held=request.held,
             descending=request.descending,
@@ -298,13 +298,12 @@ class PageReader:
         self._now_ms = now_ms
         self._stop = stop
         self._turns = turns
-        # `SyncStore` cannot ask for more than it did in the first release.
-        following = getattr(store, "_following", None)
+        following = store._following  # noqa: SLF001  no user needs it
         self._frame = FrameBytes(
             grouped=request.frame_rows > 1,
             blob_max=request.blob_size,
             marks=request.blob_marks,
-            was_deleted=following and following.has_deleted_blob,
+            was_deleted=None if following is None else following.has_deleted_blob,
         )
         self.messages = 0
         """Messages sent so far."""

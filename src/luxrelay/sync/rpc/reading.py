@@ -25,12 +25,11 @@ from luxrelay.sync.negentropy import ReconcileConfig
 from luxrelay.sync.reconcile import TreeConfig
 from luxrelay.sync.rpc._changed_heads_answers import ChangedHeadsAnswers
 from luxrelay.sync.rpc._displaced_answers import list_displaced
-from luxrelay.sync.rpc._earlier_store import completed
 from luxrelay.sync.rpc._listing_answers import ListingAnswers
 from luxrelay.sync.rpc._resolved_answers import Resolver, get_resolved
 from luxrelay.sync.rpc._seal_calls import Sealer, get_seal
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
-from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
+from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncServerConfig
 from luxrelay.sync.rpc.pages import PageReader, ServedPageRequest, to_frame
@@ -69,7 +68,7 @@ class SyncServicer(RelaySyncServicer):
         resolver: Resolver | None = None,
         sealer: Sealer | None = None,
     ) -> None:
-        self._store = None if store is None else completed(store)
+        self._store = store
         self._directory, self._documents, self._resolver = directory, documents, resolver
         self._sealer = sealer
         self._uplink = uplink
@@ -167,8 +166,7 @@ class SyncServicer(RelaySyncServicer):
         """Return a page of the heads that have changed after a cursor."""
         with self._calls.call("ListChangedHeads", context) as call, call.turn() as turn:
             store, now_ms = self._open_store(call), self._clock_ms()
-            # `SyncStore` cannot ask for more than it did in the first release.
-            if not hasattr(store, "_changed_heads"):
+            if store._following is None:  # noqa: SLF001  no user needs it
                 call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this store keeps no log of changes")
             page, heads = self._changes.page(store, request, now_ms)
             page.heads.extend(self._head(head, now_ms) for head in heads)
@@ -203,8 +201,7 @@ class SyncServicer(RelaySyncServicer):
     ) -> pb.ListDisplacedResponse:
         """Return a page of the messages that lost their slot."""
         with self._calls.call("ListDisplaced", context) as call, call.turn() as turn:
-            # `SyncStore` cannot ask for more than it did in the first release.
-            if (losers := getattr(self._open_store(call), "losers", None)) is None:
+            if (losers := self._open_store(call).losers) is None:
                 call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this store keeps no displaced messages")
             page = list_displaced(losers, request, self._time_of(request))
             turn.read(page.ByteSize())
@@ -429,9 +426,7 @@ class SyncServicer(RelaySyncServicer):
         )
 
     def _head(self, head: StoreHead, now_ms: int) -> pb.NamespaceHeadResponse:
-        # `StoreHead` cannot ask for more than it did in the first release.
-        newest_ms = getattr(head, "newest_ms", 0)
-        erased = [seq for each in getattr(head, "erased", ()) for seq in each]
+        erased = [seq for each in head.erased for seq in each]
         return pb.NamespaceHeadResponse(
             earliest_seq=head.earliest_seq,
             contiguous_seq=head.contiguous_seq,
@@ -446,20 +441,20 @@ class SyncServicer(RelaySyncServicer):
             size_bytes=head.size_bytes,
             watermark=self._open().watermark(head.namespace_id),
             floor_seq=head.floor,
-            newest_timestamp=newest_ms if newest_ms > head.latest_timestamp else 0,
-            floor_ms=getattr(head, "floor_ms", 0),
-            evicted_seq=max([getattr(head, "evicted_seq", 0), *erased[-1:]]),
+            newest_timestamp=head.newest_ms if head.newest_ms > head.latest_timestamp else 0,
+            floor_ms=head.floor_ms,
+            evicted_seq=max([head.evicted_seq, *erased[-1:]]),
             erased=erased,
         )
 
-    def _open_store(self, call: ServedCall) -> KeyedStore:
+    def _open_store(self, call: ServedCall) -> SyncStore:
         if self._store is None:
             call.refuse(
                 grpc.StatusCode.UNIMPLEMENTED, "this relay holds no messages; ask another relay"
             )
         return self._store
 
-    def _open(self) -> KeyedStore:
+    def _open(self) -> SyncStore:
         assert self._store is not None, "a head came from it"
         return self._store
 
@@ -489,7 +484,7 @@ def _part_of(blob: bytes, request: pb.GetBlobPartsRequest) -> memoryview:
 def _refuse_unseen_lanes(request: pb.SyncRequest, store: SyncStore, call: ServedCall) -> None:
     """Refuse a topic that has only lanes to a caller that knows none, and would take it for empty.
 
-    Every release of our client sets ``max_frame_messages``, which LP-6421 does not have.
+    Our client always sets ``max_frame_messages``, which LP-6421 does not have.
     """
     if any(field.number > _SPECIFIED_FIELDS for field, _ in request.ListFields()):
         return

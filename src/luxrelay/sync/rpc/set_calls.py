@@ -19,7 +19,7 @@ from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
-from luxrelay.errors import ReconcileError, SyncRemoteError, SyncUnreachableError
+from luxrelay.errors import ReconcileError, SyncUnreachableError
 from luxrelay.sync.held import HeldLane, from_steps
 from luxrelay.sync.messages import BlobAnswer, LaneRange, PageFlow, WireMessage
 from luxrelay.sync.negentropy import Initiator
@@ -39,8 +39,6 @@ RESUMED_BYTES: Final = 64 * 1024
 BARREN_MAX: Final = 3
 """Askings in a row that may bring nothing once an answer has begun: the one that was cut before
 gRPC handed anything out, and those that began on its connection before that was known as lost."""
-WHOLE_BLOB_S: Final = 150.0
-"""Deadline of GetBlob at a relay that sends no parts, seconds: 2 MiB at 128 kbit/s and a little."""
 _Parts = Generator[bytes, None, None]
 
 
@@ -53,9 +51,6 @@ _Questions = queue.SimpleQueue[pb.ReconcileRequest | None]
 
 class SetCalls(RelayConnection):
     """The calls of RelaySync that compare sets."""
-
-    _whole_blobs = False
-    """Whether the relay is known to send whole blobs only."""
 
     def list_held(
         self, parent: bytes | None = None, *, scope: CallScope | None = None
@@ -324,8 +319,7 @@ class SetCalls(RelayConnection):
             return b""
         if deadline_s:
             require_id("commitment", commitment, c.HASH_BYTES)
-            whole = self._whole_blob(commitment, 0, 0, deadline_s)
-            return None if whole is None else b"".join(whole.parts)
+            return self._whole_blob(commitment, deadline_s)
         received, total, left = bytearray(), 1, RESUMES_MAX
         count, barren, began = 0, 0, False
         while len(received) < total:
@@ -360,7 +354,6 @@ class SetCalls(RelayConnection):
     ) -> BlobAnswer | None:
         """Return a part of a blob as it comes; None when the relay does not hold the blob.
 
-        A relay of an earlier version sends the whole at once; what was not asked for is left out.
         Nothing is verified here: the receiver checks length and commitment.
 
         Args:
@@ -382,8 +375,6 @@ class SetCalls(RelayConnection):
         require_id("commitment", commitment, c.HASH_BYTES)
         require("offset", offset, 0, c.MAX_WIRE_BLOB_BYTES - 1)
         require("count", count, 0, c.MAX_WIRE_BLOB_BYTES)
-        if self._whole_blobs:
-            return self._whole_blob(commitment, offset, count)
         request = pb.GetBlobPartsRequest(
             kzg=True,
             commitment=commitment,
@@ -399,13 +390,7 @@ class SetCalls(RelayConnection):
             scope,
             again=False,
         )
-        try:
-            first = next(frames, None)
-        except SyncRemoteError as error:
-            if not error.unimplemented:
-                raise
-            self._whole_blobs = True
-            return self._whole_blob(commitment, offset, count)
+        first = next(frames, None)
         if first is None:
             raise self._bad("no frame about a blob")
         if not first.found:
@@ -437,9 +422,7 @@ class SetCalls(RelayConnection):
         finally:
             frames.close()
 
-    def _whole_blob(
-        self, commitment: bytes, offset: int, count: int, deadline_s: float = WHOLE_BLOB_S
-    ) -> BlobAnswer | None:
+    def _whole_blob(self, commitment: bytes, deadline_s: float) -> bytes | None:
         request = pb.GetBlobRequest(commitment=commitment, kzg=True)
         answer: pb.GetBlobResponse = self._unary(
             lambda channel: RelaySyncStub(channel).GetBlob(request, timeout=deadline_s)
@@ -447,10 +430,4 @@ class SetCalls(RelayConnection):
         blob = answer.blob
         if len(blob) > c.MAX_WIRE_BLOB_BYTES or bool(blob) is not answer.found:
             raise self._bad(f"a blob of {len(blob)} bytes")
-        if not answer.found:
-            return None
-
-        def parts() -> _Parts:
-            yield blob[offset : offset + count] if count else blob[offset:]
-
-        return BlobAnswer(len(blob), parts())
+        return blob or None

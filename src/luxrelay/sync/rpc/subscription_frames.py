@@ -38,9 +38,6 @@ _BLOBS: Final = {
     "none": pb.SubscribeRequest.NONE,
 }
 _BLOBS_OF: Final = {value: name for name, value in _BLOBS.items()}
-_NEW_FIELDS: Final = ((7, "ordered"), (8, "senders"), (9, "max_rate"), (10, "blobs"))
-"""Fields that change which messages arrive, so a relay that ignores them must be refused."""
-_PLAIN: Final = SubscribeWanted(namespaces=[NamespaceId(bytes(c.NAMESPACE_BYTES))])
 
 
 def from_wanted(wanted: SubscribeWanted) -> pb.SubscribeRequest:
@@ -86,14 +83,6 @@ def to_wanted(frame: pb.SubscribeRequest) -> SubscribeWanted:
     )
 
 
-def needs(wanted: SubscribeWanted) -> tuple[int, str]:
-    """Return the highest field that a node must know for this, and its name."""
-    for field, name in reversed(_NEW_FIELDS):
-        if getattr(wanted, name) != getattr(_PLAIN, name):
-            return field, name
-    return 0, ""
-
-
 def from_events(events: Sequence[FollowEvent]) -> Iterator[pb.SubscribeReply]:
     """Yield the events as frames."""
     frame, size = pb.SubscribeReply(knows=KNOWS), 0
@@ -133,7 +122,7 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:  # noqa: C901  a case 
             return pb.SubscribeEvent(message=followed)
         case FollowedGap(lane, first, last, reason):
             gap = pb.FollowedGap(namespace_id=lane, first=first, last=last, reason=reason)
-            if reason == "evicted":  # clients before 0.3.0 ask for a gap of another reason again
+            if reason == "evicted":  # on the wire it is an expiry with a flag
                 gap.reason, gap.evicted = "expired", True
             gap.parent_id, gap.newest_ms = event.parent_id or b"", event.newest_ms
             gap.expired, gap.coming, gap.erased = event.expired, event.coming, event.erased

@@ -15,8 +15,8 @@ REQUEST = BlobRequest(commitment=bytes(range(32)), length=5, kind=CommitmentKind
 
 
 def test_request_layout() -> None:
-    """Version, kind, commitment and length, big-endian (G11)."""
-    assert REQUEST.encode().hex() == "0101" + bytes(range(32)).hex() + "00000005"
+    """Version, kind, commitment, length, offset and count, big-endian (G11)."""
+    assert REQUEST.encode().hex() == "0201" + bytes(range(32)).hex() + "00000005" + "0" * 16
     assert BlobRequest.decode(REQUEST.encode()) == REQUEST
 
 
@@ -34,10 +34,10 @@ def test_take_every_length_of_a_blob(length: int) -> None:
         b"",
         REQUEST.encode()[:-1],
         REQUEST.encode() + b"\x00",
-        b"\x02" + REQUEST.encode()[1:],
-        b"\x01\x03" + REQUEST.encode()[2:],
-        REQUEST.encode()[:-4] + bytes(4),
-        REQUEST.encode()[:-4] + (MAX_BLOB_BYTES + 1634).to_bytes(4),
+        b"\x01" + REQUEST.encode()[1:],
+        b"\x02\x04" + REQUEST.encode()[2:],
+        REQUEST.encode()[:-12] + bytes(12),
+        REQUEST.encode()[:-12] + (MAX_BLOB_BYTES + 1634).to_bytes(4) + bytes(8),
         BlobRequest(commitment=bytes(32), length=MAX_BLOB_BYTES + 1).encode(),
     ],
 )
@@ -54,7 +54,7 @@ def test_nothing_but_frame_errors(data: bytes) -> None:
         request = BlobRequest.decode(data)
     except FrameError:
         return
-    assert data in {request.encode(), request.encode_range()}
+    assert data in {request.encode(), request.encode()}
 
 
 @pytest.mark.parametrize("name", list(BlobConfig.__dataclass_fields__))
@@ -75,10 +75,10 @@ RANGE = BlobRequest(commitment=bytes(range(32)), length=9, offset=4, count=3)
 
 def test_range_layout() -> None:
     """Version 2, kind, commitment, length, offset and count; the most an answer may bring."""
-    assert RANGE.encode_range().hex() == (
+    assert RANGE.encode().hex() == (
         "0200" + bytes(range(32)).hex() + "00000009" + "00000004" + "00000003"
     )
-    assert BlobRequest.decode(RANGE.encode_range()) == RANGE
+    assert BlobRequest.decode(RANGE.encode()) == RANGE
     assert (RANGE.asked, RANGE.fits(9), RANGE.fits(8)) == (3, True, False)
     rest = BlobRequest(commitment=bytes(32), length=9, offset=4, kind=CommitmentKind.SIDECAR)
     assert (rest.asked, rest.fits(5), rest.fits(4), rest.fits(10)) == (5, True, False, False)
@@ -89,14 +89,11 @@ def test_range_layout() -> None:
 )
 def test_refuse_a_range_beyond_the_blob(offset: int, count: int) -> None:
     """What lies behind the end of a blob is no question."""
-    data = RANGE.encode_range()[:-8] + offset.to_bytes(4) + count.to_bytes(4)
+    data = RANGE.encode()[:-8] + offset.to_bytes(4) + count.to_bytes(4)
     with pytest.raises(FrameError, match="bytes at"):
         BlobRequest.decode(data)
 
 
-def test_news_of_a_blob_is_no_question_of_the_older_version() -> None:
-    """HERE travels in version 2 alone."""
+def test_news_of_a_blob_travels_as_a_request() -> None:
     here = BlobRequest.here(bytes(32))
-    assert BlobRequest.decode(here.encode_range()) == here
-    with pytest.raises(FrameError, match="kind 3"):
-        BlobRequest.decode(here.encode())
+    assert BlobRequest.decode(here.encode()) == here

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from luxrelay._relay.net.peer_clocks import (
     ALONE_MS,
-    ANNOUNCED_MS,
     DOUBT_MS,
     JUMP_SHOWN_MS,
     RECENT_MS,
@@ -138,26 +137,6 @@ def test_a_slow_answer_neither_makes_a_clock_wrong_nor_hides_that_it_is():
         wrong.hello(peer, WALL + MINUTE, STEADY, STEADY + 2 * MINUTE)
     assert later(right, 2 * MINUTE).offset_ms == 0
     assert later(wrong, 2 * MINUTE).offset_ms == MINUTE
-
-
-def test_announcements_of_the_first_release_only_warn():
-    """The latest stamp against the steady clock stands: a delay only makes it look earlier."""
-    clocks = PeerClocks(PEERS)
-    for peer in PEERS[:2]:
-        clocks.connected(peer)
-        clocks.announced(peer, WALL - 9_000, STEADY)
-        clocks.announced(peer, WALL, STEADY)
-        clocks.announced(peer, WALL - 20_000, STEADY)
-    assert later(clocks, 0) == ClockOffset(peers=2, known=True)
-    assert not clocks.tellers()
-    for peer in PEERS[:2]:
-        clocks.announced(peer, WALL, STEADY + ANNOUNCED_MS)
-    seen = later(clocks, ANNOUNCED_MS)
-    assert (seen.offset_ms, seen.wrong) == (ANNOUNCED_MS, False)
-    clocks.hello(PEERS[0], WALL, STEADY, STEADY)
-    clocks.announced(PEERS[0], WALL + 50_000, STEADY)
-    assert clocks.offsets(WALL, STEADY)[PEERS[0]] == 0
-    assert clocks.tellers() == [PEERS[0]]
 
 
 def test_only_connected_peers_count():

@@ -41,6 +41,7 @@ def row(seq: int, size: int) -> StoredMessage:
 class ListStore:
     """A store that is a list, and remembers what it was asked."""
 
+    _following = None
     rows: list[StoredMessage]
     step: int = 1_000
     """Rows looked at before a page ends early, as in a narrow filter."""

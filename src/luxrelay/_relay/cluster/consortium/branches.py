@@ -78,7 +78,7 @@ class RosterBranches:
 
     def _aware_of(self, roster: Roster, grant: RosterGrant) -> list[Roster]:
         """Return the other branches that have had a grant; one that lacks it has dropped it."""
-        # Release 0.5.0 records no additions, so all that it lists may have been removed since.
+        # Without a record of additions, all that a version lists may have been removed since.
         stamp = roster.added[grant] if roster.extension.added else 0
         return [x for x in self.versions if x is not roster and x.extension.follows(stamp)]
 
@@ -142,7 +142,7 @@ class RosterBranches:
 
     @cached_property
     def single(self) -> Roster:
-        """The version for a relay of 0.5.0, which keeps only one: that which undoes least."""
+        """The version for the roster's own file, which holds only one: that which undoes least."""
 
         def undone(roster: Roster) -> tuple[int, int, int]:
             admitted = roster.relays.keys() - self.relays.keys()

@@ -62,8 +62,8 @@ class RosterDraft:
         histories = [each.extension.stamps for each in self.before.versions]
         first = max(each[0] for each in histories)
         stamps = sorted({x for each in histories for x in each if x >= first})
-        # The next stamps stand for versions that 0.5.0 signs. With a clock that is behind, two
-        # copies must still get different stamps.
+        # The next stamps stand for versions with a copied extension. With a clock that is behind,
+        # two copies must still get different stamps.
         taken = stamps[-1] + STAMPS_MAX
         stamps.append(now_us if now_us > taken else taken + 1 + now_us % _SPREAD_US)
         return tuple(stamps[-STAMPS_MAX:])

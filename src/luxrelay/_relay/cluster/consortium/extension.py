@@ -1,8 +1,7 @@
 """`RosterExtension`: a roster's limits and history, which travel as entries of its ``share``. Pure.
 
-Relays of 0.5.0 refuse a roster with a further field. They take these entries for topics that nobody
-uses, so they verify, save and pass on the same file as every other relay. The shared patterns that
-overlap a limit are in the extension too, and those relays therefore exchange no limited topic.
+The signed content has no further field, so these entries have the form of topics that nobody uses.
+The shared patterns that overlap a limit are in the extension too.
 
 Each version has a *stamp*: its time of signing in microseconds, or its number if it has no
 extension. It lists the stamps of the versions that it follows.
@@ -33,13 +32,13 @@ class RosterExtension:
     stamps: tuple[int, ...]
     """Ascending, up to this version's own. The first also stands for all below it."""
     share: tuple[str, ...] = ()
-    """The shared patterns that relays of 0.5.0 do not see."""
+    """The shared patterns that overlap a limit."""
     limits: Mapping[str, frozenset[str]] = field(default_factory=dict)
     """The members that may have the topics of each limited pattern."""
     removed: tuple[str, ...] = ()
     """The latest removals, by a member's name or a peer id; the oldest first."""
     added: tuple[int, ...] = ()
-    """The stamps of `Roster.added`, in its order; empty in a version that 0.5.0 has signed."""
+    """The stamps of `Roster.added`, in its order; empty in a version with a copied extension."""
 
     def follows(self, stamp: int) -> bool:
         """Return whether this version was signed with the changes of another, or is that one."""
@@ -67,7 +66,7 @@ class RosterExtension:
             return cls(stamps=(version,))
         fields = parse_qs(text, strict_parsing=True, errors="strict")
         steps = [int(each, 16) for each in fields["stamps"][0].split(",")]
-        # The commands of 0.5.0 copy these entries into the versions that they sign.
+        # A version may have an unchanged copy of the entries of one with a lower number.
         copies = version - int(fields["version"][0])
         steps += [1] * min(copies, STAMPS_MAX)
         if min(steps) < 1:

@@ -13,7 +13,6 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.cluster.consortium.roster import overlapping
 from luxrelay._relay.core.membership import PeerMembership, TopicLimits, unkept
 from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
@@ -34,14 +33,10 @@ class RosterStatement:
     """None if it has no roster, and 0 for one that does not count here."""
     limits: TopicLimits = field(default_factory=dict)
     """Those that it confirms."""
-    listed: tuple[str, ...] | None = None
-    """Of a relay of 0.5.0, which knows no limits: the patterns that it shares."""
 
     def lacks(self, limits: TopicLimits) -> list[str]:
         """Return the limited patterns whose topics the peer would pass on to anybody."""
-        if self.listed is None:
-            return unkept(limits, self.limits)
-        return overlapping(limits, self.listed)
+        return unkept(limits, self.limits)
 
 
 class PeerRosters:
@@ -139,7 +134,7 @@ class PeerRosters:
         with trio.move_on_after(LIMIT_S if is_own else STATEMENT_S) as waiting:
             while not self._is_cleared(peer):
                 if not self._has_stated(peer) and self._connections.pop(peer, None) is not None:
-                    self._inbound.end(peer)  # relays of all releases then send their roster again
+                    self._inbound.end(peer)  # it then sends its roster again
                 await self.changed.wait()
         if waiting.cancelled_caught:
             if is_own:

@@ -8,7 +8,7 @@ from typing import Final
 
 from luxrelay._relay.cluster.consortium.branches import RosterBranches
 from luxrelay._relay.cluster.consortium.peers import RosterStatement
-from luxrelay._relay.cluster.consortium.roster import overlapping, uncovered
+from luxrelay._relay.cluster.consortium.roster import uncovered
 from luxrelay._relay.core.fitness.assessment import Problem
 
 _MERGE: Final = (
@@ -77,17 +77,7 @@ def peer_problems(
         )
         remedy = "give it the table [consortium] and the roster's file, and restart it"
         yield _warning("roster-missing", text, remedy)
-    old = {peer for peer, x in statements.items() if x.listed is not None}
-    if old and (
-        patterns := overlapping(roster.share, roster.limits) or roster.single.extension.share
-    ):
-        text = (
-            f"the relay {named(old)} runs 0.5.0, which knows no limits, so it exchanges "
-            f"{', '.join(patterns)} with no partner"
-        )
-        remedy = "upgrade it; until then the steward can share patterns that overlap no limit"
-        yield _warning("roster-limit", text, remedy)
-    if waiting := {peer: x for peer, x in withheld.items() if x and peer not in old}:
+    if waiting := {peer: x for peer, x in withheld.items() if x}:
         limited = ", ".join(sorted(set[str]().union(*waiting.values())))
         text = f"the relay {named(waiting)} is not sent {limited}: it has not confirmed the limit"
         remedy = "every relay of its cluster needs this version of the roster"

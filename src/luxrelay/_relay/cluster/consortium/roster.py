@@ -61,7 +61,7 @@ class Roster:
     name: str
     version: int
     listed: tuple[str, ...]
-    """The field ``share``: the patterns that every release sees, and the extension."""
+    """The field ``share``: the patterns that overlap no limit, and the extension."""
     members: Mapping[str, tuple[str, ...]]
     """The addresses of each member's relays, with their peer ids."""
     proof: bytes
@@ -169,7 +169,7 @@ class Roster:
 
     @cached_property
     def rank(self) -> tuple[int, int, bytes]:
-        """The order of versions whose history does not decide it; relays of 0.5.0 know no other.
+        """The order of versions whose history does not decide it.
 
         A steward with two copies of the file may sign a number twice. All relays must then choose
         alike, and the one with fewer relays wins so that an addition does not undo a removal.

@@ -47,7 +47,7 @@ class MemberRow:
     """Of its roster: None until it has sent one, and 0 for one that does not count here."""
     received_until_ms: int | None = None
     """This relay has that member's messages that are dated earlier, or knows of their loss. For a
-    relay of the cluster it covers that relay's messages. None beside a relay without marks."""
+    relay of the cluster it covers that relay's messages. None while that is unknown."""
     delivered_until_ms: int | None = None
     """The same in the other direction, by that relay's word."""
 
@@ -126,14 +126,14 @@ class MemberTable:
 
     def view(self) -> dict[str, Any]:
         """Return the table for the status page."""
-        roster, stated = self.versions.current, self.versions.peers.statements
+        roster = self.versions.current
         return {
             "name": roster.newest.name,
             "version": roster.newest.version,
             "steward": roster.newest.steward_address,
             "share": list(roster.share),
             "limits": {pattern: sorted(to) for pattern, to in sorted(roster.limits.items())},
-            "without_limits": sorted(peer_text(k) for k, v in stated.items() if v.listed),
+            "without_limits": [],  # the commands of 0.7.0 read it
             "relays": [asdict(each) for each in self.rows()],
         }
 
@@ -160,7 +160,7 @@ class MemberTable:
         yield from self._of_topics()
         if foreign := sorted({x.member for x in rows if x.version == 0}):
             text = f"the roster of {', '.join(foreign)} is of another steward, or unreadable"
-            remedy = "compare the stewards in `luxrelay consortium status`, and the releases"
+            remedy = "compare the stewards in `luxrelay consortium status`"
             yield Problem("roster-conflict", text, remedy, failing=False)
         if late := {x.member for x in rows if x.link in _LINKED and (x.lag_s or 0) >= BEHIND_S}:
             text = f"messages older than {BEHIND_S:g} s still wait for {', '.join(sorted(late))}"

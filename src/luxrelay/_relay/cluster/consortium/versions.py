@@ -43,8 +43,6 @@ from luxrelay.gossip import PeerId
 
 log = field_log(logging.getLogger("luxrelay._cluster.consortium.versions"))
 
-ROSTER: Final = "/lux/relay/roster/1.0.0"
-"""Of 0.5.0: a frame is one version."""
 BRANCHES: Final = "/lux/relay/roster/1.1.0"
 """A frame has the limits that its sender confirms, and every branch."""
 LOOK_S: Final = 1.0
@@ -98,8 +96,7 @@ class RosterVersions:
         """Why the configured file does not count now, or the newest version is not saved."""
         self._offered, self._inbound = LoopWakeup(), InboundStreams()
         self.peers = PeerRosters(host, membership, self._inbound)
-        for protocol in (BRANCHES, ROSTER):
-            host.handle(protocol, self._take, partners=True)
+        host.handle(BRANCHES, self._take, partners=True)
 
     async def run(self) -> None:
         """Learn, apply and send versions until cancelled."""
@@ -212,8 +209,7 @@ class RosterVersions:
                 self.peers.note(peer, RosterStatement(None))
 
         with scope:
-            protocols = BRANCHES, ROSTER
-            await OutboundStream(self._host, peer, protocols, self._send, ended=ended).keep()
+            await OutboundStream(self._host, peer, [BRANCHES], self._send, ended=ended).keep()
 
     async def _send(self, stream: RelayStream) -> None:
         async def read_answers() -> None:
@@ -231,7 +227,7 @@ class RosterVersions:
                 )
                 if state != sent:
                     with trio.fail_after(_SEND_S):
-                        await stream.send_all(_frame(stream.protocol, *state))
+                        await stream.send_all(_frame(*state))
                 sent = state
                 await changed.wait()
 
@@ -239,9 +235,9 @@ class RosterVersions:
         """Send the version that ends a partnership, while the two still admit each other."""
         while self._host.is_connected(peer):
             with suppress(*BROKEN):
-                stream = await self._host.open_stream(peer, BRANCHES, ROSTER)
+                stream = await self._host.open_stream(peer, BRANCHES)
                 try:
-                    await stream.send_all(_frame(stream.protocol, roster, {}))
+                    await stream.send_all(_frame(roster, {}))
                     await read_frame(stream, len(_RECEIVED))
                     return
                 finally:
@@ -253,7 +249,7 @@ class RosterVersions:
             while True:
                 frame = await read_frame(stream, BRANCHES_MAX * BYTES_MAX)
                 try:
-                    statement = self._statement(stream.protocol, frame)
+                    statement = self._statement(frame)
                 except ValueError:
                     statement = self._foreign(stream, frame)
                 self.peers.note(stream.peer, statement)
@@ -261,25 +257,21 @@ class RosterVersions:
                     await stream.send_all(encode_frame(_RECEIVED))
                 await trio.sleep(LOOK_S)
 
-    def _statement(self, protocol: str, frame: bytes) -> RosterStatement:
+    def _statement(self, frame: bytes) -> RosterStatement:
         """Offer a peer's versions; raises `ValueError` if they do not count."""
         parts = frame.split(SEPARATOR, BRANCHES_MAX)
         if max(map(len, parts)) > BYTES_MAX:
             raise ValueError("too large")
-        limits = _limits_of(parts.pop(0)) if protocol == BRANCHES else None
+        limits = _limits_of(parts.pop(0))
         newest, *others = map(self._received, parts)
         self._offer(newest, *others)
-        return RosterStatement(
-            newest.version, limits or {}, newest.listed if limits is None else None
-        )
+        return RosterStatement(newest.version, limits)
 
     def _foreign(self, stream: RelayStream, frame: bytes) -> RosterStatement:
         """A cluster stays linked through a change of the steward, if the limits are repeated."""
         if stream.peer in self._membership.cluster:
             with suppress(ValueError):
-                if stream.protocol == BRANCHES:
-                    return RosterStatement(0, _limits_of(frame.partition(SEPARATOR)[0]))
-                return RosterStatement(0, listed=Roster.decode(frame, "a peer").listed)
+                return RosterStatement(0, _limits_of(frame.partition(SEPARATOR)[0]))
         return RosterStatement(0)
 
     def _received(self, data: bytes) -> Roster:
@@ -290,9 +282,7 @@ class RosterVersions:
         return roster
 
 
-def _frame(protocol: str, roster: RosterBranches, confirmed: TopicLimits) -> bytes:
-    if protocol == ROSTER:
-        return encode_frame(roster.single.encoded)
+def _frame(roster: RosterBranches, confirmed: TopicLimits) -> bytes:
     limits = json.dumps({pattern: sorted(to) for pattern, to in confirmed.items()})
     return encode_frame(limits.encode() + SEPARATOR + roster.encoded)
 

@@ -3,7 +3,7 @@
 A relay keeps one stream to each peer, and each of its requests gets one answer. An answer has a
 digest of the peer's orders. While that differs from its own the relay sends orders, the newest
 first, so that a peer that was away gets little more than it has missed. Every relay verifies each
-order itself. Retirements go first, since orders depend on them, in a field that 0.4.0 overlooks.
+order itself. Retirements go first, since orders depend on them.
 
 An answer says how long the peer's book is, and how far it has erased. Once it has erased up to the
 length that it had after taking an order, it has *confirmed* that order.
@@ -62,12 +62,13 @@ _HOLES_S: Final = 2.0
 _RETRY_S: Final = 5.0
 _ANSWER_S: Final = 60.0
 _TEXT_CHARS: Final = 400
-_CANNOT_RETIRE: Final = "its release cannot retire a key; upgrade it"
 _OBSTACLES: Final = {
-    Obstacle.UNSUPPORTED: "its release cannot erase; upgrade it",
+    Obstacle.UNSUPPORTED: "it declines the protocol of erasure orders",
     Obstacle.REFUSED: "it does not list this relay in gossip.peers",
     None: "it is not connected",
 }
+_CHECKS: Final = {"checks": True}
+"""States that a relay looks at the result before it confirms; 0.7.0 reads it."""
 _MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError)
 
 
@@ -79,8 +80,6 @@ class Confirmation:
     """A position in this relay's book. Only a connected peer has one: any other may come back from
     a backup, or have orders that this relay lacks."""
     obstacle: str = _OBSTACLES[None]
-    checks: bool = True
-    """False for 0.4.0, which confirms without looking at the result."""
 
 
 class _Answer(NamedTuple):
@@ -89,7 +88,6 @@ class _Answer(NamedTuple):
     done: int
     refused: str
     erased: Mapping[NamespaceId, SeqRanges]
-    checks: bool
 
 
 class _Offer(NamedTuple):
@@ -179,7 +177,7 @@ class ErasureStreams:
             "orders": state.length,
             "file": state.stamp,
             "refused": [each.text for each in self.problems()],
-            "relays": {peer_text(peer): asdict(each) for peer, each in relays.items()},
+            "relays": {peer_text(peer): asdict(each) | _CHECKS for peer, each in relays.items()},
         }
 
     def problems(self) -> Iterator[Problem]:
@@ -271,7 +269,7 @@ class ErasureStreams:
             "refused": refused,
             "fault": self._eraser.fault,
             "erased": erased,
-            "checks": True,
+            **_CHECKS,
         }
 
 
@@ -280,7 +278,7 @@ class _Sending:
 
     def __init__(self, stream: RelayStream, standing: Confirmation, book: OrderBook) -> None:
         self._stream, self._standing, self._book = stream, standing, book
-        self.answer = _Answer(0, 0, 0, "", {}, checks=True)
+        self.answer = _Answer(0, 0, 0, "", {})
         """The peer's last."""
         self._sent: int | None = None
         self._refused: list[_Offer] = []
@@ -347,14 +345,11 @@ class _Sending:
             value = parse_json(frame)
             erased = {_lane(x): union(map(_range, y)) for x, y in value["erased"].items()}
             numbers = int(value["digest"], 16), int(value["orders"]), int(value["done"])
-            refused, checks = clean(value["refused"], _TEXT_CHARS), value.get("checks") is True
-            self.answer = _Answer(*numbers, refused, erased, checks)
+            self.answer = _Answer(*numbers, clean(value["refused"], _TEXT_CHARS), erased)
             obstacle = self._refusal if self._refused else clean(value["fault"], _TEXT_CHARS)
-            if self._book.retirements and not checks:
-                self.answer, obstacle = self.answer._replace(done=-1), _CANNOT_RETIRE
             if self.answer.done < 0:
                 self._standing.confirmed = -1
-            self._standing.obstacle, self._standing.checks = obstacle, checks
+            self._standing.obstacle = obstacle
         except _MALFORMED:
             raise _malformed() from None
 

@@ -34,11 +34,6 @@ from luxrelay.store._routes import AcceptedBy
 
 OFFER_DELAY_S: Final = 1.0
 """Long enough for a busy peer to have the message from its source."""
-UNLINKED_DELAY_S: Final = 0.1
-"""A relay of the last release gets all that it is not pushed by these offers."""
-REPEAT_NAME_S: Final = 10.0
-"""A peer forgets a name when the topic has no messages there, which may be sooner than here. So the
-name of a topic whose messages travel without it is repeated this often while messages come."""
 AGAIN_S: Final = 1.0
 """The pause before a further comparison; it doubles while each calls for another."""
 AGAIN_MAX_S: Final = 300.0
@@ -63,7 +58,7 @@ class PeerBacklog:
         name_of: Returns a topic's name; empty if it is not known.
         wake: Called when work of a kind appears where there was none; it must not block.
         peer: The peer's id, as bytes and as text.
-        cursor: By which the peer resumes; empty for a relay of the last release.
+        cursor: By which the peer resumes.
         unnamed_max: Topics that are remembered as passed over because they have no name.
 
     """
@@ -100,9 +95,6 @@ class PeerBacklog:
         self._refused = RefusedMessages()
         self._whole: dict[Entry, None] = {}
         self._unnamed: set[NamespaceId] = set()
-        self._names: set[str] = set()
-        self._repeated: set[NamespaceId] = set()
-        self._repeated_until = -math.inf
         self._compare_from_ms: int | None = 0
         self._compare_at = -math.inf
         self._repeats = 0
@@ -181,22 +173,6 @@ class PeerBacklog:
                     if self.selection.matches(name):
                         self._compare(0, now)
 
-    def _repeat_names(self, topics: set[NamespaceId], now: float) -> None:
-        with self._lock:
-            if now >= self._repeated_until:
-                self._repeated, self._repeated_until = set(), now + REPEAT_NAME_S
-            if len(self._names) >= QUEUED_MAX:  # the next message of each topic tries again
-                return
-            if names := set(filter(None, map(self._name_of, topics - self._repeated))):
-                self._repeated |= topics
-                self._names |= names
-                self.wake(WorkKind.NAME)
-
-    def take_names(self) -> list[str]:
-        """Remove names that are to be repeated."""
-        with self._lock:
-            return [self._names.pop() for _ in range(min(len(self._names), wire.NAMES_MAX))]
-
     # Commits.
 
     def add(
@@ -207,10 +183,7 @@ class PeerBacklog:
         Those that a partner has brought are only offered, so that a peer can charge what is pushed
         to the firm that has pushed it.
         """
-        topics = set(batch.parents)
-        terms = self.terms(topics, now)
-        if not self.cursor:
-            self._repeat_names(topics - terms.keys(), now)
+        terms = self.terms(set(batch.parents), now)
         pushed, offered = list[int](), list[int]()
         for row, (parent, source) in enumerate(zip(batch.parents, batch.sources, strict=True)):
             if parent in terms and source != self._peer:
@@ -231,7 +204,7 @@ class PeerBacklog:
                 self._pushes.add_late(first + later, now)
                 return
             if frames:
-                self._push(frames, claims if self.cursor else None)
+                self._push(frames, claims)
             elif pushed:
                 self._offer_late(first, now)
             if offered:
@@ -294,7 +267,7 @@ class PeerBacklog:
     def _offer(self, entries: Iterable[Entry], now: float) -> None:
         if not self._offers:
             self.wake(WorkKind.OFFER)
-        due = now + (OFFER_DELAY_S if self.cursor else UNLINKED_DELAY_S)
+        due = now + OFFER_DELAY_S
         for entry in entries:
             if len(self._offers) < QUEUED_MAX:
                 self._offers.append((due, entry))
@@ -345,12 +318,8 @@ class PeerBacklog:
 
     def answered(self, entries: Sequence[Entry], fates: bytes, now: float) -> None:
         """Take the peer's answer to some messages; raises `FrameError`."""
-        if not (fates and self.cursor):
-            self.owed.settle(entries)
         if not fates:
-            return
-        if not self.cursor:
-            self.compare_again(int.from_bytes(fates[:8], "big"), now)
+            self.owed.settle(entries)
             return
         if len(fates) != len(entries):
             raise wire.malformed()

@@ -107,27 +107,13 @@ class PeerCalls:
         self._later_kinds = await self.call(Kind.CURSOR, [self._backlog.cursor])
 
     @property
-    def takes_marks(self) -> bool:
-        """Whether the peer does, once the link is open."""
-        return Kind.MARK in self._later_kinds
-
-    @property
-    def inflates_marks(self) -> bool:
-        """Whether the peer takes them compressed."""
-        return Kind.DEFLATED_MARK in self._later_kinds
-
-    @property
     def takes_pieces(self) -> bool:
-        """Whether the peer does, once the link is open; relays up to 0.6.0 and partners do not."""
+        """Whether the peer does, once the link is open; partners do not."""
         return Kind.PIECE in self._later_kinds
 
     async def call(self, kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
         """Send a frame, and return the field of its answer."""
         return await (await self._begin(kind, wire.packed(fields))).wait()
-
-    async def send_packed(self, kind: Kind, entries: Sequence[Entry], packed: bytes) -> None:
-        """Send one frame of messages, and wait for the answer."""
-        await (await self._begin(kind, packed, entries)).wait()
 
     async def _begin(self, kind: Kind, packed: bytes, entries: Sequence[Entry] = ()) -> _Call:
         frame = wire.encode(kind, more=packed)
@@ -159,7 +145,7 @@ class PeerCalls:
     async def _send_routes(self, entries: Iterable[Entry], if_own: Iterable[Entry] = ()) -> None:
         routes_of = self._parts.store._deliveries.routes_of  # noqa: SLF001  no user needs it
         # The marks of a peer of the cluster must wait for every firm that has a lane.
-        part = slice(None if self.takes_marks and not self._backlog.is_partner else 1)
+        part = slice(1 if self._backlog.is_partner else None)
         lanes = {x.lane for x in entries} | {
             x.lane for x in if_own if OWN in routes_of(x.lane)[part]
         }
@@ -181,7 +167,6 @@ class PeerCalls:
             part, entries = entries[:count], entries[count:]
             async with self._offering:
                 prompt = 1000 * (time.monotonic() - due) < LATE_MS
-                prompt &= Kind.PROMPT_OFFER in self._later_kinds
                 offer = Kind.PROMPT_OFFER if prompt else Kind.OFFER
                 answer = await self.call(offer, map(Entry.encode, part))
                 if len(answer) != len(part):

@@ -30,8 +30,6 @@ class FrameStream:
         cleared: Callable[[PeerId], Awaitable[None]] | None = None,
     ) -> None:
         self.peer = peer
-        self.linked = stream.protocol == wire.LINK
-        """False with a relay of the last release."""
         self._stream = stream
         self._on_part, self._cleared = on_part, cleared
         self._decoder = FrameDecoder(wire.FRAME_BYTES_MAX)

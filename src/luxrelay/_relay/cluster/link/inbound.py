@@ -36,7 +36,7 @@ from luxrelay.gossip import PeerId
 _FRAMES_AT_ONCE: Final = 256
 _PROMISE_S: Final = 5.0
 _HOLD_S: Final = 20.0
-"""The longest wait of an offer for other peers; one of the last release does not take turns."""
+"""The longest wait of an offer for other peers."""
 _LOOK_S: Final = 0.02
 
 
@@ -89,7 +89,7 @@ class LinkReader:
         receiver = (
             PartnerReceiver(self._parts, self._peer)
             if self._peer.member
-            else Receiver(self._parts, self._peer, linked=stream.linked)
+            else Receiver(self._parts, self._peer)
         )
         calls, called = trio.open_memory_channel[Frame](1)
         try:
@@ -117,11 +117,7 @@ class LinkReader:
         parts = self._parts
         if self._reopened:
             self._cursor, self._reopened = b"", False
-        if stream.linked:
-            await parts.exchange_policies(self._peer.id)  # messages may name versions that we lack
-        else:
-            patterns = map(str.encode, parts.own.patterns.patterns)
-            await stream.send([wire.encode(Kind.SUBSCRIBE, patterns)])
+        await parts.exchange_policies(self._peer.id)  # messages may name versions that we lack
         selection, peers = None, list[PeerId]()
         while not self._reopened:
             frames = []
@@ -130,7 +126,7 @@ class LinkReader:
                 frames.append(wire.encode(Kind.SUBSCRIBE, [self._cursor, *selection.encode()]))
             if peers != (linked := self._sources()):
                 frames.append(wire.encode(Kind.PEERS, peers := linked))
-            if frames and stream.linked:
+            if frames:
                 await stream.send(frames)
             await self.changed.wait(math.inf)
         raise trio.ClosedResourceError("the store was reopened")
@@ -181,11 +177,8 @@ class LinkReader:
         marks = MarkReceiver(self._parts, self._peer, lambda: self._reopened)
         async for sent, fields in called:
             if sent in MARKS and link.linked:
-                receiver.has_marks = True
                 await stream.send([wire.encode(Kind.ANSWER, [await marks.answer(sent, fields)])])
                 continue
-            if sent is not Kind.CURSOR and not receiver.has_marks:
-                self._parts.resolved.unmarked(self._peer.id)
             kind = Kind.OFFER if sent is Kind.PROMPT_OFFER else sent
             if kind is Kind.OFFER:  # its messages follow it
                 prompt = sent is Kind.PROMPT_OFFER

@@ -2,8 +2,7 @@
 
 A relay subscribes at each peer in ``gossip.peers`` to the topics that it carries, and serves the
 subscriptions of those peers. It passes on what it receives, so peers may form any connected graph.
-While a link is open, gossip and catch-up leave its peer out. A relay of the last release subscribes
-to its patterns alone, and an earlier one declines the protocol.
+While a link is open, gossip and catch-up leave its peer out.
 
 Source: docs/development/link.md.
 """
@@ -45,7 +44,7 @@ _SILENT_S: Final = 12.0
 """How long a silent peer may leave a mark unanswered and still be shown as live."""
 _OBSTACLES: Final = {
     State.REFUSED: ("does not list this relay", "add this relay to that one's gossip.peers"),
-    State.UNSUPPORTED: ("is of an earlier release", "upgrade it"),
+    State.UNSUPPORTED: ("declines the link's protocol", "run LuxRelay there"),
 }
 
 
@@ -76,8 +75,6 @@ class PeerLinks:
         """Whether the relay may lack messages until a peer has compared with it."""
         self.changed: Observers[()] = Observers()
         """Notified when a link has opened or ended, or its peer has brought what was missed."""
-        self.compared: Observers[()] = Observers()
-        """Notified when a relay of the last release has brought what was missed."""
         self._open_barrier = barrier.require("patterns") if self.awaited else lambda: None
         parts.names.learnt.subscribe(lambda _: server.changed(WorkKind.NAME))
         parts.policies.changed.subscribe(partial(server.changed, WorkKind.NAME))
@@ -85,7 +82,6 @@ class PeerLinks:
         parts.store.reopened.subscribe(self._store_reopened)
         partners.changed.subscribe(self._tell_peers)
         host.handle(wire.LINK, server.serve, partners=True)
-        host.handle(wire.TOPICS, server.serve)
 
     async def keep(self) -> None:
         """Subscribe at each peer whenever it is connected, until cancelled."""
@@ -93,8 +89,8 @@ class PeerLinks:
             nursery.start_soon(self.partners.keep)
             nursery.start_soon(self._keep_reclaiming)
             for peer, reader in self._readers.items():
-                protocols, ended = (wire.LINK, wire.TOPICS), partial(self._ended, peer)
-                stream = OutboundStream(self._host, peer, protocols, reader.talk, ended=ended)
+                ended = partial(self._ended, peer)
+                stream = OutboundStream(self._host, peer, [wire.LINK], reader.talk, ended=ended)
                 nursery.start_soon(stream.keep)
 
     async def _keep_reclaiming(self) -> None:
@@ -111,10 +107,7 @@ class PeerLinks:
         self._enter(peer, State.AWAY if obstacle is None else State(obstacle.value))
 
     def _enter(self, peer: PeerId, state: State) -> None:
-        link = self._links[peer]
-        if self.awaited and not link.linked and state is State.LIVE is not link.state:
-            self.compared.notify()
-        link.state = state
+        self._links[peer].state = state
         if state in _OBSTACLES:
             self._parts.resolved.unmarked(peer)
         self._progress.tell()
@@ -196,7 +189,7 @@ class PeerLinks:
         """Return how far the subscription at a peer of the cluster, or a partner, has come.
 
         A live peer that neither answers a mark nor sends anything counts as away. The absence of
-        its own marks would prove nothing: 0.5.0 sends none, nor does a relay whose store fails.
+        its own marks would prove nothing: a relay whose store fails sends none.
         """
         link, backlog = self.table.link(peer), self.table.backlogs.get(PeerId(peer))
         if link.state is State.LIVE and backlog is not None:

@@ -85,7 +85,7 @@ class MarkSender:
     async def _exchange(self, fields: Sequence[bytes]) -> None:
         self._backlog.mark_sent_at = time.monotonic()
         try:
-            if fields and self._calls.inflates_marks:
+            if fields:
                 sent = self._calls.call(Kind.DEFLATED_MARK, [self._deflate.deflated(fields[0])])
                 answer = self._deflate.inflated(await sent)
             else:
@@ -164,7 +164,7 @@ def _fitted(mark: Mark) -> bytes:
         kept = sorted(mark.rows, key=lambda source: len(mark.losses.get(source, ())))[:-1]
         losses = {source: mark.losses.get(source, ()) for source in kept}
         mark = mark._replace(rows={source: mark.rows[source] for source in kept}, losses=losses)
-    if len(data) > MARK_BYTES_MAX:  # without them, the receiver treats the sender as one of 0.6.0
+    if len(data) > MARK_BYTES_MAX:  # without them, the receiver assumes losses where terms end
         return codec.encode_mark(mark._replace(heard=None, cluster_terms=None, undelivered={}))
     return data
 

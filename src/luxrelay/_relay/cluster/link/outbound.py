@@ -14,7 +14,6 @@ from luxrelay._relay.cluster.link.backlog import PeerBacklog, WorkKind
 from luxrelay._relay.cluster.link.frames import FrameStream
 from luxrelay._relay.cluster.link.parts import StreamParts
 from luxrelay._relay.cluster.link.peer import LinkPeer
-from luxrelay._relay.cluster.link.selection import Selection
 from luxrelay._relay.cluster.link.sender import LinkSender
 from luxrelay._relay.cluster.link.table import LinkTable
 from luxrelay._relay.cluster.link.wire import Kind
@@ -68,20 +67,16 @@ class LinkServer:
         if not (backlogs := self._table.backlogs):
             return
         batch, now, mark = commit.stored, time.monotonic(), self._parts.store.losers.mark
+        fresh = commit.origin is not Origin.SYNC or batch.fresh
         for backlog in backlogs.values():
-            if backlog.cursor:
-                fresh = commit.origin is not Origin.SYNC or batch.fresh
-            else:  # gossip brings it the other topics
-                by_pattern = any(map(self._parts.hosted.by_pattern, set(batch.parents)))
-                fresh = commit.origin is Origin.CLIENT and by_pattern
             if batch:
                 backlog.add(batch, claims, now, fresh=fresh, at_ms=commit.at_ms)
-            if commit.displaced and backlog.cursor:  # their list is sent too, but holds no mark
+            if commit.displaced:  # their list is sent too, but holds no mark
                 backlog.add(commit.displaced, None, now, fresh=False, at_ms=commit.at_ms)
             if commit.completed:
                 accepted_by = self._parts.store._deliveries.accepted_by  # noqa: SLF001
                 backlog.completed(commit.completed, now, accepted_by)
-            if backlog.cursor and backlog.displaced_mark != mark:
+            if backlog.displaced_mark != mark:
                 backlog.wake(WorkKind.COMPARE)
 
     def changed(self, kind: WorkKind) -> None:
@@ -110,14 +105,11 @@ class LinkServer:
             async with self._turns[peer]:  # the earlier stream first gives back what it had taken
                 backlog = self._backlog(stream, fields)
                 self._table.backlogs = {**self._table.backlogs, peer: backlog}
-                self._replace_gossip(other, linked=stream.linked)
+                self._replace_gossip(other, linked=True)
                 try:
                     await LinkSender(self._parts, stream, backlog, self._due[peer]).run()
                 finally:
                     self._replace_gossip(other, linked=False)
-                    if not stream.linked:  # it cannot resume
-                        others = self._table.backlogs.items()
-                        self._table.backlogs = {k: v for k, v in others if k != peer}
 
     def _replace_gossip(self, peer: LinkPeer, *, linked: bool) -> None:
         if not peer.member:  # gossip knows no partners
@@ -131,22 +123,18 @@ class LinkServer:
 
     def _backlog(self, stream: FrameStream, fields: Sequence[bytes]) -> PeerBacklog:
         """Return the backlog from which a peer resumes, or a new one, which begins by comparing."""
-        parts, peer, cursor = self._parts, stream.peer.id, b""
+        parts, peer = self._parts, stream.peer.id
         due = self._due[peer]
-        if stream.linked:
-            selection = parts.selection_of(stream.peer, fields[1:])
-            cursor = self._random(_CURSOR_BYTES)
-            if (kept := self._table.backlogs.get(peer)) is not None and kept.cursor == fields[0]:
-                kept.select(selection, time.monotonic())
-                parts.metrics.resumed += 1
-                return kept
-        else:
-            selection = Selection(patterns=tuple(map(wire.text_of, fields)))
+        selection = parts.selection_of(stream.peer, fields[1:])
+        if (kept := self._table.backlogs.get(peer)) is not None and kept.cursor == fields[0]:
+            kept.select(selection, time.monotonic())
+            parts.metrics.resumed += 1
+            return kept
         return PeerBacklog(
             selection,
             parts.names.name_of,
             lambda kind: due[kind].tell(),
             peer=(peer, peer_text(peer)),
-            cursor=cursor,
+            cursor=self._random(_CURSOR_BYTES),
             unnamed_max=2 * parts.store.config.namespaces_max,
         )

@@ -33,7 +33,7 @@ class PartnerReceiver(Receiver):
     """Its methods block."""
 
     def __init__(self, parts: StreamParts, peer: LinkPeer) -> None:
-        super().__init__(parts, peer, linked=True)
+        super().__init__(parts, peer)
         within = partial(parts.membership.shares_with, peer.member)
         self._shared = Selection(others=Share.WHOLE, within=within)
 
@@ -113,7 +113,7 @@ class PartnerReceiver(Receiver):
 
     def _is_bare(self, timestamp: int, content_id: ContentId) -> bool:
         """Return whether the member's marks must not pass a stored header without a loss."""
-        if not (self.has_marks and self._parts.store.config.bounds_blobs()):
+        if not self._parts.store.config.bounds_blobs():
             return False
         row = self._parts.resolved.book.table.rows.get(
             MarkSource(self._peer.member, is_member=True)

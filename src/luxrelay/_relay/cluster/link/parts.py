@@ -76,11 +76,12 @@ class OwnSelection:
         fetches: bool,
     ) -> None:
         self._hosted = hosted
-        self.patterns = Selection(patterns=tuple(each.text for each in hosted.patterns))
-        """What it wants of a relay of the last release."""
+        patterns = tuple(each.text for each in hosted.patterns)
         others = Share.WHOLE if others_whole else Share.HEADERS
         others = others if hosted.everything else Share.NOTHING
-        self.current = replace(self.patterns, headers=headers_only, others=others, fetches=fetches)
+        self.current = Selection(
+            patterns=patterns, headers=headers_only, others=others, fetches=fetches
+        )
         if others is not Share.WHOLE:
             self._update()
             hosted.changed.subscribe(lambda *_: self._update())

@@ -72,16 +72,14 @@ class Receiver:
     Args:
         parts: The relay's.
         peer: The sender.
-        linked: False for a relay of the last release.
 
     """
 
-    def __init__(self, parts: StreamParts, peer: LinkPeer, *, linked: bool) -> None:
-        self._parts, self._peer, self._linked = parts, peer, linked
+    def __init__(self, parts: StreamParts, peer: LinkPeer) -> None:
+        self._parts = parts
+        self._peer = peer
         self._routes = StatedRoutes(parts, peer)
         self._declined = 0
-        self.has_marks = False
-        """Whether the peer sends marks, and so must learn what is refused for good."""
         self.lacking = 0
         """Messages of patterns that the last comparison found, and that could not be stored yet."""
         self.stored = 0
@@ -111,13 +109,13 @@ class Receiver:
                 now_ms = self._parts.clock_ms()
                 answers = [self._wants(Entry.decode(each), now_ms) for each in fields]
                 self._refused([each for each in answers if isinstance(each, LinkRefusal)], {})
-                declined = Disposition.DECLINED * self.has_marks
+                declined = Disposition.DECLINED
                 return bytes([declined if isinstance(x, LinkRefusal) else x for x in answers])
             case Kind.COMPARED, []:
                 self.lacking, self._declined = self._declined, 0
-            case Kind.LOSSES, _ if self._linked:
+            case Kind.LOSSES, _:
                 self._parts.take_losses(list(map(wire.loss_of, fields)))
-            case Kind.CURSOR, [_] if self._linked:
+            case Kind.CURSOR, [_]:
                 routes = [Kind.ROUTES] * self._parts.membership.closed
                 # A relay that may not keep a large payload decides itself whether to fetch it.
                 keeps = not (self._peer.member or self._parts.store.config.bounds_blobs())
@@ -138,7 +136,7 @@ class Receiver:
             FrameError: one is malformed.
 
         """
-        if not (self._linked and all(frames)):
+        if not all(frames):
             raise wire.malformed()
         messages = [wire.messages_of(each[1:]) for each in frames]
         joined = [message for each in messages for message in each]
@@ -194,15 +192,13 @@ class Receiver:
             route_of, member = self._parts.store._route_of, self._peer.member  # noqa: SLF001
             own = (x for x in commit.stored.headers if member or not route_of(x.namespace_id))
             self.oldest_ms = min((each.timestamp for each in own), default=None)
-        again = {each for each, fate in zip(ids, fates, strict=True) if fate == Disposition.AGAIN}
-        batch, parts = commit.batch, self._parts
-        rows = [row for row, each in enumerate(batch.headers) if each.content_id in again]
         if history:  # the catch-up reports what other topics lack
+            again = {x for x, fate in zip(ids, fates, strict=True) if fate == Disposition.AGAIN}
+            batch, parts = commit.batch, self._parts
+            rows = [row for row, each in enumerate(batch.headers) if each.content_id in again]
             names = (parts.names.name_of(batch.parents[row]) for row in rows)
             self._declined += sum(not each or parts.hosted.matches(each) for each in names)
-        if self._linked or not rows:
-            return _fates(fates)
-        return min(batch.headers[row].timestamp for row in rows).to_bytes(8, "big")
+        return _fates(fates)
 
     def _take(
         self, messages: Sequence[tuple[bytes, WireMessage]], *, fresh: bool, pushed: bool = False
@@ -213,9 +209,7 @@ class Receiver:
             given = wire.topic_of(field)
             name = given if isinstance(given, str) else ""
             topic = parts.names.id_of(given) if isinstance(given, str) else given
-            if selection.share(topic, name) and (
-                self._linked or topic not in parts.own.current.headers
-            ):
+            if selection.share(topic, name):
                 topics[field], names[topic] = topic, name or names.get(topic, "")
         batch, rows = Batch(fresh=fresh, unlisted=bool(self._peer.member)), list[int | None]()
         for field, message in messages:
@@ -255,8 +249,10 @@ class Receiver:
     def _fates_of(
         self, refusals: Mapping[int, LinkRefusal], rows: Sequence[int | None]
     ) -> list[int]:
-        declined = Disposition.DECLINED * self.has_marks
-        fates = {row: Disposition.AGAIN if x.again else declined for row, x in refusals.items()}
+        fates = {
+            row: Disposition.AGAIN if each.again else Disposition.DECLINED
+            for row, each in refusals.items()
+        }
         return [0 if row is None else fates.get(row, 0) for row in rows]
 
     def _refusals(self, commit: Commit) -> Iterator[tuple[int, LinkRefusal]]:
@@ -302,11 +298,7 @@ class Receiver:
             )
         lacks = batch.blobs[row] is None or (header.tfhe_sidecar and batch.sidecars[row] is None)
         wanted = self._selection().share(parent, self._parts.names.name_of(parent)) is Share.WHOLE
-        return (
-            Disposition.WHOLE
-            if crowded and lacks and wanted and self._linked
-            else Disposition.SETTLED
-        )
+        return Disposition.WHOLE if crowded and lacks and wanted else Disposition.SETTLED
 
     def _may_come_again(self, header: MsgHeader, parent: NamespaceId, verdict: Verdict) -> bool:
         store = self._parts.store
@@ -320,7 +312,7 @@ class Receiver:
         return ignored or verdict.code is Code.TIMESTAMP_INVALID
 
     def _selection(self) -> Selection:
-        return self._parts.own.current if self._linked else self._parts.own.patterns
+        return self._parts.own.current
 
     def _compare(self, after: bytes, last: bytes, digest: bytes) -> bytes:
         parts, selection = self._parts, self._selection()
@@ -329,7 +321,7 @@ class Receiver:
         ours = {each for each in topics if selection.share(each, parts.names.name_of(each))}
         keys = self._held([key for parent, key in rows if parent in ours])
         equal = bytes([reached == last and wire.digest(keys) == digest])
-        return equal + len(keys).to_bytes(4) if self._linked else equal
+        return equal + len(keys).to_bytes(4)
 
     def _held(self, keys: list[bytes]) -> list[bytes]:
         """Return those keys of stored messages that the peer need not offer."""
@@ -346,8 +338,6 @@ class Receiver:
         if store.queues.is_other(entry.parent, entry.lane, entry.seq, entry.content_id):
             return True
         if store.is_released(entry.lane, entry.seq, entry.timestamp):
-            return False
-        if not self._linked and entry.parent in parts.own.current.headers:
             return False
         if not (parts.names.name_of(entry.parent) or parts.hosted.carries(entry.parent)):
             return True  # its time to live and its quota follow from the name, which comes with it

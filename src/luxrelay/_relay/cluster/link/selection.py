@@ -22,7 +22,7 @@ class Share(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """A relay of the last release selects by ``patterns`` alone."""
+    """A topic is selected by its id, by a pattern, or as one of the ``others``."""
 
     patterns: tuple[str, ...] = ()
     whole: frozenset[NamespaceId] = frozenset()

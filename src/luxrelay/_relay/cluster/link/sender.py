@@ -63,20 +63,18 @@ class LinkSender:
 
     async def run(self) -> None:
         """Send until the stream fails, which raises."""
-        linked, missed = self._stream.linked, self._backlog.late_count
+        missed = self._backlog.late_count
         self._backlog.attach()
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read)
-                if linked:
-                    await self._calls.open()
+                await self._calls.open()
                 if self._calls.takes_pieces:
                     self._backlog.pieces_from = -math.inf
-                if self._calls.takes_marks:
-                    await self._marks.open()
-                    nursery.start_soon(self._marks.keep)
+                await self._marks.open()
+                nursery.start_soon(self._marks.keep)
                 await self._send_policies()
-                nursery.start_soon(self._commits.run if linked else self._keep_pushing)
+                nursery.start_soon(self._commits.run)
                 await self._send_names()  # first, because the peer compares only topics it knows
                 nursery.start_soon(self._keep_names)
                 while missed > 0 and (entries := self._backlog.take_late(time.monotonic())):
@@ -95,9 +93,9 @@ class LinkSender:
                     self._commits.answered(fields)
                 elif kind is Kind.ANSWER:
                     self._calls.answered(fields)
-                elif kind is Kind.PEERS and self._stream.linked:
+                elif kind is Kind.PEERS:
                     self._backlog.sources = frozenset(fields)
-                elif kind is Kind.SUBSCRIBE and self._stream.linked:
+                elif kind is Kind.SUBSCRIBE:
                     selection = self._parts.selection_of(self._stream.peer, fields[1:])
                     self._backlog.select(selection, time.monotonic())
                 else:
@@ -120,8 +118,6 @@ class LinkSender:
                 await self._calls.call(Kind.NAMES, [each.encode() for each in names])
             backlog.named(names, time.monotonic())
             backlog.names_cursor = cursor
-        while names := backlog.take_names():
-            await self._calls.call(Kind.NAMES, [each.encode() for each in names])
 
     async def _send_policies(self) -> None:
         """Send those that the peer would otherwise replace by the open policy of its pattern."""
@@ -139,19 +135,6 @@ class LinkSender:
                     log(logging.ERROR, words, peer=self._backlog.relay, namespace=topic.hex())
 
     # Messages.
-
-    async def _keep_pushing(self) -> None:
-        """Push to a relay of 0.2.0, whose link has no commits."""
-        while True:
-            await self._due[WorkKind.PUSH].wait(math.inf)
-            while pushes := self._backlog.take_pushes(wire.BATCH_BYTES, time.monotonic()):
-                entries = [entry for each in pushes for entry in each.entries]
-                packed = b"".join([each.messages for each in pushes])
-                if len(entries) <= wire.MESSAGES_MAX and len(packed) < wire.FRAME_BYTES_MAX:
-                    await self._calls.send_packed(Kind.LIVE, entries, packed)
-                    continue
-                for each in pushes:
-                    await self._calls.send_packed(Kind.LIVE, each.entries, each.messages)
 
     @contextmanager
     def _owing(self, entries: Sequence[Entry]) -> Iterator[None]:
@@ -206,8 +189,7 @@ class LinkSender:
             if from_ms is not None:
                 self._level = False
                 owed = await self._comparison.run(from_ms)
-            if self._stream.linked:
-                await self._send_displaced(time.monotonic() if from_ms is None else -math.inf)
+            await self._send_displaced(time.monotonic() if from_ms is None else -math.inf)
             if backlog.owed.is_comparing:
                 await self._marks.end_comparison()
             if owed:

@@ -40,7 +40,7 @@ class InboundLink:
 
     state: State = State.AWAY
     linked: bool = False
-    """Whether its stream is open and carries every topic, unlike that of the last release."""
+    """Whether its stream is open, and the peer has sent its first frame."""
     epoch: int = 0
     """Counts its streams and comparisons."""
     compared: bool = False
@@ -100,7 +100,7 @@ class LinkTable:
         """Return how many peers get a topic's messages by their links now."""
         count = 0
         for each in self.backlogs.values():
-            if each.attached and each.cursor and each.selection.share(topic, name) is Share.WHOLE:
+            if each.attached and each.selection.share(topic, name) is Share.WHOLE:
                 count += 1
         return count
 

@@ -1,6 +1,6 @@
 """`TermsExchange`: sends each partner this relay's terms when they change, and reports theirs.
 
-What a partner says only causes warnings. A relay before 0.6.0 declines the protocol.
+What a partner says only causes warnings.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ A frame is a `Kind` in one byte, then any number of fields, each with its length
 u32. The receiver opens the stream and subscribes. The sender then has two sequences of frames, each
 answered in its order: commits, many of which may be under way, and all others, two at a time.
 
-`TOPICS` is the link of the last release. It has no commits, and only the topics of patterns.
-
 Source: docs/development/link.md.
 """
 
@@ -27,7 +25,6 @@ from luxrelay.errors import FrameError
 from luxrelay.sync import WireMessage
 
 LINK: Final = "/lux/relay/topics/1.1.0"
-TOPICS: Final = "/lux/relay/topics/1.0.0"
 FRAME_BYTES_MAX: Final = c.MAX_WIRE_BLOB_BYTES + c.MAX_BLOB_BYTES + c.MAX_HEADER_BYTES + 4096
 """One message with the largest blob and sidecar."""
 ENTRIES_MAX: Final = 4096
@@ -53,7 +50,7 @@ class Kind(IntEnum):
     """The type of a frame; the fields of its answer follow the arrow."""
 
     SUBSCRIBE = 0
-    """The receiver's cursor and `Selection`, again when that changes; in `TOPICS`, its patterns."""
+    """The receiver's cursor and `Selection`, again when that changes."""
     ANSWER = 1
     REFUSED = 2
     """The sender does not list the receiver as a peer, and ends the stream."""
@@ -63,19 +60,19 @@ class Kind(IntEnum):
     """A name, then the signed policy documents that the sender's operator gave for it."""
     LIVE = 5
     """Topic, header, blob and sidecar of each message → a `Disposition` for each, or none if all
-    are settled; in `TOPICS`, a timestamp from which they must be compared again."""
+    are settled."""
     HISTORY = 6
     """The same, for messages that a comparison has found."""
     COMPARE = 7
-    """The key after which a range begins, its last key, its `digest` → one byte, 1 if equal; in
-    `LINK` then the receiver's number of messages there, as u32."""
+    """The key after which a range begins, its last key, its `digest` → one byte, 1 if equal,
+    then the receiver's number of messages there, as u32."""
     OFFER = 8
     """An `Entry` for each message → a byte for each, 1 if it is wanted."""
     COMPARED = 9
     """The receiver has been offered all that the sender had when a comparison began."""
     CURSOR = 10
     """What the receiver presents to resume after a break → a byte for each kind after `LOSSES`
-    that it takes. Relays up to 0.4.0 take none."""
+    that it takes."""
     COMMIT = 11
     """The claims, then messages as in `LIVE`; it is answered by `STORED`."""
     STORED = 12
@@ -86,14 +83,14 @@ class Kind(IntEnum):
     """Ranges in which the sender has dropped displaced messages."""
     ROUTES = 15
     """Lanes, each followed by the route by which the sender has it. They apply to what the receiver
-    has stored, and to the messages that follow outside commits. With marks, a peer of the cluster
-    also gets a lane's further routes, each after a space."""
+    has stored, and to the messages that follow outside commits. A peer of the cluster also gets
+    a lane's further routes, each after a space."""
     PROMPT_OFFER = 16
     """An `OFFER` of messages that the sender has only just stored, so the receiver has not missed
     them. Their dates cannot show that: anybody may bring the sender old messages."""
     MARK = 17
     """A `Mark` → the receiver's `MarkPosition`; see `_relay/resolved/codec.py`. The first one
-    follows `CURSOR` and has no field. From then on the receiver may answer with `DECLINED`."""
+    follows `CURSOR` and has no field."""
     PIECE = 18
     """The number of a field of the next `PIECED_COMMIT` as u16 and its length as u32, then the next
     bytes of that field; without an answer."""

@@ -1,9 +1,8 @@
 """The asking side of the storage protocol: one stream to each peer, kept while it is used.
 
-Every request of this relay shares that stream, because a peer admits few streams a second. A peer
-of an earlier release declines the protocol, and so gets no frame. One task writes, so a caller may
-be cancelled at any time; what it has queued is dropped with it, which bounds the queue by the
-number of callers.
+Every request of this relay shares that stream, because a peer admits few streams a second. One task
+writes, so a caller may be cancelled at any time; what it has queued is dropped with it, which
+bounds the queue by the number of callers.
 """
 
 from __future__ import annotations
@@ -60,9 +59,7 @@ class _StorageLink:
 
     def ended(self, obstacle: Obstacle | None) -> None:
         """Fail the calls that wait, and further ones."""
-        self.failure = (
-            "is of a release without storage receipts" if obstacle else "has ended the stream"
-        )
+        self.failure = "gives no storage receipts" if obstacle else "has ended the stream"
         self.owed = 0
         for call in self.calls.values():
             call.done.set()

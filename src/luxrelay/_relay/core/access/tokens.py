@@ -6,7 +6,7 @@ so it has mode 0600. The node reads it again when it has changed, so a revoked t
 ``RELOAD_S``.
 
 A file has the lowest version that its tokens allow: 2 if one is limited to topics, and 3 if one has
-read-only topics. Earlier relays refuse it whole, and so never give a token more rights than it has.
+read-only topics. A reader refuses a higher version whole, and so never gives a token more rights.
 
 Source: docs/reference/http.md; decisions J10.
 """

@@ -63,7 +63,7 @@ class TopicLimit:
         lists = [_topics(each) for each in (names, prefixes, read_names, read_prefixes)]
         if not 0 < sum(map(len, lists)) <= TOPICS_MAX:
             raise ValueError(_COUNT)
-        # Earlier relays ignore the read-only lists, so these cannot take a right away.
+        # The read-only lists add rights, and cannot take one away.
         if any(x.startswith(lists[1]) for x in (*lists[2], *lists[3])) or {*lists[0]} & {*lists[2]}:
             raise ValueError("a read-only topic or prefix is among those that may be written")
         return cls(

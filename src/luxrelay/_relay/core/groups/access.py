@@ -131,7 +131,7 @@ def settings_for(
     if not settings.max_attempts:
         return replace(settings, dead_letters="")
     if caller.senders is not None and request.dead_letters is None:
-        # Release 0.2.0 gave such a token's groups the default topic; they go on without it.
+        # Such a token cannot write dead letters, even if the saved group names a topic for them.
         return replace(settings, dead_letters="")
     if settings.dead_letters:
         _require_writable(caller, settings.dead_letters, hosts)

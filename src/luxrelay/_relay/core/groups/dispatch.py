@@ -251,7 +251,7 @@ class Dispatcher:
             self._tell_blocked(member, [notice])
 
     def _tell_blocked(self, member: MemberRecord, notices: list[Blocked]) -> None:
-        if member.name and notices:  # one without a name is of a release without this notice
+        if member.name and notices:  # only a member with a name takes this notice
             member.output.blocked += notices[: GAPS_MAX - len(member.output.blocked)]
             self.woken.add(member)
 

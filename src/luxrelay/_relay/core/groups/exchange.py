@@ -89,7 +89,6 @@ class GroupOffer(NamedTuple):
     """In an answer, those whose message has not arrived."""
     running: int = 0
     attended_ms: int = 0
-    """0 from a relay before 0.4.0."""
     losses: Sequence[LostJobs] = ()
     old_member_changes: int = 0
     """How often it has begun or ceased to have members that know no envelopes: odd while it has

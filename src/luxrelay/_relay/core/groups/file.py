@@ -3,9 +3,8 @@
 The first line is a snapshot in JSON. Each further line has a checksum and the new state of the
 lanes that changed. A torn tail leaves an earlier state, which repeats messages and skips none. The
 file is replaced by a snapshot when the lines outgrow it, and after a failed write. Only a snapshot
-removes a lane; one that comes back after a restart is dropped again.
-
-What earlier releases do not know is under keys of its own, so that they can still read the file.
+removes a lane; one that comes back after a restart is dropped again. A key with an empty or
+default value may be absent.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ class SavedGroup:
     old_member_changes: int = 0
     """See `GroupOffer.old_member_changes`."""
     attended_ms: int = 0
-    """When it last had a member at any relay; 0 in the file of a release before 0.4.0."""
+    """When it last had a member at any relay; 0 if the file does not say."""
     losses_told: Mapping[str, int] = field(default_factory=dict)
     """Up to when its workers have heard of each partner's losses."""
     reported: Sequence[LostJobs] = ()
@@ -250,7 +249,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         if own := {key: value for key, value in more.items() if value}:
             details[name.hex()] = own
     counts = asdict(saved.counts)
-    elsewhere = counts.pop("elsewhere")  # a relay that is rolled back would refuse it there
+    elsewhere = counts.pop("elsewhere")  # it has a key of its own
     numbers = {"checked_ms": saved.checked_ms, "counts": counts}
     value = {"store": saved.store_id, **numbers, "forgotten": saved.forgotten, "lanes": lanes}
     given = {

@@ -10,7 +10,7 @@ A peer finishes only contents that are named to it. What a relay has finished an
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
 with the hash of the last header, and a peer that has that message finishes the lane up to it.
 Otherwise the peer may repeat messages, and skips none. What a queue has deleted behind unfinished
-jobs is named by runs, each with its newest timestamp. Relays of 0.1.0 decline the protocol.
+jobs is named by runs, each with its newest timestamp.
 """
 
 from __future__ import annotations

@@ -245,7 +245,7 @@ def _unshared(table: ResolvedTable, question: PeriodQuery) -> str:
 
 def no_marks(source: MarkSource) -> str:
     """Return the sentence for a source whose row is unknown."""
-    cause = "a relay is of a release before 0.6.0, or those of a cluster do not all list each other"
+    cause = "the relays of a cluster do not all list each other, or a limit is not confirmed"
     return f"{source.name} states no time: {cause}"
 
 

@@ -268,7 +268,7 @@ class ResolvedBook:
     ) -> None:
         """Apply a mark from one of a source's relays.
 
-        The rows of the ``unstated`` members have come by way of a relay of 0.6.0.
+        The rows of the ``unstated`` members may leave out topics that stopped crossing.
         """
         if sender not in self._rows:
             return

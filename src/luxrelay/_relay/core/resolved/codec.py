@@ -76,14 +76,14 @@ def decode_mark(data: bytes) -> Mark:
             shares=_patterns_in(found["shares"]),
             passes=_patterns_in(found["passes"]),
             members=tuple(map(str, found["members"])),
-            heard=_optional(found.get("heard"), lambda each: tuple(map(_source_in, each))),
-            is_retired=bool(found.get("retired")),
-            pauses=_sources_in(found.get("pauses", {}), _pause_in),
-            terms=_optional(found.get("terms"), _terms_in),
-            cluster_terms=_optional(found.get("cluster_terms"), _peer_terms_in),
-            undelivered=_sources_in(found.get("undelivered", {}), _spans_in),
-            running=_sources_in(found.get("running", {}), _time_in),
-            records_ms=_time_in(found.get("records", 0)),
+            heard=_optional(found["heard"], lambda each: tuple(map(_source_in, each))),
+            is_retired=bool(found["retired"]),
+            pauses=_sources_in(found["pauses"], _pause_in),
+            terms=_optional(found["terms"], _terms_in),
+            cluster_terms=_optional(found["cluster_terms"], _peer_terms_in),
+            undelivered=_sources_in(found["undelivered"], _spans_in),
+            running=_sources_in(found["running"], _time_in),
+            records_ms=_time_in(found["records"]),
         )
 
 
@@ -97,7 +97,7 @@ def decode_position(data: bytes) -> MarkPosition:
     """Undo `encode_position`."""
     with _reading(data) as found:
         floors = _sources_in(found["floors"], _time_in)
-        return MarkPosition(_cursor_in(found["cursor"]), floors, bool(found.get("forwards")))
+        return MarkPosition(_cursor_in(found["cursor"]), floors, bool(found["forwards"]))
 
 
 def encode_times(table: ResolvedTable) -> bytes:
@@ -141,7 +141,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             _source_in(key): tuple(map(_sharing_in, each, partly.get(key) or repeat(())))
             for key, each in rest["shared"].items()
         }
-        # After a rollback, a table of 0.6.0 also has intervals that a later release has ended.
+        # A table without the key `settled` has reported the losses of these intervals at once.
         ends = (x.until_ms for each in shared.values() for x in each if x.unstated_ms < x.until_ms)
         return ResolvedTable(
             own=MarkSource(found["own"]),
@@ -156,7 +156,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
             shared=shared,
             peer_shares={k: _patterns_in(v) or () for k, v in rest["shares"].items()},
             peer_floors=_sources_in(found["floors"], lambda each: _sources_in(each, _time_in)),
-            # A table of 0.6.0 has none of the following.
+            # The table's first format has none of the following.
             unheard=frozenset(map(_source_in, rest.get("unheard", ()))),
             pauses=_sources_in(rest.get("pauses", {}), _pause_in),
             terms=_peer_terms_in(rest.get("terms", {})),
@@ -262,7 +262,7 @@ def _dates_in(found: Any) -> dict[TopicCover, int]:
 
 
 def _rows(rows: Mapping[MarkSource, SourceRow]) -> dict[str, object]:
-    """Return two keys, because 0.6.0 takes a row of exactly three fields."""
+    """Return the rows, and under a key of their own the periods that they have passed."""
     passed = {source: row.passed for source, row in rows.items() if row.passed}
     return {
         "rows": _by_source(rows, _row),

@@ -101,7 +101,7 @@ class ResolvedReport:
         since = self._unknown_since = {each: earlier.get(each, now) for each in self._obstacles()}
         if lasting := [each for each, began in since.items() if now - began >= UNKNOWN_S]:
             more = f", and {len(lasting) - 1} more" * (len(lasting) > 1)
-            remedy = "give all relays of a cluster the same peers, share, roster and release"
+            remedy = "give all relays of a cluster the same peers, share and roster"
             text = f"periods cannot be closed: {lasting[0]}{more}"
             yield Problem(UNKNOWN, text, remedy, failing=False)
 

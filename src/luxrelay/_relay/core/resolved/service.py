@@ -77,7 +77,7 @@ class ResolvedTime:
         headers_only: The topics whose payloads the relay does not keep.
         is_open: Whether the relay is on the open network.
         clock_ms: The clock by which the relay accepts messages.
-        rolled_back: Whether the last run was of a release that records no deletions.
+        is_outdated: Whether the store has been used since the table was saved, without records.
         sync_peers: The sync addresses of the other relays of its cluster.
         has_unlisted_peers: Whether a peer outside the cluster and the roster is connected.
 
@@ -94,7 +94,7 @@ class ResolvedTime:
         headers_only: Collection[NamespaceId],
         is_open: Callable[[], bool],
         clock_ms: Callable[[], int],
-        rolled_back: bool = False,
+        is_outdated: bool = False,
         sync_peers: Sequence[str] = (),
         has_unlisted_peers: Callable[[], bool] = bool,
     ) -> None:
@@ -105,7 +105,7 @@ class ResolvedTime:
         self.clock_ms = clock_ms
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide)
-        saved = None if rolled_back else saved_table(store)
+        saved = None if is_outdated else saved_table(store)
         self.book = book = ResolvedBook(MarkSource(peer_text(own)), saved, now_ms := clock_ms())
         self._through_at: Mapping[bytes, float] = {}
         """For each open link with marks, when it last had no backlog."""

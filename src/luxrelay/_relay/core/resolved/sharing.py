@@ -142,7 +142,7 @@ def before_joining(histories: Iterable[Sequence[Sharing]], time_ms: int, until_m
 
 
 def unstated_losses(history: Sequence[Sharing], topics: TopicCover) -> Iterator[LostSpan]:
-    """Yield what a member with a relay of 0.6.0 may have owed when topics stopped crossing."""
+    """Yield what a member that stated no terms may have owed when topics stopped crossing."""
     for before, after in pairwise(history):
         # Only a merged interval lacks the member's share; its topics may have stopped within it.
         within = SharingTerms(before.partly if before.terms.theirs is None else ()), before.terms

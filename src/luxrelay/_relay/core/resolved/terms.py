@@ -101,7 +101,7 @@ class FirmTerms:
         self._update(now_ms)
 
     def _first_terms(self, name: str) -> PeerTerms:
-        """Return the terms of a new member, or of a member in a table that 0.6.0 has saved."""
+        """Return the terms of a new member, or of a member in a table that has no terms."""
         history = self._book.history(MarkSource(name, is_member=True))
         return PeerTerms(history[-1].terms if history else SharingTerms())
 
@@ -219,7 +219,7 @@ class FirmTerms:
         if self._peer_shares.get(peer) != shares:
             self.reshared_ms = now_ms if peer in self._peer_shares else self.reshared_ms
             self._peer_shares = {**self._peer_shares, peer: shares}
-        if mark.heard is None and peer in self._peer_terms:  # it was rolled back to 0.6.0
+        if mark.heard is None and peer in self._peer_terms:  # its terms did not fit into the mark
             self._peer_terms = {k: v for k, v in self._peer_terms.items() if k != peer}
         elif mark.cluster_terms is not None and mark.cluster_terms != self._peer_terms.get(peer):
             self._peer_terms = {**self._peer_terms, peer: mark.cluster_terms}

@@ -217,8 +217,7 @@ class Sharing(NamedTuple):
     """0 while the interval lasts."""
     unstated_ms: int = 0
     """From this time to the interval's end, the member may have kept back messages of the topics
-    that stopped crossing. It equals ``until_ms`` if the member states such losses itself, which a
-    relay of 0.6.0 does not."""
+    that stopped crossing. It equals ``until_ms`` if the member states such losses itself."""
     partly: tuple[str, ...] = ()
     """Further patterns, which crossed only at other relays of the cluster or only at times."""
 
@@ -275,7 +274,7 @@ class MarkPosition(NamedTuple):
     """The `SourceRow.floor_ms` of each row that the sender may move."""
     forwards: bool = False
     """To a relay of the cluster that the roster leaves out: the receiver passes the answered
-    messages on to every member, or reports them as undelivered. 0.6.0 does not send it."""
+    messages on to every member, or reports them as undelivered."""
 
 
 class Mark(NamedTuple):
@@ -294,9 +293,8 @@ class Mark(NamedTuple):
     """Those of ``shares`` that a member's row holds for; None for all."""
     members: tuple[str, ...] = ()
     """The names in the sender's roster."""
-    # A relay of 0.6.0 neither sends nor reads the following fields.
     heard: tuple[MarkSource, ...] | None = None
-    """The sources that the sender knows to have started."""
+    """The sources that the sender knows to have started; None in a mark that was too large."""
     is_retired: bool = False
     """Whether the sender refuses publishers."""
     pauses: Mapping[MarkSource, Pause] = _EMPTY
@@ -343,7 +341,7 @@ class ResolvedTable(NamedTuple):
     terms: Mapping[str, PeerTerms] = _EMPTY
     """This relay's terms, by member."""
     peer_terms: Mapping[str, Mapping[str, PeerTerms]] = _EMPTY
-    """The terms of each peer of the cluster, unless that peer runs 0.6.0."""
+    """The terms of each peer of the cluster that has stated them."""
     deliveries: Mapping[str, PartnerProgress] = _EMPTY
     """By the peer id of a partner's relay, or of a peer that `MarkPosition.forwards`."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
@@ -351,8 +349,8 @@ class ResolvedTable(NamedTuple):
     unlisted_since_ms: int = 0
     """Since when peers that gossip.peers does not list have been connected; 0 if none lately."""
     settled_ms: int = 0
-    """The end of the last interval in ``shared`` that 0.6.0 has ended. That release reported a loss
-    at once and did not wait for the member, so waiting now would reopen the periods it closed."""
+    """The end of the last interval in ``shared`` from the table's first format. Its loss was
+    reported at once, so waiting for the member now would reopen closed periods."""
     headers_only: Mapping[TopicCover, int] = _EMPTY
     """Until when the relay has kept only the headers of each topic; `MAX_U64` if it still does."""
     running: Mapping[MarkSource, int] = _EMPTY

@@ -143,7 +143,7 @@ class BlobPeers:
         )
         peer = peer_id_from_text(ask.peer.removeprefix(PREFIX))
         if ask.length > c.MAX_BLOB_BYTES and not self._gossip.takes_kzg(peer):
-            return None  # to earlier releases such a request is malformed
+            return None  # only a KZG blob is so long, and the peer stores none
         dropped = _Dropped(self._token)
         scope.enter(dropped.drop)
         answer = None

@@ -5,8 +5,7 @@ peer is away or refuses it and one refuses, or when it had to fetch for a long t
 sequences alone do not count: any sender can leave a hole. Nor does a peer that is down.
 
 Once a link's first comparison has ended, a message is not missed if it is a partner's, or if the
-peer passes it on within 10 s of getting it. The second rule needs both relays to be newer than
-0.4.0; otherwise a date more than 10 s old is enough to count.
+peer passes it on within 10 s of getting it.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ LASTING_MS: Final = 30_000
 _SLOW_S: Final = 10.0
 """A catch-up that fetches for longer is not just collecting what gossip is about to bring."""
 _BUSY: Final = "ask again in"
-"""How every release ends a refusal for a limit."""
+"""How a relay ends a refusal for a limit."""
 _REMEDY: Final = (
     "add this relay to the peer's gossip.peers or sync.known_hosts if the peer refuses it; "
     "otherwise check the link, this machine's CPU and the peer's sync.peer_bytes_per_s"

@@ -2,8 +2,7 @@
 
 Heads and reconciliation show only the winner of a slot, but its loser may have been acknowledged.
 So a relay polls the list of each configured peer that has no link, and what it lacks enters as
-history: the store decides by its own slot which content is displaced. A relay of an earlier release
-declines the call.
+history: the store decides by its own slot which content is displaced.
 """
 
 from __future__ import annotations
@@ -87,11 +86,6 @@ class DisplacedSync:
         with ThreadPoolExecutor(len(clients) or 1, thread_name_prefix="displaced") as pool:
             return list(pool.map(self._fetch_from, clients, progress))
 
-    def start_over(self) -> None:
-        """Read the lists from their start, because topics have become known."""
-        with self._lock:
-            self._peers = {}
-
     def _fetch_from(self, client: RelaySyncClient, progress: _ListCursor) -> bool:
         if progress.again_ms is not None and progress.again_ms <= self._clock_ms():
             progress.cursor, progress.again_ms = b"", None
@@ -107,7 +101,7 @@ class DisplacedSync:
                     return True
         except LuxRelayError as error:  # the catch-up reports a peer that is away
             log(logging.DEBUG, "no displaced messages", peer=client.address, error=str(error))
-            # Over a gossip connection an earlier release calls the question unreadable.
+            # A peer that refuses the call has nothing to wait for.
             return isinstance(error, SyncRemoteError)
         return False
 

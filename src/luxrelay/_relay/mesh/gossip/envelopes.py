@@ -53,7 +53,6 @@ class GossipIngest:
         inline_blob_max: Largest blob that travels inside an announcement, bytes.
         peers_max: Peers for which refusals are counted.
         clock_ms: The wall clock, Unix milliseconds.
-        announced: Called with a peer and the time, by its clock, of its latest own announcement.
 
     """
 
@@ -66,7 +65,6 @@ class GossipIngest:
         inline_blob_max: int,
         peers_max: int,
         clock_ms: Callable[[], int],
-        announced: Callable[[bytes, int], None],
     ) -> None:
         self._validator, self._counts = ingest.validator, ingest.counts
         self._wanted = ingest.wanted
@@ -78,7 +76,6 @@ class GossipIngest:
         self._inline_blob_max = inline_blob_max
         self._clock_ms = clock_ms
         self._globals = globals_
-        self._announced = announced
         self.refused = PeerVerdicts(peers_max)
         """Refused envelopes by peer and code."""
         self.latency = LatencyHistogram()
@@ -102,22 +99,19 @@ class GossipIngest:
     def _read(self, items: Sequence[Validate], *, again: bool) -> list[Verdict]:
         admitted = {item.peer for item in items} if again else self._admitted(items)
         batch, topics = Batch(proofs_checked=again), list[str]()
-        stamps: list[tuple[bytes, int]] = []
         signers: list[tuple[range, bytes]] = []
         for item in items:
             if item.batch is None:
                 self._read_single(item, batch, charged=item.peer in admitted)
             else:
                 self._read_batch(item, item.batch, batch, charged=item.peer in admitted)
-                if item.batch.source == item.peer:
-                    stamps.append((item.peer, item.batch.timestamp_ms))
-                else:
+                if item.batch.source != item.peer:
                     signers.append((range(len(topics), len(batch)), item.batch.source))
             topics += [item.topic] * (len(batch) - len(topics))
         by_row = self._copies.ingest(batch, topics)
         self._note_holders(batch, by_row, signers)
-        if not again:  # the wait would look like an error of the peer's clock
-            self._observe(batch, by_row, stamps)
+        if not again:  # the wait for the provider is no latency of the network
+            self._observe(batch, by_row)
         verdicts = batch.in_input_order(by_row)
         self._count(items, verdicts)
         if AwaitingProvider in map(type, by_row):
@@ -236,19 +230,11 @@ class GossipIngest:
         batch.add(header, parent, blob, source=item.peer, announcement=announcement)
         return None
 
-    def _observe(
-        self, batch: Batch, verdicts: Sequence[Verdict], stamps: list[tuple[bytes, int]]
-    ) -> None:
-        """Measure the latency of new messages, and the clocks of peers by what they stamped."""
+    def _observe(self, batch: Batch, verdicts: Sequence[Verdict]) -> None:
+        """Measure the latency of new messages."""
         now_ms = self._clock_ms()
         new = (h for h, v in zip(batch.headers, verdicts, strict=True) if v.code is Code.OK)
         self.latency.observe_all([now_ms - header.timestamp for header in new])
-        for peer, announcement in zip(batch.sources, batch.announcements, strict=True):
-            if announcement is not None and announcement.source == peer:
-                stamps.append((peer, announcement.timestamp_ms))
-        # The latest has waited least, so it shows the peer's clock best.
-        for peer, stamp_ms in dict(sorted(stamps)).items():
-            self._announced(peer, stamp_ms)
 
     def _count(self, items: Sequence[Validate], verdicts: Sequence[Verdict]) -> None:
         claims: list[Verdict] = []

@@ -33,11 +33,7 @@ from luxrelay._relay.core.rounds import abandoned_on_cancel
 from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay._relay.core.wakeup import LoopWakeup
 from luxrelay._relay.mesh.only_copies import saved
-from luxrelay._relay.mesh.only_copies.confirmations import (
-    IDS_MAX,
-    DerivedConfirmations,
-    PeerConfirmations,
-)
+from luxrelay._relay.mesh.only_copies.confirmations import IDS_MAX, PeerConfirmations
 from luxrelay._relay.mesh.only_copies.peers import HURRIED_S, Confirmers
 from luxrelay._relay.mesh.only_copies.table import SETTLE_MS, OnlyCopies, OnlyCopy, Presence
 from luxrelay.bus import ContentId, NamespaceId
@@ -78,8 +74,6 @@ class NodeStanding:
     is_cut_off: Callable[[], bool]
     is_light: bool
     names_peers: bool
-    confirms: Callable[[PeerId], bool]
-    """Whether a peer has the protocol of `PeerConfirmations`."""
 
 
 class OnlyCopyKeeper:
@@ -228,7 +222,7 @@ class OnlyCopyKeeper:
 
     # Background work.
 
-    async def keep(self, direct: PeerConfirmations, derived: DerivedConfirmations) -> None:
+    async def keep(self, confirmations: PeerConfirmations) -> None:
         """Ask peers, follow the store, and save the state, until cancelled."""
         await trio.to_thread.run_sync(self._recover)
         reviewed_at = -math.inf
@@ -236,7 +230,7 @@ class OnlyCopyKeeper:
             async with trio.open_nursery() as nursery:
                 while True:
                     for peer, topics in self._due_questions().items():
-                        nursery.start_soon(self._ask, direct, derived, peer, topics)
+                        nursery.start_soon(self._ask, confirmations, peer, topics)
                     if trio.current_time() >= reviewed_at + _REVIEW_S:
                         await trio.to_thread.run_sync(self._review)
                         reviewed_at = trio.current_time()
@@ -265,31 +259,20 @@ class OnlyCopyKeeper:
             if (room := IDS_MAX - sum(map(len, question.values()))) > 0:
                 confirmers.asked(peer, topic, now)
                 with self._lock:
-                    is_direct = self._standing.confirms(peer)
-                    question[topic] = (
-                        copies.sample(room, self._rng) if is_direct else copies.entries()
-                    )
+                    question[topic] = copies.sample(room, self._rng)
         confirmers.busy.update(questions)
         return questions
 
     async def _ask(
         self,
-        direct: PeerConfirmations,
-        derived: DerivedConfirmations,
+        confirmations: PeerConfirmations,
         peer: PeerId,
         topics: Mapping[NamespaceId, Sequence[OnlyCopy]],
     ) -> None:
         ids = [each.content_id for entries in topics.values() for each in entries]
         try:
-            if self._standing.confirms(peer):
-                self._confirm(peer, topics, await direct.ask(peer, ids[:IDS_MAX]) if ids else set())
-                return
-            for topic, entries in topics.items():
-                follows = self._confirmers.follows(peer, topic)
-                self._confirm(
-                    peer, topics, await derived.ask(peer, topic, entries, follows=follows)
-                )
-            await trio.sleep(_REVIEW_S)  # a listing takes one of that relay's few streams
+            confirmed = await confirmations.ask(peer, ids[:IDS_MAX]) if ids else set()
+            self._confirm(peer, topics, confirmed)
         finally:
             self._confirmers.busy.discard(peer)
 

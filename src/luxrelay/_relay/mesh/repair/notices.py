@@ -8,7 +8,7 @@ others would wait for their periodic comparisons.
 
 A notice without ids stands for all topics. The sender opens a stream, writes one frame, and waits
 for the stream's end. A notice is only a claim: its receiver compares with the sender, within its
-own limits. Relays before 0.5.0 decline the protocol.
+own limits.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ class BlobNotifier:
     async def _notify(self, commitment: bytes, peer: PeerId) -> None:
         """Notify a peer that it may ask for a blob."""
         with trio.move_on_after(self._config.tell_s), suppress(NetError):
-            news = encode_frame(BlobRequest.here(commitment).encode_range())
+            news = encode_frame(BlobRequest.here(commitment).encode())
             stream = await self._host.open_stream(peer, BLOB_RANGES, first=news)
             try:
                 with suppress(trio.BrokenResourceError):

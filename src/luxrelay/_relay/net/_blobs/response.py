@@ -6,7 +6,7 @@ from luxrelay._base.observers import Observers
 from luxrelay._relay.net._blobs.wire import BLOB_CUT_THROUGH, TOTAL, BlobRequest, BlobStatus
 from luxrelay._relay.net._stats import BlobCounters
 from luxrelay._relay.net.config import COALESCED_BYTES
-from luxrelay._relay.net.streams import FrameCutError, FrameDecoder, RelayStream
+from luxrelay._relay.net.streams import FrameCutError, RelayStream
 from luxrelay.errors import FrameError
 from luxrelay.sync.rpc.uplink import LATER_MAX_S
 
@@ -18,7 +18,6 @@ class BlobAnswerStream:
         stream: The stream that carries it.
         status: The status that the peer sent.
         total: Bytes of the whole blob, after FOUND; milliseconds, after LATER.
-        skip: Bytes that come before those that were asked for.
         count: Bytes that were asked for.
         first: Blob bytes that arrived together with the response's head.
 
@@ -30,7 +29,6 @@ class BlobAnswerStream:
         status: BlobStatus,
         total: int = 0,
         *,
-        skip: int = 0,
         count: int = 0,
         first: bytes = b"",
         counters: BlobCounters,
@@ -38,7 +36,6 @@ class BlobAnswerStream:
         self.status = status
         self.total = total
         self._stream = stream
-        self._skip = skip
         self._left = count
         self._first = first
         self._counters = counters
@@ -52,7 +49,7 @@ class BlobAnswerStream:
             FrameError: the answer ended before.
 
         """
-        while self._left:
+        if self._left:
             data, self._first = self._first, b""
             if not data:
                 data = await self._stream.receive_some(COALESCED_BYTES)
@@ -60,17 +57,14 @@ class BlobAnswerStream:
                     self._counters.failed += 1
                     raise FrameError("The answer ended before the blob")
             self._counters.fetched_bytes += len(data)
-            cut = min(self._skip, len(data))
-            self._skip -= cut
-            data = data[cut : cut + self._left]
+            data = data[: self._left]
             self._left -= len(data)
-            if data:
-                self._counters.fetched += not self._left
-                self.chunks.notify(data)
-                if not self._left:
-                    # The caller's next request would find this one still in its slot at the peer.
-                    await self._stream.reset()
-                return data
+            self._counters.fetched += not self._left
+            self.chunks.notify(data)
+            if not self._left:
+                # The caller's next request would find this one still in its slot at the peer.
+                await self._stream.reset()
+            return data
         return b""
 
     async def close(self) -> None:
@@ -80,7 +74,7 @@ class BlobAnswerStream:
 
 
 async def open_response(
-    stream: RelayStream, request: BlobRequest, *, ranges: bool, counters: BlobCounters
+    stream: RelayStream, request: BlobRequest, *, counters: BlobCounters
 ) -> BlobAnswerStream:
     """The answer whose status and length have come.
 
@@ -89,33 +83,29 @@ async def open_response(
         FrameError: they break the protocol.
 
     """
-    held, start, status, total = await _head(stream, request, ranges=ranges)
+    held, start, status, total = await _head(stream)
     arriving = status == BlobStatus.ARRIVING and stream.protocol == BLOB_CUT_THROUGH
     if (arriving or status == BlobStatus.FOUND) and request.fits(total):
         return BlobAnswerStream(
             stream,
             BlobStatus(status),
             total,
-            skip=0 if ranges else request.offset,
             count=min(request.asked, total - request.offset),
             first=bytes(held[start:]),
             counters=counters,
         )
-    if ranges and status == BlobStatus.LATER and 0 < total <= 1000 * LATER_MAX_S:
+    if status == BlobStatus.LATER and 0 < total <= 1000 * LATER_MAX_S:
         return BlobAnswerStream(stream, BlobStatus.LATER, total, counters=counters)
     if status in {BlobStatus.MISSING, BlobStatus.BUSY} and not total and len(held) == start:
         return BlobAnswerStream(stream, BlobStatus(status), counters=counters)
     raise FrameError("The answer is none")
 
 
-async def _head(
-    stream: RelayStream, request: BlobRequest, *, ranges: bool
-) -> tuple[bytearray, int, int, int]:
+async def _head(stream: RelayStream) -> tuple[bytearray, int, int, int]:
     """Read a response's head; return the buffer, the blob's offset in it, status and length.
 
     Raises:
         FrameCutError: the stream ended before.
-        FrameError: it is no answer.
 
     """
     held = bytearray()
@@ -127,21 +117,9 @@ async def _head(
                 raise FrameCutError("The stream ended before its answer")
             held.extend(data)
 
-    if ranges:
-        await more(1)
-        if held[0] not in {BlobStatus.FOUND, BlobStatus.LATER, BlobStatus.ARRIVING}:
-            return held, 1, held[0], 0
-        start = 1 + TOTAL.size
-        await more(start)
-        return held, start, held[0], TOTAL.unpack(held[1:start])[0]
-    decoder = FrameDecoder(1 + request.length)
-    length = None
-    while length is None:
-        await more(len(held) + 1)
-        decoder.feed(bytes(held[decoder.unfinished :]))
-        length = decoder.announced
-    if not length:
-        raise FrameError("An empty answer")
-    prefix = (length.bit_length() + 6) // 7
-    await more(prefix + 1)
-    return held, prefix + 1, held[prefix], length - 1
+    await more(1)
+    if held[0] not in {BlobStatus.FOUND, BlobStatus.LATER, BlobStatus.ARRIVING}:
+        return held, 1, held[0], 0
+    start = 1 + TOTAL.size
+    await more(start)
+    return held, start, held[0], TOTAL.unpack(held[1:start])[0]

@@ -32,7 +32,6 @@ from luxrelay._relay.net._blobs.notifier import BlobNotifier
 from luxrelay._relay.net._blobs.wire import (
     BLOB_BATCHES,
     BLOB_CUT_THROUGH,
-    BLOBS,
     RANGE,
     TOTAL,
     BlobRequest,
@@ -43,7 +42,7 @@ from luxrelay._relay.net._stats import BlobCounters
 from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
 from luxrelay._relay.net.config import BlobConfig
 from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
+from luxrelay._relay.net.streams import RelayStream, read_frame
 from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus.limits import LimitConfig, Rate, RateLimiter
 from luxrelay.errors import AddressError, FrameError, LuxRelayError
@@ -195,12 +194,8 @@ class BlobServer:
             self._notifier.remember(request.commitment, stream.peer)
             await self._send_status(stream, BlobStatus.MISSING)
             return
-        if stream.protocol == BLOBS:
-            head = encode_frame(bytes([BlobStatus.FOUND]) + blob)[: -len(blob)]
-            given = replace(request, length=len(blob), offset=0, count=0)
-        else:
-            head = bytes([BlobStatus.FOUND]) + TOTAL.pack(len(blob))
-            given = replace(request, length=len(blob))
+        head = bytes([BlobStatus.FOUND]) + TOTAL.pack(len(blob))
+        given = replace(request, length=len(blob))
         self._limits.give_back_peer(stream.peer, request.asked - given.asked)
         await self._send_range(stream, given, place, head, partial(_slice, memoryview(blob)))
 
@@ -264,16 +259,15 @@ class BlobServer:
     ) -> None:
         """Send the requested range of a blob, unless the uplink defers the request."""
         commitment, size, counters = request.commitment, request.asked, self._counters
-        asker, old = peer_text(stream.peer), stream.protocol == BLOBS
+        asker = peer_text(stream.peer)
         takes = stream.protocol == BLOB_CUT_THROUGH
-        if not old and self._uplink.may_end_early(commitment):
+        if self._uplink.may_end_early(commitment):
             place.gives_way = partial(self._must_yield, place, cut_through=takes)
         served = {each.peer for each in self._serving.values() if each.commitment}
         later_s = self._uplink.begin(
             commitment,
             asker,
             size,
-            must=old,
             far=takes and self._host.far(stream.peer),
             few=stream.peer not in served and len(served) < FEW_PEERS,
         )
@@ -312,8 +306,7 @@ class BlobServer:
         return (behind and cut_through) or (spare and uplink.has_first_copies(place.commitment))
 
     async def _send_status(self, stream: RelayStream, status: BlobStatus) -> None:
-        ranges = stream.protocol != BLOBS
-        await self._send(stream, bytes([status]) if ranges else encode_frame(bytes([status])))
+        await self._send(stream, bytes([status]))
 
     async def _send(
         self, stream: RelayStream, head: bytes, body: Callable[[], Awaitable[bool]] | None = None

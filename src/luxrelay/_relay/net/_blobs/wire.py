@@ -1,13 +1,12 @@
 """The wire format of the blob protocol.
 
 A request (`BlobRequest`) is one frame on a stream of its own: version, kind of commitment,
-commitment, the length that the header states, and since 1.1.0 an offset and a count.
+commitment, the length that the header states, an offset and a count.
 
-The response of 1.1.0 is a status byte; after FOUND come the length of the whole blob and the raw
-bytes, so that the reader sees progress. The response of 1.0.0, used with older peers, is one frame:
-a status byte and, after FOUND, the blob. LATER gives the milliseconds until the next attempt. 1.2.0
-adds ARRIVING, which replaces FOUND for a blob that the sender is still receiving. A request of kind
-HERE announces a blob and has no response. The requester ends the stream.
+The response is a status byte; after FOUND come the length of the whole blob and the raw bytes, so
+that the reader sees progress. LATER gives the milliseconds until the next attempt. On
+`BLOB_CUT_THROUGH`, ARRIVING replaces FOUND for a blob that the sender is still receiving. A request
+of kind HERE announces a blob and has no response. The requester ends the stream.
 
 Source: LP-6420 §4.2, LP-6421 §5.2.
 """
@@ -22,8 +21,6 @@ from typing import Final
 from luxrelay.bus import constants as c
 from luxrelay.errors import FrameError
 
-BLOBS: Final = "/lux/relay/blob/1.0.0"
-"""The protocol of a stream with one question and its answer in one frame (G29)."""
 BLOB_RANGES: Final = "/lux/relay/blob/1.1.0"
 """The protocol of a stream with a question for a range and its answer as it comes."""
 BLOB_CUT_THROUGH: Final = "/lux/relay/blob/1.2.0"
@@ -32,11 +29,8 @@ BLOB_BATCHES: Final = "/lux/relay/blobs/1.0.0"
 """The protocol of a stream with one question for many blobs (`batch.py`)."""
 CONFIRMATIONS: Final = "/lux/relay/stored/1.0.0"
 """The protocol of a stream that asks which messages are stored with their blobs."""
-VERSION: Final = 1
-"""Version of the question for a whole blob."""
-VERSION_RANGES: Final = 2
-"""Version of the question for a range."""
-_REQUEST: Final = Struct(f">BB{c.HASH_BYTES}sI")
+VERSION: Final = 2
+"""The first byte of a request."""
 RANGE: Final = Struct(f">BB{c.HASH_BYTES}sIII")
 TOTAL: Final = Struct(">I")
 
@@ -80,10 +74,7 @@ class BlobStatus(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlobRequest:
-    """A question: u8 version ‖ u8 kind ‖ commitment ‖ u32 length, then u32 offset ‖ u32 count.
-
-    The last two are of version 2 only.
-    """
+    """A question: u8 version ‖ u8 kind ‖ commitment ‖ u32 length ‖ u32 offset ‖ u32 count."""
 
     commitment: bytes
     """32 bytes."""
@@ -109,14 +100,8 @@ class BlobRequest:
         return length == self.length
 
     def encode(self) -> bytes:
-        """Encode the request for version 1.0.0, which asks for the whole blob."""
-        return _REQUEST.pack(VERSION, self.kind, self.commitment, self.length)
-
-    def encode_range(self) -> bytes:
-        """Encode the request for version 1.1.0, which has a range."""
-        return RANGE.pack(
-            VERSION_RANGES, self.kind, self.commitment, self.length, self.offset, self.count
-        )
+        """Return the request's frame without its length."""
+        return RANGE.pack(VERSION, self.kind, self.commitment, self.length, self.offset, self.count)
 
     @classmethod
     def here(cls, commitment: bytes) -> BlobRequest:
@@ -125,25 +110,18 @@ class BlobRequest:
 
     @classmethod
     def decode(cls, data: bytes) -> BlobRequest:
-        """Decode a request of either version.
+        """Undo `encode`.
 
         Raises:
             FrameError: The bytes are no question.
 
         """
-        offset = count = 0
-        if len(data) == RANGE.size:
-            wanted = VERSION_RANGES
-            version, kind, commitment, length, offset, count = RANGE.unpack(data)
-        elif len(data) == _REQUEST.size:
-            wanted = VERSION
-            version, kind, commitment, length = _REQUEST.unpack(data)
-        else:
+        if len(data) != RANGE.size:
             raise FrameError(f"A blob request has no {len(data)} bytes")
-        if version != wanted:
-            raise FrameError(f"A blob request of version {version}, not {wanted}")
-        known = kind in CommitmentKind._value2member_map_
-        if not known or (kind == CommitmentKind.HERE and version == VERSION):
+        version, kind, commitment, length, offset, count = RANGE.unpack(data)
+        if version != VERSION:
+            raise FrameError(f"A blob request of version {version}, not {VERSION}")
+        if kind not in CommitmentKind._value2member_map_:
             raise FrameError(f"A blob request for commitments of kind {kind}")
         most = c.MAX_WIRE_BLOB_BYTES if kind == CommitmentKind.KZG else c.MAX_BLOB_BYTES
         if not 0 < length <= most:

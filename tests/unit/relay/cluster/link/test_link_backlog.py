@@ -29,7 +29,7 @@ KEY = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
 class Waiting:
     """A backlog whose first comparison is over."""
 
-    def __init__(self, cursor=b"", **selection):
+    def __init__(self, **selection):
         self.names = {topic_namespace(each): each for each in ("/fleet/1", "/other")}
         self.woken, self.signers, self.clock = [], {}, count(NOW)
         self.backlog = PeerBacklog(
@@ -37,7 +37,7 @@ class Waiting:
             lambda topic: self.names.get(topic, ""),
             self.woken.append,
             peer=(PEER, "peer"),
-            cursor=cursor,
+            cursor=b"cursor",
             unnamed_max=2,
         )
         self.backlog.attach()
@@ -63,7 +63,7 @@ class Waiting:
 
 
 def test_only_what_the_peer_subscribes_to_and_has_not_sent_is_queued():
-    waiting = Waiting(b"cursor", whole=frozenset({topic_namespace("/unnamed")}))
+    waiting = Waiting(whole=frozenset({topic_namespace("/unnamed")}))
     waiting.add("/other"), waiting.add("/fleet/1", source=PEER)
     assert (len(waiting.backlog), waiting.woken) == (0, [])
     waiting.add("/fleet/1", 2), waiting.add("/unnamed")
@@ -71,7 +71,7 @@ def test_only_what_the_peer_subscribes_to_and_has_not_sent_is_queued():
 
 
 def test_what_the_peer_gets_from_the_same_source_is_offered_later():
-    waiting = Waiting(b"cursor")
+    waiting = Waiting()
     waiting.backlog.sources = frozenset({b"third"})
     waiting.add("/fleet/1", 2, source=b"third"), waiting.add("/fleet/1", source=b"fourth")
     assert waiting.backlog.take_offers(0) == []
@@ -80,7 +80,7 @@ def test_what_the_peer_gets_from_the_same_source_is_offered_later():
 
 
 def test_what_a_break_leaves_unanswered_is_offered_without_a_comparison():
-    waiting = Waiting(b"cursor")
+    waiting = Waiting()
     waiting.add("/fleet/1")
     unanswered = waiting.backlog.take_pushes(1, 0)
     waiting.add("/fleet/1", 2)
@@ -92,13 +92,13 @@ def test_what_a_break_leaves_unanswered_is_offered_without_a_comparison():
 
 
 def test_a_push_that_has_waited_long_is_offered_with_the_rest_of_its_lane():
-    waiting = Waiting(b"cursor", others=Share.WHOLE)
+    waiting = Waiting(others=Share.WHOLE)
     waiting.add("/fleet/1", 2), waiting.add("/fleet/1", now=1), waiting.add("/other", now=1)
     assert (waiting.pushed(STALE_S), waiting.offered(STALE_S)) == ([[1]], [1, 2, 3])
 
 
 def test_a_commit_is_held_until_the_offer_before_it_is_over():
-    waiting = Waiting(b"cursor")
+    waiting = Waiting()
     waiting.backlog.detach([]), waiting.add("/fleet/1"), waiting.backlog.attach()
     assert waiting.offered() == [1]
     waiting.add("/fleet/1")
@@ -108,7 +108,7 @@ def test_a_commit_is_held_until_the_offer_before_it_is_over():
 
 
 def test_a_commit_overtakes_only_while_a_request_waits_for_its_receipt():
-    waiting = Waiting(b"cursor")
+    waiting = Waiting()
     waiting.add("/fleet/1")
     for over in (True, False):
         claim = Claim(bytes(NONCE_BYTES), True, {"peer"}, lambda _: None, over=over)
@@ -117,7 +117,7 @@ def test_a_commit_overtakes_only_while_a_request_waits_for_its_receipt():
 
 
 def test_an_offer_in_case_a_source_has_died_delays_no_commit():
-    waiting = Waiting(b"cursor")
+    waiting = Waiting()
     waiting.backlog.sources = frozenset({b"third"})
     waiting.add("/fleet/1", source=b"third"), waiting.add("/fleet/1")
     assert waiting.pushed() == [[2]]
@@ -125,7 +125,7 @@ def test_an_offer_in_case_a_source_has_died_delays_no_commit():
 
 def test_a_slow_link_carries_a_lane_in_order_and_pushes_again_once_it_is_fast():
     """Each tenth of a second has a commit; the link carries a third of that, and later twice."""
-    waiting, arrived, path, offer = Waiting(b"cursor"), [], [], []
+    waiting, arrived, path, offer = Waiting(), [], [], []
     for tick in range(400):
         waiting.add("/fleet/1", now=(now := tick / 10))
         while len(path) < 2 and (pushed := waiting.backlog.take_pushes(1, now)):
@@ -140,7 +140,7 @@ def test_a_slow_link_carries_a_lane_in_order_and_pushes_again_once_it_is_fast():
 
 def test_held_commits_do_not_fill_the_room_of_other_lanes(monkeypatch):
     monkeypatch.setattr(push_queue, "PAYLOAD_BYTES_MAX", 1)
-    waiting = Waiting(b"cursor", others=Share.WHOLE)
+    waiting = Waiting(others=Share.WHOLE)
     waiting.add("/fleet/1")
     assert waiting.offered(STALE_S) == [1]
     waiting.add("/fleet/1", now=STALE_S)
@@ -158,7 +158,7 @@ def test_held_commits_do_not_fill_the_room_of_other_lanes(monkeypatch):
     ],
 )
 def test_payloads_are_left_to_a_peer_that_fetches_them(selection, inline):
-    waiting = Waiting(b"cursor", **selection)
+    waiting = Waiting(**selection)
     for size in (wire.INLINE_BYTES_MAX, wire.INLINE_BYTES_MAX + 1):
         waiting.add("/fleet/1", blob=bytes(size))
     pushes = waiting.backlog.take_pushes(10**9, 0)
@@ -169,7 +169,7 @@ LARGE = bytes(wire.INLINE_BYTES_MAX + 1)
 
 
 def _with_pieces():
-    waiting = Waiting(b"cursor", others=Share.WHOLE, fetches=True)
+    waiting = Waiting(others=Share.WHOLE, fetches=True)
     waiting.backlog.pieces_from = 0
     return waiting
 
@@ -217,12 +217,12 @@ def test_what_waits_behind_a_large_payload_is_offered_after_a_break():
     waiting.backlog.detach(waiting.backlog.take_pushes(10**9, 0))
     waiting.backlog.attach()
     assert (waiting.offered(), waiting.offered()) == ([1, 2], [])
-    waiting.add("/fleet/1", blob=LARGE)  # the peer may now be of an earlier release
+    waiting.add("/fleet/1", blob=LARGE)  # the peer may now take no pieces
     assert [each.payloads for each in waiting.backlog.take_pushes(10**9, 0)] == [[]]
 
 
 def test_a_lasting_refusal_costs_little_and_delays_no_other_topic():
-    waiting = Waiting(b"cursor", others=Share.WHOLE)
+    waiting = Waiting(others=Share.WHOLE)
     waiting.add("/fleet/1", 100), waiting.add("/other", 50)
     for push in waiting.backlog.take_pushes(10**9, 0):
         waiting.backlog.answered(
@@ -233,31 +233,12 @@ def test_a_lasting_refusal_costs_little_and_delays_no_other_topic():
 
 
 def test_only_a_wider_selection_calls_for_a_comparison():
-    waiting = Waiting(b"cursor", whole=frozenset({topic_namespace("/other")}))
+    waiting = Waiting(whole=frozenset({topic_namespace("/other")}))
     waiting.backlog.select(narrower := Selection(patterns=("/fleet/*",)), 0)
     assert not waiting.woken
     wider = Selection.decode(replace(narrower, whole=frozenset({bytes(20)})).encode())
     waiting.backlog.select(wider, 0)
     assert waiting.backlog.take_comparison(backlog.AGAIN_S)[0] == 0
-
-
-def test_the_name_of_a_topic_outside_the_patterns_is_repeated_while_messages_come():
-    waiting, repeated = Waiting(), []
-    for now in (0, 1, backlog.REPEAT_NAME_S):
-        waiting.add("/other", now=now), waiting.add("/fleet/1", now=now)
-        repeated.append(waiting.backlog.take_names())
-    assert repeated == [["/other"], [], ["/other"]]
-
-
-def test_names_do_not_pile_up_for_a_peer_that_takes_none(monkeypatch):
-    monkeypatch.setattr(backlog, "QUEUED_MAX", 2)
-    waiting = Waiting()
-    for name in ("/a", "/b", "/c"):
-        waiting.names[topic_namespace(name)] = name
-        waiting.add(name)
-    assert sorted(waiting.backlog.take_names()) == ["/a", "/b"]
-    waiting.add("/c")
-    assert waiting.backlog.take_names() == ["/c"]
 
 
 def test_a_slow_peer_costs_payloads_first_and_then_a_comparison(monkeypatch):

@@ -83,22 +83,18 @@ def test_the_next_frame_travels_while_the_peer_stores_one(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("taken", "waited_s", "expected"),
-    [
-        (bytes([Kind.PROMPT_OFFER]), 0, Kind.PROMPT_OFFER),
-        (bytes([Kind.PROMPT_OFFER]), LATE_MS / 1000, Kind.OFFER),
-        (b"", 0, Kind.OFFER),
-    ],
-    ids=["in time", "late", "an earlier release"],
+    ("waited_s", "expected"),
+    [(0, Kind.PROMPT_OFFER), (LATE_MS / 1000, Kind.OFFER)],
+    ids=["in time", "late"],
 )
-def test_an_offer_says_whether_it_comes_in_time(monkeypatch, taken, waited_s, expected):
+def test_an_offer_says_whether_it_comes_in_time(monkeypatch, waited_s, expected):
     link = Link(monkeypatch)
 
     async def test():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(link.calls.open)
             await link.received()
-            link.calls.answered([taken])
+            link.calls.answered([bytes([Kind.PROMPT_OFFER])])
             await link.received()
             due = time.monotonic() - waited_s
             nursery.start_soon(link.calls.offer, Kind.LIVE, link.entries, due)

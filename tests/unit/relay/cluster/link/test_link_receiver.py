@@ -71,7 +71,7 @@ class Relay:
             exchange_policies=None,
             clock_ms=lambda: self.now,
         )
-        self.receiver = Receiver(parts, LinkPeer(b"peer"), linked=True)
+        self.receiver = Receiver(parts, LinkPeer(b"peer"))
 
     def name(self, *names):
         self.receiver.answer(Kind.NAMES, [each.encode() for each in names])
@@ -83,9 +83,10 @@ class Relay:
         """Offer messages and send those wanted; return how many, and whether it asks again."""
         entries = [Entry.of(topic_namespace(x), MsgHeader.decode(y.header)) for x, y in messages]
         answer = self.receiver.answer(Kind.OFFER, [each.encode() for each in entries])
-        again = self.receiver.answer(Kind.HISTORY, fields_of(compress(messages, answer)))
+        wanted = [each == 1 for each in answer]
+        fates = self.receiver.answer(Kind.HISTORY, fields_of(compress(messages, wanted)))
         self.receiver.answer(Kind.COMPARED, [])
-        return sum(answer), any(again)
+        return sum(wanted), Disposition.AGAIN in fates
 
     def __len__(self):
         return self.store.stats().messages

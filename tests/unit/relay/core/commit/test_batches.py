@@ -85,17 +85,6 @@ def test_an_old_batch_is_ignored(bench: Bench) -> None:
     assert bench.gossip_ingest.read([item_of(signed(bench, sent, age_ms=60_000))]) == [ACCEPT] * 2
 
 
-def test_only_a_peers_own_batch_shows_its_clock(bench: Bench) -> None:
-    """What it forwards was stamped by another relay."""
-    source = peer_id_of(bench.identity.public_field[1:])
-    forwarded = item_of(signed(bench, entries(bench, 1, 2)))
-    own = item_of(signed(bench, entries(bench, 3, 4), age_ms=7), source)
-
-    bench.gossip_ingest.read([forwarded, own])
-
-    assert bench.announced == [(source, bench.now - 7)]
-
-
 def test_a_batch_of_all_headers_names_the_parent_of_its_lanes(bench: Bench) -> None:
     """Under another parent its headers are not accepted."""
     headers = [(header, b"") for header, _ in entries(bench, 1, 2)]

@@ -9,7 +9,6 @@ import pytest
 from luxrelay._relay.cluster.refill_steps import newest_timestamp
 from luxrelay._relay.core.commit.batch import Batch
 from luxrelay.bus import Code
-from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.store.reading.merge import LaneFrom
 from luxrelay.sync import PublishItem, WireMessage
 
@@ -63,15 +62,3 @@ def test_a_lane_with_a_message_from_the_future_is_not_read_last(bench: Any) -> N
         [LaneFrom(0, bench.namespace_id, 0)], (bench.now, b""), 0, 0, bench.now
     )
     assert [each.seq for each in page.messages] == [1, 2]
-
-
-def test_what_a_peer_announced_itself_says_what_time_it_has(bench: Any) -> None:
-    """Also when the message is refused for its time; what it passes on for others does not."""
-    own = bytes(peer_id_of(bench.identity.public_field[1:]))
-    header = bench.header(1, timestamp=bench.now - 300_000)
-    bench.gossip_ingest.read([bench.validate(bench.envelope(header.encode()), peer=own)])
-    assert bench.announced == [(own, bench.now)]
-    bench.gossip_ingest.read(
-        [bench.validate(bench.envelope(bench.header(2).encode()), peer=b"other")]
-    )
-    assert len(bench.announced) == 1

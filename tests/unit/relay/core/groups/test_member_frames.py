@@ -47,10 +47,6 @@ def test_the_names_on_the_wire_stay():
     assert frames.encode(frames.RoutesFrame([(("/jobs", "workers"), route)])) == ROUTE
 
 
-def test_a_report_without_a_count_of_gaps_suits_an_older_relay():
-    assert b"gaps" not in frames.encode(frames.ReportFrame(1, MemberReport(), None, False))
-
-
 def test_a_limit_on_a_token_is_never_dropped():
     name, value = json.loads(joining())
     value["caller"]["topics"]["of_a_later_release"] = ["/jobs"]

@@ -90,9 +90,9 @@ def test_a_private_topic_a_later_group_and_what_is_no_members_loss_get_no_notice
 
 
 @pytest.mark.parametrize("missed", [[], [Missed(5, "shipper")]])
-def test_an_output_without_a_loss_has_no_field_that_an_earlier_relay_would_refuse(missed):
+def test_an_output_passes_its_losses_to_a_peer(missed):
     encoded = frames.encode(sent := frames.OutputFrame(1, Output(missed=missed), None))
-    assert (frames.decode(encoded), b"missed" in encoded) == (sent, bool(missed))
+    assert frames.decode(encoded) == sent
 
 
 @pytest.mark.parametrize(("joined_ms", "is_loss"), [(1, True), (5, False)])

@@ -83,8 +83,6 @@ class _RemoteMember:
         self._pipe.send(JoinedFrame(self._number, group))
 
     async def send(self, output: Output, saved_id: int | None) -> None:
-        if not self._pipe.takes_missed:
-            output.missed = []
         if saved_id is not None or output != Output():
             self._credit.acquire_nowait()
             self._pipe.send(OutputFrame(self._number, output, saved_id))

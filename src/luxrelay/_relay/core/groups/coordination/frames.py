@@ -28,9 +28,7 @@ from luxrelay.bus._model.groups import (
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.errors import CATALOGUE, FrameError, GatewayError, LuxRelayError
 
-MEMBERS: Final = "/lux/relay/members/1.0.0"
-MEMBERS_WITH_MISSED: Final = "/lux/relay/members/1.1.0"
-PROTOCOLS: Final = MEMBERS_WITH_MISSED, MEMBERS
+MEMBERS: Final = "/lux/relay/members/1.1.0"
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 OUTPUTS_MAX: Final = 2
 """`OutputFrame`s of one member that are not answered by a `TakenFrame`. A member that does not read
@@ -176,10 +174,6 @@ def encode(frame: MemberFrame) -> bytes:
     """Return the bytes of a frame."""
     name = _NAMES[type(frame)]
     fields = _CONVERTERS[name].write(frame)
-    if isinstance(frame, OutputFrame) and not frame.output.missed:
-        del fields["output"]["missed"]  # a relay before 0.6.0 would reset the stream
-    if isinstance(frame, ReportFrame) and frame.report.gaps is None:
-        del fields["report"]["gaps"]
     return json.dumps([name, fields], separators=(",", ":")).encode()
 
 

@@ -32,7 +32,6 @@ class FramePipe:
 
     def __init__(self, stream: RelayStream, silent_s: Callable[[], float]) -> None:
         self._stream, self._silent_s = stream, silent_s
-        self.takes_missed = stream.protocol == frames.MEMBERS_WITH_MISSED
         stream.credit_wait_s = STALLED_S
         self._unsent: list[bytes] = []
         self._due = trio.Event()

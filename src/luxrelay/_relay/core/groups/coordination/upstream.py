@@ -11,7 +11,6 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from itertools import count
 from typing import Final
 
@@ -176,8 +175,6 @@ class _ForwardedMember:
     ) -> None:
         if report.nak or report.reject:  # it may make a dead letter
             self._upstream.check_token(self._number)
-        if not self._upstream.pipe.takes_missed:  # the count came with the same version
-            report = replace(report, gaps=None)
         self._send(ReportFrame(self._number, report, report_id, urgent))
 
     def renew(self, caller: Caller) -> None:

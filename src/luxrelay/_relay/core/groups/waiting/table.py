@@ -296,7 +296,7 @@ class WaitingTable:
     def _connect(self) -> sqlite3.Connection | None:
         if not self.exists:
             make_folder(self.path.parent)
-            self._unlink()  # of a group that was lost, or that an earlier release has saved since
+            self._unlink()  # of a group that was lost, or whose file names no table
             os.close(open_file(self.path, os.O_WRONLY | os.O_CREAT))  # for its mode
             sync_folder(self.path.parent)
         elif not self.path.exists():
