@@ -51,7 +51,7 @@ HISTORIES = (2, 200)
 def core(name: str, history: int) -> Sds:
     """Return a machine that names so many messages."""
     config = SdsConfig(causal_history_size=history, causal_history_max=history)
-    return Sds("bench", name, config, StateJournal(), random.Random(1), now=0.0, now_ms=NOW_MS)
+    return Sds("bench", name, config, StateJournal(), random.Random(1), now=0.0)
 
 
 def payload(number: int) -> bytes:
@@ -156,12 +156,9 @@ def stack_round(persistence: Callable[[], Persistence] | None) -> tuple[float, f
     return anyio.run(main)
 
 
-def overhead(size: int, capacity: int) -> int:
+def overhead(size: int) -> int:
     """Return the bytes on the wire beside a payload, in a channel with a past."""
-    config = SdsConfig(bloom_capacity=capacity)
-    machine = Sds(
-        "bench", "alice", config, StateJournal(), random.Random(1), now=0.0, now_ms=NOW_MS
-    )
+    machine = Sds("bench", "alice", SdsConfig(), StateJournal(), random.Random(1), now=0.0)
     total = 0
     for number in range(10):
         total = 0
@@ -226,10 +223,8 @@ def main() -> None:
     row("full stack with SQLite, synced", max(rates), "messages/s",
         against="the same in memory", ratio=max(rates) / clock)  # fmt: skip
     for size in (20, 1_000, 100_000, 1_000_000):
-        for capacity in (0, 1_000, 10_000):
-            value = overhead(size, capacity)
-            row(f"overhead of {size} B, filter for {capacity}", value, "bytes",
-                against="the payload", ratio=value / size)  # fmt: skip
+        value = overhead(size)
+        row(f"overhead of {size} B", value, "bytes", against="the payload", ratio=value / size)
 
 
 if __name__ == "__main__":

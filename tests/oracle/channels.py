@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Any
 
 from luxrelay.channel.actions import Fetch
@@ -52,6 +55,10 @@ class Member:
         self.dispatched: list[tuple[float, Dispatch]] = []
         self.crash_after: int | None = None
         self.starts = 0
+        self.rate = math.inf
+        """Bytes a second that its link brings, one payload after another."""
+        self.link_free_at = 0.0
+        self.link_bytes = 0
         self.session = self._made()
         self.session.restore([], net.now, net.now_ms)
         self.step()
@@ -72,7 +79,6 @@ class Member:
             payload_bytes_max=PAYLOAD_BYTES_MAX,
             rng=random.Random(f"{self.net.seed} {self.name} {self.starts}"),
             now=self.net.now,
-            now_ms=self.net.now_ms,
             **values,
         )
 
@@ -129,6 +135,12 @@ class Member:
                 return
             answers.popleft()()
 
+    def cross(self, size: int) -> float:
+        """Return when so many bytes have crossed its link."""
+        self.link_bytes += size
+        self.link_free_at = max(self.link_free_at, self.net.now) + size / self.rate
+        return self.link_free_at
+
     def _may_crash(self) -> None:
         if self.crash_after is not None:
             self.crash_after -= 1
@@ -150,21 +162,37 @@ class Member:
             name, hint = action.entry.message_id, action.entry.retrieval_hint or b""
 
             def fetched() -> None:
-                found = net.store.get(hint)
                 if found is not None:
                     session.receive(found, hint, b"", net.now, net.now_ms, fetched=True)
                 session.fetched(name, net.now)
 
-            return fetched
+            found = net.store.get(hint)
+            # On a connection of its own, which shares the link with the subscription.
+            at = self.cross(len(found or b""))
+            if self.rate == math.inf:
+                return fetched
+            net.count += 1
+            heapq.heappush(net.fetches, (at, net.count, self, session, fetched))
+            return None
         refused = self.refuse(action)
         if refused is not None:
             text, forever = refused
             return lambda: session.dispatch_failed(
                 action.ticket, text, net.now, net.now_ms, refused=forever
             )
+        if net.held is not None:
+            net.held.setdefault(self, []).append(action)
+            return None
+        return self.dispatch(action)
+
+    def dispatch(self, action: Dispatch) -> Callable[[], None]:
+        """Broadcast a payload, and return what the session is to be told of it."""
+        session, net = self.session, self.net
         self.dispatched.append((net.now, action))
         hint = net.broadcast(action.payload, action.proof)
-        return lambda: session.dispatched(action.ticket, hint, net.now, net.now_ms)
+        return lambda: session.dispatched(
+            action.ticket, hint, net.now, net.now_ms, stored=net.stored
+        )
 
     # What came out
 
@@ -202,6 +230,8 @@ class SessionNet:
         self.now = 100.0
         self.skew_ms = 0
         self.flying: list[tuple[float, int, str, bytes, bytes, bytes]] = []
+        self.fetches: list[tuple[float, int, Member, ChannelSession, Callable[[], None]]] = []
+        self.held: dict[Member, list[Dispatch]] | None = None
         self.count = 0
         self.store: dict[bytes, bytes] = {}
         self.members: dict[str, Member] = {}
@@ -215,6 +245,27 @@ class SessionNet:
 
     def __getitem__(self, name: str) -> Member:
         return self.members[name]
+
+    @contextmanager
+    def at_once(self) -> Iterator[None]:
+        """Have the members take turns with the segments of what they send in the block."""
+        held = self.held = {}
+        yield
+        self.held = None
+        for turn in zip_longest(*held.values()):
+            for member, action in zip(held, turn, strict=True):
+                if action is not None:
+                    member.do(member.dispatch(action))
+
+    def join(self, name: str, rate: float = math.inf, **settings: Any) -> Member:
+        """Add a member that first reads all that is stored."""
+        member = self.members[name] = Member(self, name, **settings)
+        member.rate = rate
+        for hint, payload in self.store.items():
+            self.count += 1
+            at = member.cross(len(payload))
+            heapq.heappush(self.flying, (at, self.count, name, payload, hint, b""))
+        return member
 
     def broadcast(self, payload: bytes, proof: bytes = b"") -> bytes:
         """Put a payload on its way to everybody; return its hint."""
@@ -232,7 +283,7 @@ class SessionNet:
                     data[self.rng.randrange(len(data))] ^= 1 << self.rng.randrange(8)
                     arriving = bytes(data)
                 self.count += 1
-                at = self.now + self.rng.uniform(*self.delay_s)
+                at = self.members[name].cross(len(payload)) + self.rng.uniform(*self.delay_s)
                 heapq.heappush(self.flying, (at, self.count, name, arriving, hint, proof))
         return hint
 
@@ -241,8 +292,7 @@ class SessionNet:
         end = self.now + seconds
         while not until():
             times = [one.session.wake_at() for one in self.members.values()]
-            if self.flying:
-                times.append(self.flying[0][0])
+            times += [queue[0][0] for queue in (self.flying, self.fetches) if queue]
             at = min(times, default=end)
             if at > end:
                 self.now = max(self.now, end)
@@ -251,6 +301,10 @@ class SessionNet:
             while self.flying and self.flying[0][0] <= self.now:
                 _, _, name, payload, hint, proof = heapq.heappop(self.flying)
                 self.members[name].take(payload, hint, proof)
+            while self.fetches and self.fetches[0][0] <= self.now:
+                _, _, member, session, fetched = heapq.heappop(self.fetches)
+                if member.session is session:
+                    member.do(fetched)
             for one in self.members.values():
                 one.wake()
         return True

@@ -56,7 +56,6 @@ class Participant:
             self.journal,
             random.Random(f"{self.net.seed} {self.name}"),
             now=self.net.now,
-            now_ms=self.net.now_ms,
         )
 
     def restart(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import random
 import sys
+from dataclasses import replace
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
@@ -23,6 +24,7 @@ from luxrelay.channel import (
     MessageReceived,
     MessageSendError,
     MessageSent,
+    SdsConfig,
     SegmentationConfig,
     SharedKeyEncryption,
 )
@@ -31,6 +33,8 @@ from luxrelay.errors import ChannelWireError
 
 MESSAGES = int(os.environ.get("LUXRELAY_CHANNEL_MESSAGES", "8"))
 """Messages of each of five participants in the long run; 500 is the full size."""
+TRANSFERS = int(os.environ.get("LUXRELAY_CHANNEL_TRANSFERS", "12"))
+"""Seeds of concurrent large payloads."""
 CHUNKS = int(os.environ.get("LUXRELAY_CHANNEL_CHUNKS", "100000"))
 """Malformed payloads."""
 
@@ -68,13 +72,21 @@ def ends(member: Any) -> dict[str, list[type]]:
 class ChannelMachine(RuleBasedStateMachine):
     """Three members who send, crash and are cut off."""
 
-    @initialize(seed=st.integers(0, 10_000), sealed=st.booleans(), parity=st.booleans())
-    def begin(self, seed: int, sealed: bool, parity: bool) -> None:
+    @initialize(
+        seed=st.integers(0, 10_000),
+        sealed=st.booleans(),
+        parity=st.booleans(),
+        stored=st.booleans(),
+    )
+    def begin(self, seed: int, sealed: bool, parity: bool, stored: bool) -> None:
         """Open the channel."""
         cut = SegmentationConfig(segment_size_bytes=384, enable_reed_solomon=parity)
+        if stored:  # so that segments are left there, and fetched again
+            cut = replace(cut, buffered_bytes_max=300)
         self.net = channels.SessionNet(
             "abc",
             seed=seed,
+            stored=stored,
             delay_s=(0.01, 0.4),
             segmentation=cut,
             encryption=SharedKeyEncryption(bytes(32)) if sealed else None,
@@ -170,6 +182,70 @@ TestChannel.settings = settings(
     max_examples=max(10, settings().max_examples // 4), stateful_step_count=25, deadline=None
 )
 TestChannel = pytest.mark.slow(TestChannel)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(TRANSFERS))
+def test_large_payloads_at_once_all_arrive_and_none_fails(seed: int) -> None:  # noqa: C901
+    """Payloads at once that overfill every buffer, with slow links, a late reader and restarts.
+
+    Sizes and rates are a twenty-fifth of real ones, with the default timeouts.
+    """
+    rng = random.Random(seed)
+    stored = rng.random() < 0.7
+    common = {
+        "segmentation": SegmentationConfig(
+            segment_size_bytes=4_096,
+            buffered_bytes_max=rng.choice([20_000, 200_000]),
+            enable_reed_solomon=rng.random() < 0.2,
+        ),
+        "sds": SdsConfig(
+            incoming_bytes_max=rng.choice([100_000, 2_000_000]),
+            repairable_bytes_max=rng.choice([1, 2_000_000]),
+        ),
+    }
+    senders = "abcd"[: rng.randint(1, 4)]
+    net = channels.SessionNet(senders, seed=seed, stored=stored, delay_s=(0.01, 0.01), **common)
+    rate = rng.choice([10_000, 40_000, 1e9])
+    for member in net.members.values():
+        member.rate = rng.choice([rate, rate, 1e9])
+    late_s = rng.choice([0, 0, 12, 100]) if stored else 0
+    if not late_s:
+        net.join("z", rate, **common)
+    said: dict[str, Said] = {}
+    for _ in range(rng.randint(1, 2)):
+        with net.at_once():
+            for name in senders:
+                payload = rng.choice(
+                    [bytes(100_000), rng.randbytes(rng.randrange(300_000)), b"line"]
+                )
+                said[net[name].send(payload)] = name, payload
+        net.run(rng.choice([0.0, 3.0]))
+    net.run(late_s)
+    if late_s:
+        net.join("z", rate, **common)
+    net.run(rng.uniform(0, 30))
+    if stored and rng.random() < 0.5:
+        net["z"].restart()
+
+    def complete() -> bool:
+        for member in net.members.values():
+            assert member.session._reassembly.held <= 200_000 + 2 * 300_000
+        return all(
+            len(heard(member)) >= sum(of != name for of, _ in said.values())
+            and not member.session.requests
+            for name, member in net.members.items()
+        )
+
+    assert net.run(3_000.0, complete)
+    nobody_reads = late_s == 100 and len(senders) == 1
+    for name, member in net.members.items():
+        assert member.told(MessageLost) == []
+        for sender in senders.replace(name, ""):
+            of_sender = [each for each in said.values() if each[0] == sender]
+            assert [each for each in heard(member) if each[0] == sender] == of_sender
+        for outcome in ends(member).values():
+            assert outcome == [MessageSendError if nobody_reads else MessageSent]
 
 
 @pytest.mark.slow

@@ -24,6 +24,25 @@ class Purpose(Enum):
     """A message that is not stored."""
     ANSWER = 4
     """The answer to a repair request."""
+    REMINDER = 5
+    """A sync message that names our stored, unacknowledged messages; then call `Sds.reminded`."""
+
+
+class Acceptance(Enum):
+    """What the layer above has done with the content of a message."""
+
+    KEPT = 0
+    """The message may be acknowledged."""
+    UNCONFIRMED = 1
+    """It must not be acknowledged, and no other message waits for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Postponed:
+    """The layer above cannot take a message yet."""
+
+    needs: tuple[HistoryEntry, ...] = ()
+    """Delivered messages that it has to be offered again first; if none, see `Sds.offer_again`."""
 
 
 @dataclass(slots=True)
@@ -40,6 +59,8 @@ class Broadcast:
     """0 for the first transmission, then the number of the retransmission."""
     acknowledges: int = 0
     """For a sync message: how many messages of others it is the first to acknowledge."""
+    names: tuple[str, ...] = ()
+    """For a reminder: the ids that it names."""
 
 
 @dataclass(slots=True)

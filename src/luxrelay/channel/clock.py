@@ -36,11 +36,10 @@ class LamportClock:
     Args:
         config: The ``clock_…`` fields and ``log_max``.
         journal: Where changes are written down.
-        now_ms: The clock begins here.
 
     """
 
-    def __init__(self, config: SdsConfig, journal: StateJournal, now_ms: int) -> None:
+    def __init__(self, config: SdsConfig, journal: StateJournal) -> None:
         self._config = config
         self._journal = journal
         self._salt = 0
@@ -50,8 +49,8 @@ class LamportClock:
         self._believed = 0
         self.last_heard = 0
         """The clock of the last message of another participant, as it was sent."""
-        self.value = now_ms
-        """The clock."""
+        self.value = 0
+        """The clock; the first message sets it, once the transport has corrected the wall clock."""
 
     def tick(self, now_ms: int) -> int:
         """Advance the clock for a message that we send, and return it."""

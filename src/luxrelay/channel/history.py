@@ -10,7 +10,11 @@ One of our messages is *pending* from `hold` until `publish`. Our next messages 
 they leave after it. Sync messages do not, and it is not sent for repair, because others must not
 learn of a message that may have to wait for an epoch.
 
-Bounds: ``log_max`` entries, ``repairable_bytes_max`` bytes of messages. The oldest are dropped
+A message that is no newer than a forgotten one of the same sender is *stale*: it may be a
+duplicate. Other senders' clocks do not count for that, so a slow clock gets no message rejected.
+
+Bounds: ``recent_max`` senders of forgotten messages, beyond which one floor stands for the rest;
+``log_max`` entries, ``repairable_bytes_max`` bytes of messages. The oldest are dropped
 first, but an unacknowledged message keeps its bytes as long as its entry.
 
 Source: SDS (local history); decisions C6, C7.
@@ -18,16 +22,22 @@ Source: SDS (local history); decisions C6, C7.
 
 from __future__ import annotations
 
+import math
 from bisect import insort
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from luxrelay.channel.params import SdsConfig
+from luxrelay.channel.repair import hash64
 from luxrelay.channel.state import Row, StateJournal, StateTable
 from luxrelay.channel.wire import HistoryEntry, SdsMessage
 
 Place = tuple[int, str]
 """Clock and id: the order of the log."""
+_WITNESS_BITS: Final = 512
+_FLOOR: Final = b"floor"
+"""The key of the common floor; with a colon and a sender id, of that sender's."""
 
 
 @dataclass(slots=True)
@@ -46,6 +56,10 @@ class LogEntry:
     """Its retrieval hint (its id in a store); empty if unknown."""
     pending: bool = False
     """Whether it is our own message and has not been sent yet."""
+    position: float = -math.inf
+    """When this run sent or delivered it, monotonic seconds."""
+    witnesses: int = 0
+    """The participants that have named it in this run, each as one bit chosen by a hash."""
     _wire: tuple[bytes, bytes] = (b"?", b"")
     """A cache for `wire`: the hint that it was encoded with, and the bytes."""
 
@@ -82,14 +96,23 @@ class LocalLog:
         self._pending: dict[str, None] = {}
         self._bodies: dict[str, bytes] = {}
         self._body_bytes = 0
-        self.floor: Place = (-1, "")
-        """The `Place` of the last forgotten entry; messages at or below it are stale."""
+        self._floors: dict[str, Place] = {}
+        """Each sender's last forgotten entry; the one that was raised last is last."""
+        self._common_floor: Place = (-1, "")
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def __contains__(self, message_id: str) -> bool:
         return message_id in self._entries
+
+    def is_stale(self, sender_id: str, place: Place) -> bool:
+        """Return whether a message may have been in the log and have been forgotten."""
+        return place <= max(self._common_floor, self._floors.get(sender_id, self._common_floor))
+
+    def would_forget(self, clock: int) -> bool:
+        """Return whether the log is full, and all of it is newer than this clock."""
+        return len(self._order) >= self._config.log_max and clock < self._order[0][0]
 
     def get(self, message_id: str) -> LogEntry | None:
         """Return an entry."""
@@ -131,13 +154,26 @@ class LocalLog:
         entries = [self._entries[message_id] for message_id in ids]
         return sorted(entries, key=lambda entry: (entry.lamport, entry.message_id))
 
-    def deliver(self, message: SdsMessage, clock: int, hint: bytes, body: bytes) -> None:
+    def witnessed(self, message: SdsMessage) -> float | None:
+        """Return the earliest position among those that a participant names for the first time."""
+        bit = 1 << hash64(message.sender_id) % _WITNESS_BITS
+        positions = []
+        for named in message.causal_history:
+            entry = self._entries.get(named.message_id)
+            if entry and entry.sender_id != message.sender_id and not entry.witnesses & bit:
+                entry.witnesses |= bit
+                positions.append(entry.position)
+        return min(positions, default=None)
+
+    def deliver(
+        self, message: SdsMessage, clock: int, hint: bytes, body: bytes, now: float
+    ) -> None:
         """Add another participant's message, ordered by ``clock``, the trusted part of its clock.
 
         Otherwise a clock that is far ahead would stay at the end of the log for ever.
         """
         names = tuple(entry.message_id for entry in message.causal_history)
-        entry = LogEntry(message.message_id, clock, message.sender_id, names, hint)
+        entry = LogEntry(message.message_id, clock, message.sender_id, names, hint, position=now)
         self._insert(entry)
         entry.names = ()  # the journal has them, and they are not needed in memory
         self._keep_body(entry.message_id, body)
@@ -188,7 +224,7 @@ class LocalLog:
             self._shrink()
 
     def restore(self, rows: Iterable[Row]) -> None:
-        """Restore the log from the rows of LOG and BODIES; others are ignored."""
+        """Restore the log from the rows of LOG, BODIES and META; others are ignored."""
         named: set[str] = set()
         for row in rows:
             assert row.value is not None
@@ -199,6 +235,13 @@ class LocalLog:
                     named.update(entry.names)
             elif row.table is StateTable.BODIES:
                 self._bodies[row.key.decode()] = row.value
+            elif row.table is StateTable.META and row.key.startswith(_FLOOR):
+                floor = int.from_bytes(row.value[:8], "big"), row.value[8:].decode()
+                if sender := row.key[len(_FLOOR) + 1 :].decode():
+                    self._floors[sender] = floor
+                else:
+                    self._common_floor = floor
+        self._floors = dict(sorted(self._floors.items(), key=lambda each: each[1]))
         places = sorted((entry.lamport, name) for name, entry in self._entries.items())
         self._order = [place for place in places if not self._entries[place[1]].pending]
         self._pending = {name: None for _, name in places if self._entries[name].pending}
@@ -208,15 +251,23 @@ class LocalLog:
 
     def _forget_oldest(self) -> None:
         place = self._order.pop(0)
-        self.floor = max(self.floor, place)
         message_id = place[1]
-        del self._entries[message_id]
+        self._raise_floor(self._entries.pop(message_id).sender_id, place)
         self._tips.pop(message_id, None)
         self._journal.remove(StateTable.LOG, message_id.encode())
-        self._journal.put(
-            StateTable.META, b"floor", place[0].to_bytes(8, "big") + message_id.encode()
-        )
         self._drop_body(message_id)
+
+    def _raise_floor(self, sender_id: str, place: Place) -> None:
+        floor = self._floors[sender_id] = max(self._floors.pop(sender_id, place), place)
+        self._save_floor(_FLOOR + b":" + sender_id.encode(), floor)
+        if len(self._floors) > self._config.recent_max:
+            oldest = next(iter(self._floors))
+            self._common_floor = max(self._common_floor, self._floors.pop(oldest))
+            self._journal.remove(StateTable.META, _FLOOR + b":" + oldest.encode())
+            self._save_floor(_FLOOR, self._common_floor)
+
+    def _save_floor(self, key: bytes, floor: Place) -> None:
+        self._journal.put(StateTable.META, key, floor[0].to_bytes(8, "big") + floor[1].encode())
 
     def _shrink(self) -> None:
         """Drop the oldest bodies above the limit, except those of unacknowledged messages."""

@@ -4,16 +4,21 @@ A message waits for the ids in its causal history. Some of those are *missing*: 
 them, so they are fetched and requested. Others are waiting themselves. A missing id that does not
 arrive within ``lost_timeout_ms`` is *lost*, and no message waits for it any more.
 
+A message that the layer above has postponed waits here too: for `ROOM`, or for delivered messages
+that are *recalled*, which are fetched and requested like missing ones.
+
 Bounds: ``incoming_max`` messages, ``incoming_bytes_max`` bytes. A full buffer accepts only a
 message that others wait for, and then evicts the one with the highest clock. At most
 ``incoming_max`` missing ids are tracked; further ones come up again with the next message that
 refers to them. ``recent_max`` lost ids are remembered, and as many ids of ephemeral messages.
+The retrieval hints of ``log_max`` refused messages are kept, to fetch them when there is space.
 
 Source: SDS (incoming buffer, sweep); decision C6.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -22,9 +27,11 @@ from typing import Final
 from luxrelay.channel.params import SdsConfig
 from luxrelay.channel.schedule import Schedule
 from luxrelay.channel.state import Row, StateJournal, StateTable
-from luxrelay.channel.wire import HistoryEntry, SdsMessage
+from luxrelay.channel.wire import MESSAGE_BYTES_MAX, HistoryEntry, SdsMessage
 
 _LOST: Final = b"lost:"
+ROOM: Final = "\0room"
+"""Stands for room in the layer above among the ids that a message waits for; no id has a zero."""
 
 
 @dataclass(slots=True)
@@ -51,6 +58,8 @@ class Missing:
     """The history entry that refers to it."""
     since: float
     """Since when it is missing, in monotonic seconds."""
+    recalled: bool = False
+    """It was delivered, and the layer above needs it again."""
 
 
 class Incoming:
@@ -75,6 +84,9 @@ class Incoming:
         self.lost: OrderedDict[str, None] = OrderedDict()
         """The ids that were given up as lost."""
         self._overlooked = False
+        self._refused: OrderedDict[str, HistoryEntry] = OrderedDict()
+        self._recalls: set[str] = set()
+        """The recalled ids that no store has been asked for in vain."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -91,6 +103,54 @@ class Incoming:
     def missing(self) -> dict[str, Missing]:
         """What is missing, oldest first."""
         return self._missing
+
+    @property
+    def awaits_store(self) -> bool:
+        """Whether the buffer is full, and a store is about to supply what it waits for."""
+        return bool(self._recalls) and (
+            len(self._waiting) >= self._config.incoming_max
+            or self._size + MESSAGE_BYTES_MAX > self._config.incoming_bytes_max
+        )
+
+    def is_recalled(self, message_id: str) -> bool:
+        """Return whether the layer above needs a delivered message again."""
+        missing = self._missing.get(message_id)
+        return missing is not None and missing.recalled
+
+    def recall(self, waiting: WaitingMessage, entries: list[HistoryEntry], now: float) -> None:
+        """Have a message wait for delivered ones, regardless of the bounds."""
+        waiting.unmet = {entry.message_id for entry in entries}
+        self._put(waiting)
+        self._save(waiting)
+        for entry in entries:
+            self.found(entry.message_id)
+            self._missing[entry.message_id] = Missing(entry, now, recalled=True)
+            self._recalls.add(entry.message_id)
+            self._fetches.put(entry.message_id, now)
+
+    def restart_waits(self, now: float, *, recalled_only: bool = False) -> None:
+        """Begin the time until a loss again."""
+        for name, missing in list(self._missing.items()):
+            if missing.recalled or not recalled_only:
+                missing.since = now
+                self._missing.move_to_end(name)
+
+    def refuse(self, entry: HistoryEntry) -> None:
+        """Remember where a store has a message that did not fit."""
+        if entry.retrieval_hint and len(self._refused) < self._config.log_max:
+            self._refused[entry.message_id] = entry
+
+    def take_refused(self) -> list[HistoryEntry]:
+        """Return the refused messages to fetch now, in the order in which they arrived."""
+        count = min(len(self._refused), self._config.retrievals_max) if self._has_space() else 0
+        return [self._refused.popitem(last=False)[1] for _ in range(count)]
+
+    def _has_space(self) -> bool:
+        return (
+            len(self._missing) < self._config.retrievals_max
+            and 2 * len(self._waiting) < self._config.incoming_max
+            and 2 * self._size < self._config.incoming_bytes_max
+        )
 
     def sought(self) -> list[HistoryEntry]:
         """Return the missing messages that would be accepted, those with dependents first."""
@@ -127,11 +187,7 @@ class Incoming:
             return [waiting]
         gone: list[WaitingMessage] = []
         self._put(waiting)
-        self._journal.put(
-            StateTable.INCOMING,
-            message_id.encode(),
-            bytes((len(waiting.hint),)) + waiting.hint + waiting.data,
-        )
+        self._save(waiting)
         while self._over() and len(self._waiting) > 1:
             furthest = max(
                 self._waiting.values(),
@@ -156,7 +212,14 @@ class Incoming:
 
     def miss(self, entry: HistoryEntry, now: float, fetch_at: float) -> bool:
         """Mark a message as missing; return False if it is already known or cannot be tracked."""
-        if entry.message_id in self._missing or entry.message_id in self._waiting:
+        entry = self._refused.get(entry.message_id, entry)
+        if (known := self._missing.get(entry.message_id)) is not None:
+            # A payload's segments are made before any is stored, so they name each other unhinted.
+            if entry.retrieval_hint and not known.entry.retrieval_hint:
+                known.entry = entry
+                self._fetches.put(entry.message_id, fetch_at)
+            return False
+        if entry.message_id in self._waiting:
             return False
         if len(self._missing) >= self._config.incoming_max and not self._displace(entry):
             self._overlooked = True
@@ -191,6 +254,8 @@ class Incoming:
         """Stop looking for a message: it is here."""
         self._missing.pop(message_id, None)
         self._fetches.remove(message_id)
+        self._refused.pop(message_id, None)
+        self._recalls.discard(message_id)
 
     def met(self, message_id: str) -> list[WaitingMessage]:
         """Resolve a dependency; remove and return the messages that now wait for nothing."""
@@ -204,7 +269,7 @@ class Incoming:
                 free.append(waiting)
         return free
 
-    def lose(self, now: float) -> list[tuple[HistoryEntry, list[WaitingMessage]]]:
+    def lose(self, now: float) -> list[tuple[Missing, list[WaitingMessage]]]:
         """Declare overdue ids lost; return each with the messages that this releases."""
         timeout = self._config.lost_timeout_ms / 1000
         out = []
@@ -214,12 +279,16 @@ class Incoming:
                 break
             for name in self._dependents.get(message_id, ()):
                 self._waiting[name].lost.append(message_id)
-            out.append((missing.entry, self.met(message_id)))
-            self.lost[message_id] = None
-            self._journal.put(StateTable.META, _LOST + message_id.encode(), b"\x01")
-            if len(self.lost) > self._config.recent_max:
-                self.not_lost(next(iter(self.lost)))
+            out.append((missing, self.met(message_id)))
+            self.give_up(message_id)
         return out
+
+    def give_up(self, message_id: str) -> None:
+        """Let no later message wait for this id."""
+        self.lost[message_id] = None
+        self._journal.put(StateTable.META, _LOST + message_id.encode(), b"\x01")
+        if len(self.lost) > self._config.recent_max:
+            self.not_lost(next(iter(self.lost)))
 
     def not_lost(self, message_id: str) -> None:
         """Remove an id from the lost ones, because it has arrived after all or is evicted."""
@@ -239,12 +308,13 @@ class Incoming:
     def fetched(self, message_id: str, now: float) -> None:
         """Record that a fetch has ended; if the message is still missing, retry later."""
         self._fetching.discard(message_id)
+        self._recalls.discard(message_id)
         if message_id in self._missing:
             self._fetches.put(message_id, now + self._config.retrieval_interval_ms / 1000)
 
     def wake_at(self) -> float | None:
         """Return when `lose` or `due_fetches` has something to do."""
-        times = []
+        times = [-math.inf] if self._refused and self._has_space() else []
         if self._missing:
             oldest = next(iter(self._missing.values()))
             times.append(oldest.since + self._config.lost_timeout_ms / 1000)
@@ -288,7 +358,7 @@ class Incoming:
                 message = SdsMessage.decode(row.value[end:])
                 needed = unmet(message)
                 entries += needed
-                names = {entry.message_id for entry in needed}
+                names = {entry.message_id for entry in needed} or {ROOM}
                 self._put(WaitingMessage(message, row.value[end:], row.value[1:end], names, []))
         for entry in entries:
             self.miss(entry, now, now)
@@ -300,6 +370,10 @@ class Incoming:
         self._size += len(waiting.data)
         for name in waiting.unmet:
             self._dependents.setdefault(name, set()).add(message_id)
+
+    def _save(self, waiting: WaitingMessage) -> None:
+        value = bytes((len(waiting.hint),)) + waiting.hint + waiting.data
+        self._journal.put(StateTable.INCOMING, waiting.message.message_id.encode(), value)
 
     def _take(self, message_id: str) -> None:
         waiting = self._waiting.pop(message_id)

@@ -2,8 +2,8 @@
 
 A message with our sender id that we did not make proves nothing: stores and repair bring back those
 of earlier runs. It is answered with a sync message. The answer to a sync message ``sync-A`` has the
-id ``sync-B-A``, and only a running instance can repeat an ``A`` of this run. Other participants do
-not look into the ids of sync messages.
+id ``sync-B-A``, and only a running instance can repeat an ``A`` of this run. Other participants
+look only at how the id of a sync message ends.
 
 *Bounds*: ``recent_max`` ids; one report in ``sync_interval_max_ms``. An answer is answered only
 along with a report, so the exchange ends among any number of instances.
@@ -20,7 +20,13 @@ from typing import Final
 
 from luxrelay.channel.params import SdsConfig
 
-_SYNC_ID: Final = re.compile(r"sync-([0-9a-f]{16})(?:-([0-9a-f]{16}))?")
+REMINDER: Final = "-reminder"
+"""Ends the id of a sync message whose sender waits for the messages that it names."""
+FETCHING: Final = "-fetching"
+"""Ends the id of one whose sender is fetching segments that it has acknowledged."""
+_SYNC_ID: Final = re.compile(
+    rf"sync-([0-9a-f]{{16}})(?:-([0-9a-f]{{16}}))?(?:{REMINDER}|{FETCHING})?"
+)
 
 
 class InstanceCheck:

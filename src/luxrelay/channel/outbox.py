@@ -8,7 +8,7 @@ is not sent, because a later one says more, and the rest waits in line.
 Ephemeral messages are dropped while the epoch is nearly used up.
 
 Bounds: first transmissions and retransmissions are at most the unacknowledged messages, answers at
-most the repair buffer; sync and ephemeral messages never wait.
+most the repair buffer; reminders one; sync and ephemeral messages never wait.
 
 Source: reliable-channel-api (outgoing processing); decisions C1, C3.
 """
@@ -44,6 +44,8 @@ class Dispatch:
     """No store needs to keep it."""
     ours: bool
     """It is our own message, not the answer to a repair request."""
+    names: tuple[str, ...] = ()
+    """The ids of our messages that it carries or reminds of."""
 
 
 @dataclass(slots=True)
@@ -87,7 +89,7 @@ class ChannelOutbox:
         self._queue: deque[Broadcast] = deque()
         self._tickets: dict[int, Broadcast] = {}
         self._next_ticket = 1
-        self._failures: list[tuple[str, str]] = []
+        self._failures: list[tuple[Broadcast, str]] = []
         self._out: list[Dispatch] = []
         self._release_at = 0.0
         self.stats = OutboxStats()
@@ -156,7 +158,7 @@ class ChannelOutbox:
         """Return and forget what a ticket stood for."""
         return self._tickets.pop(ticket, None)
 
-    def drain(self) -> tuple[list[Dispatch], list[tuple[str, str]]]:
+    def drain(self) -> tuple[list[Dispatch], list[tuple[Broadcast, str]]]:
         """Return what leaves, in order, and what could not be encrypted, with the reason."""
         out, self._out = self._out, []
         failures, self._failures = self._failures, []
@@ -175,7 +177,7 @@ class ChannelOutbox:
             if self._config.proof_provider is not None and slot is not None:
                 proof = self._config.proof_provider.prove(payload, slot.epoch, slot.nonce)
         except Exception as error:  # noqa: BLE001 - a hook of the application may raise anything
-            self._failures.append((broadcast.message_id, describe_at(error)))
+            self._failures.append((broadcast, describe_at(error)))
             return
         ticket = self._next_ticket
         self._next_ticket += 1
@@ -183,4 +185,6 @@ class ChannelOutbox:
         self.stats.dispatched += 1
         ephemeral = broadcast.purpose is Purpose.EPHEMERAL
         ours = broadcast.purpose is not Purpose.ANSWER
-        self._out.append(Dispatch(ticket, payload, proof, ephemeral, ours))
+        content = broadcast.purpose in {Purpose.FIRST, Purpose.AGAIN}
+        names = (broadcast.message_id,) if content else broadcast.names
+        self._out.append(Dispatch(ticket, payload, proof, ephemeral, ours, names))

@@ -5,9 +5,19 @@ At the timeout it is sent again, at most ``max_retransmissions`` times; one time
 of these it is *exhausted*. One that a Bloom filter shows waits a second timeout before it is sent
 again (the specification asks for unacknowledged ones first).
 
+Time in which the transfer makes progress does not count: the timeout and the count begin again (see
+`TransferProgress`). Nor does a transmission count while we are still reading what was sent before
+it, since its acknowledgement comes after that.
+
+A *stored* message is not sent again. One reminder in each timeout names the oldest of them with
+their retrieval hints, and counts as a transmission of all. In case the store has lost them, or the
+readers do not know reminders, the very oldest is sent in full after every `_REMINDERS_MAX`; if that
+brings its acknowledgement, so are the others.
+
 An entry of another participant's causal history acknowledges for certain. Bloom filters acknowledge
 when ``possible_acks_threshold`` different participants show the message: a false positive stays in
-a filter, so one participant's next filter is no second witness.
+a filter, so one participant's next filter is no second witness. Filters also show messages that
+their owners have not delivered, so they never acknowledge a part of a payload.
 
 Bounds: ``outgoing_max`` messages, ``outgoing_bytes_max`` bytes; the check before `add` is
 `room_for`. A filter is compared with the 256 oldest only.
@@ -20,19 +30,22 @@ Source: SDS (acknowledgement, outgoing sweep); decisions C2, C5.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 from luxrelay.channel.bloom import shows
 from luxrelay.channel.params import SdsConfig
+from luxrelay.channel.progress import TransferProgress
 from luxrelay.channel.schedule import Schedule
 from luxrelay.channel.state import Row, StateJournal, StateTable
 
 _FILTERED_MAX: Final = 256
 """Messages that one received filter is compared with."""
+_REMINDERS_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -53,6 +66,28 @@ class Unacknowledged:
     """It has waited a second timeout already."""
     error: str = ""
     """Why the transport did not take the last transmission; empty when it did."""
+    stored: bool = False
+    """A store has it."""
+    on_trial: bool = False
+    """It was sent again although a store has it."""
+    echoed: bool = False
+    """The transport has handed it back to us."""
+    position: float = -math.inf
+    """Messages that we sent or delivered up to this monotonic time may be ahead of it."""
+    since: float = -math.inf
+    """When its timeout began."""
+
+
+@dataclass(slots=True)
+class Overdue:
+    """What the timeouts call for."""
+
+    again: list[tuple[str, int]] = field(default_factory=list)
+    """Ids to send again, each with the number of the retransmission."""
+    remind: list[str] = field(default_factory=list)
+    """Ids to name in a reminder."""
+    exhausted: list[Unacknowledged] = field(default_factory=list)
+    """Messages that are given up."""
 
 
 class OutgoingMessages:
@@ -70,6 +105,13 @@ class OutgoingMessages:
         self._messages: OrderedDict[str, Unacknowledged] = OrderedDict()
         self._due = Schedule()
         self._size = 0
+        self._timeout_s = config.acknowledgement_timeout_ms / 1000
+        self.progress = TransferProgress(keep_s=2 * self._timeout_s)
+        """Whoever sees messages arrive at others notes it here."""
+        self.read_at = -math.inf
+        """When new content of another participant last arrived."""
+        self._reminded_at = -math.inf
+        """When the last reminder left; infinity while it is being dispatched."""
 
     def __len__(self) -> int:
         return len(self._messages)
@@ -95,48 +137,105 @@ class OutgoingMessages:
         self._size += size
         self._journal.put(StateTable.OUTGOING, message_id.encode(), b"\x00\x01")
 
-    def dispatched(self, message_id: str, now: float, error: str = "") -> None:
+    def dispatched(
+        self, message_id: str, now: float, error: str = "", *, stored: bool = False
+    ) -> None:
         """Begin to wait for an acknowledgement: the last transmission has gone out, or failed."""
-        if message_id in self._messages:
-            self._messages[message_id].error = error
-            self._due.put(message_id, now + self._config.acknowledgement_timeout_ms / 1000)
+        if (message := self._messages.get(message_id)) is None:
+            return
+        message.error = error
+        message.position = max(message.position, now)
+        if stored and not message.stored:
+            message.stored = True
+            self._save(message)
+        self._wait(message, now)
+
+    def reminded(self, now: float) -> None:
+        """Record that the reminder has gone out, or failed."""
+        self._reminded_at = now
+
+    def echoed(self, message_id: str, now: float) -> None:
+        """Record that we have read all that the transport had before one of our messages."""
+        message = self._messages.get(message_id)
+        if message is None or message.echoed:
+            return
+        message.echoed = True
+        if message_id in self._due and now > message.position + self._timeout_s / 2:
+            self.progress.note(message.position, now)
+        message.position = now
 
     def acknowledge(self, ids: Iterable[str]) -> list[str]:
         """Return and forget those of ``ids`` that waited."""
-        return [message_id for message_id in ids if self.forget(message_id)]
+        found = [self._messages[each] for each in dict.fromkeys(ids) if each in self._messages]
+        for message in found:
+            self.forget(message.message_id)
+        if any(message.on_trial for message in found):
+            for message in self._messages.values():
+                message.stored &= message.transmissions == 1
+        return [message.message_id for message in found]
 
-    def review(self, sender_id: str, filter_bytes: bytes) -> list[str]:
+    def review(
+        self, sender_id: str, filter_bytes: bytes, is_part: Callable[[str], bool]
+    ) -> list[str]:
         """Return and forget what enough participants' filters show now."""
         threshold = self._config.possible_acks_threshold
         acknowledged = []
         for message in islice(self._messages.values(), _FILTERED_MAX):
             if sender_id not in message.possible and shows(filter_bytes, message.marks):
                 message.possible.add(sender_id)
-                if len(message.possible) >= threshold:
+                if len(message.possible) >= threshold and not is_part(message.message_id):
                     acknowledged.append(message.message_id)
         return self.acknowledge(acknowledged)
 
-    def due(self, now: float) -> tuple[list[tuple[str, int]], list[Unacknowledged]]:
-        """Return what to send again, with the number of the retransmission, and what never."""
-        again, exhausted = [], []
+    def due(self, now: float) -> Overdue:
+        """Return what the timeouts that have passed call for."""
+        overdue = Overdue()
         for message_id in self._due.due(now):
             message = self._messages[message_id]
-            if message.possible and not message.extended:
+            progress_at = self.progress.last_up_to(message.position)
+            is_unread = not message.echoed and not message.error and self.read_at > message.since
+            if progress_at > message.since or is_unread:
+                message.transmissions = 1
+            if progress_at > message.since and progress_at + self._timeout_s > now:
+                self._wait(message, progress_at)
+            elif message.stored and self._reminded_at == math.inf:
+                self._wait(message, now)
+            elif message.possible and not message.extended:
                 message.extended = True
-                self.dispatched(message_id, now)
+                self._wait(message, now)
             elif message.transmissions > self._config.max_retransmissions:
-                exhausted.append(message)
+                overdue.exhausted.append(message)
                 self.forget(message_id)
             else:
-                message.extended = False
-                message.transmissions += 1
-                again.append((message_id, message.transmissions - 1))
-                self._journal.put(
-                    StateTable.OUTGOING,
-                    message_id.encode(),
-                    message.transmissions.to_bytes(2, "big"),
-                )
-        return again, exhausted
+                self._transmit(message, overdue, now)
+        if overdue.remind:
+            self._reminded_at = math.inf
+        return overdue
+
+    def _transmit(self, message: Unacknowledged, overdue: Overdue, now: float) -> None:
+        attempt = message.transmissions
+        message.extended = False
+        message.transmissions += 1
+        self._save(message)
+        period = min(_REMINDERS_MAX + 1, self._config.max_retransmissions)
+        is_oldest = message.message_id == next(iter(self._messages))
+        message.on_trial = message.stored and is_oldest and attempt % period == 0
+        if message.on_trial or not message.stored:
+            overdue.again.append((message.message_id, attempt))
+            return
+        self._wait(message, now)
+        # A little less than a timeout, because the last reminder left after its timer.
+        if not overdue.remind and now >= self._reminded_at + 0.8 * self._timeout_s:
+            stored = (each.message_id for each in self._messages.values() if each.stored)
+            overdue.remind = list(islice(stored, self._config.causal_history_max))
+
+    def _wait(self, message: Unacknowledged, since: float) -> None:
+        message.since = since
+        self._due.put(message.message_id, since + self._timeout_s)
+
+    def _save(self, message: Unacknowledged) -> None:
+        value = message.transmissions.to_bytes(2, "big") + b"\1" * message.stored
+        self._journal.put(StateTable.OUTGOING, message.message_id.encode(), value)
 
     def wake_at(self) -> float | None:
         """Return when `due` has something to do."""
@@ -152,14 +251,25 @@ class OutgoingMessages:
         self._journal.remove(StateTable.OUTGOING, message_id.encode())
         return True
 
-    def restore(self, row: Row, size: int, marks: list[tuple[int, int]]) -> int:
-        """Restore a saved message; return the number of the transmission to repeat.
+    def restore(
+        self, row: Row, size: int, marks: list[tuple[int, int]], now: float, *, recent: bool
+    ) -> int | None:
+        """Restore a saved message; return the number of the transmission to repeat, if any.
 
-        Whether the last transmission went out before the crash is not known, so it is repeated.
+        Whether the last transmission went out before the crash is not known, so it is repeated,
+        unless a store has the message and it is too ``recent`` to have expired there.
         """
         assert row.value is not None
         message_id = row.key.decode()
-        transmissions = int.from_bytes(row.value, "big")
-        self._messages[message_id] = Unacknowledged(message_id, size, marks, transmissions)
+        transmissions = int.from_bytes(row.value[:2], "big")
+        message = Unacknowledged(message_id, size, marks, transmissions)
+        self._messages[message_id] = message
         self._size += size
-        return transmissions - 1
+        if not (recent and row.value[2:]):
+            return transmissions - 1
+        # Due at once, and the reminder repeats the last transmission.
+        message.stored = True
+        message.transmissions = max(1, transmissions - 1)
+        message.position = now
+        self._wait(message, now - self._timeout_s)
+        return None

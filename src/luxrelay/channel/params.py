@@ -93,15 +93,19 @@ class SegmentationConfig:
     """Parity segments for each data segment when they are enabled, 0 to 1."""
     segments_max: int = 256
     """Data and parity segments of one message together; a message above it is refused."""
-    sets_max: int = 100
-    """Messages partly received at once; the one that has waited longest is evicted."""
+    sets_max: int = 1_000
+    """Messages partly received at once; beyond it, the sender that has begun the most loses one."""
     buffered_bytes_max: int = 32 * 1024 * 1024
-    """Bytes partly received at once; the message that has waited longest is evicted."""
+    """Bytes of partly received messages besides the largest; further segments are fetched from a
+    store later, or wait."""
     set_timeout_ms: int = 1_800_000
     """Time without a new segment after which a partial message is given up; three epochs, because
     a paced sender may pause for one between two segments."""
     completed_max: int = 10_000
     """Finished messages remembered, so that late segments do not begin them again."""
+    stall_timeout_ms: int = 15_000
+    """Without a store: time without a new segment after which the largest partial message is given
+    up, if others wait for its room."""
 
     def __post_init__(self) -> None:
         """Refuse what cannot work."""
@@ -145,11 +149,12 @@ class SdsConfig:
     acknowledgement_timeout_ms: int = setting(
         5_000, key="channel.acknowledgement_timeout_ms", unit="milliseconds", low=1, high=DAY_MS
     )
-    """Time to wait for an acknowledgement before retransmitting."""
+    """Time without an acknowledgement or progress before retransmitting. For a stored message, a
+    reminder with its retrieval hint is sent in its place."""
     max_retransmissions: int = setting(
         5, key="channel.max_retransmissions", unit="transmissions", high=10_000
     )
-    """Retransmissions after which a delivery counts as failed; may be 0."""
+    """Retransmissions without progress after which a delivery counts as failed; may be 0."""
     causal_history_size: int = setting(
         2, key="channel.causal_history_size", unit="messages", low=1, high=64
     )
@@ -161,7 +166,8 @@ class SdsConfig:
     possible_acks_threshold: int = 2
     """Participants whose Bloom filters must show a message before it counts as acknowledged."""
     bloom_capacity: int = 10_000
-    """Messages a Bloom filter is made for; all participants must use the same. 0 sends none."""
+    """Messages a Bloom filter is made for; all participants must use the same. 0 sends none. One
+    is sent only where it saves more retransmitted bytes than it has."""
     bloom_error_rate: float = 0.001
     """Share of false positives at that capacity."""
     acknowledge_after_ms: int = 1_000
@@ -197,11 +203,13 @@ class SdsConfig:
     incoming_bytes_max: int = 64 * 1024 * 1024
     """Bytes that wait for missing ones."""
     log_max: int = 10_000
-    """Messages remembered as delivered, newest first; one that is older is not delivered again."""
+    """Messages remembered as delivered, newest first. One that is no newer than a forgotten one
+    of its sender is not delivered."""
     repairable_bytes_max: int = 64 * 1024 * 1024
     """Bytes of delivered messages kept to answer repair requests, newest first."""
     recent_max: int = 4_096
-    """Ids remembered of ephemeral messages, of stale ones and of our sync messages, each."""
+    """Ids remembered of ephemeral messages, of stale ones, of our sync messages and of the senders
+    of forgotten messages, each."""
     repair: RepairConfig = RepairConfig()
     """Repair among participants."""
 

@@ -133,6 +133,13 @@ class SendRequests:
         segment = self._segments.get(message_id)
         return None if segment is None else segment.index
 
+    def is_part(self, message_id: str) -> bool:
+        """Return whether a segment is one of several."""
+        segment = self._segments.get(message_id)
+        if segment is None:
+            return False
+        return segment.index > 0 or len(self._names[segment.request_id]) > 1
+
     def dispatched(self, message_id: str) -> RequestChange | None:
         """Note that a segment was taken by the transport."""
         segment = self._segments.get(message_id)

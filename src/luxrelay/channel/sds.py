@@ -11,7 +11,8 @@ it is resent, when a sync message is sent, and which messages are missing or los
 *Parts*: `LocalLog` (delivered and sent), `OutgoingMessages` (unacknowledged, possibly acknowledged,
 gone), `Incoming` (waiting; missing, lost), `Repair` (to request, to answer) and the `RollingBloom`
 of received ids. A received content message is new, then waiting or delivered; our own messages
-enter the log at once.
+enter the log at once. Only the log is acknowledged, and a message enters it only if the layer above
+keeps its content; that layer may also postpone it.
 
 *Inputs*: ``send`` broadcasts. ``dispatched`` starts the timeout. ``receive`` may acknowledge,
 deliver the message and others that waited for it, and start looking for missing ones. ``fetched``
@@ -26,7 +27,9 @@ answer, and two for sync messages (`SyncPlan`).
 the log and the messages to acknowledge (`LocalLog` explains why); `causal_history_max` equal to
 `causal_history_size` gives the plain protocol. Waiting messages are released when their
 dependencies arrive, not at the next sweep. Other clocks advance ours only within limits
-(`LamportClock`). A filter of another length counts as absent. See also `repair`.
+(`LamportClock`). A filter is sent only where it saves retransmissions, and one of another length
+counts as absent. A stored message is named in a reminder instead of being sent again
+(`OutgoingMessages`). See also `repair`.
 
 *Related*: ``session.py`` (one branch for each action), the model in
 ``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
@@ -37,10 +40,12 @@ Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6,
 from __future__ import annotations
 
 import heapq
+import math
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.channel.actions import (
+    Acceptance,
     Acknowledged,
     Action,
     Broadcast,
@@ -49,13 +54,14 @@ from luxrelay.channel.actions import (
     Exhausted,
     Fetch,
     Lost,
+    Postponed,
     Purpose,
 )
 from luxrelay.channel.bloom import RollingBloom
 from luxrelay.channel.clock import LamportClock
 from luxrelay.channel.history import LocalLog, LogEntry
-from luxrelay.channel.incoming import Incoming, WaitingMessage, in_order
-from luxrelay.channel.instances import InstanceCheck
+from luxrelay.channel.incoming import ROOM, Incoming, WaitingMessage, in_order
+from luxrelay.channel.instances import FETCHING, REMINDER, InstanceCheck
 from luxrelay.channel.outgoing import OutgoingMessages
 from luxrelay.channel.params import SdsConfig
 from luxrelay.channel.repair import Repair
@@ -64,7 +70,7 @@ from luxrelay.channel.syncing import SyncPlan
 from luxrelay.channel.wire import HistoryEntry, MessageKind, SdsMessage, content_id
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
     from random import Random
 
 from dataclasses import dataclass
@@ -87,11 +93,13 @@ class SdsStats:
     invalid: int = 0
     """Messages without an id or a sender."""
     stale: int = 0
-    """Messages older than the oldest entry of the log."""
+    """Messages no newer than a forgotten one of their sender."""
     refused: int = 0
     """Messages that did not fit into the incoming buffer."""
     retransmissions: int = 0
     """Content messages sent again."""
+    reminders: int = 0
+    """Sync messages made in place of retransmissions."""
     syncs: int = 0
     """Sync messages made."""
     answers: int = 0
@@ -104,6 +112,8 @@ class SdsStats:
 
 _FETCH_AFTER_S: Final = 0.25
 """How long to wait for a message that may just be late, before fetching it from a store."""
+_STORED_FOR_MS: Final = 600_000
+"""After a restart, a store is relied on for messages this young: the shortest usual retention."""
 
 
 class Sds:
@@ -120,7 +130,9 @@ class Sds:
         journal: Records the changes of state.
         rng: Randomness for back-off and the ids of sync messages.
         now: Monotonic seconds.
-        now_ms: Unix milliseconds; the clock begins here.
+        offer: Gives the layer above a message whose dependencies are met, with the time. The
+            `DeliverMessage` that follows, unless it is postponed, has its place among the actions.
+        is_part: Returns whether one of our messages is only a part of its payload.
 
     """
 
@@ -133,14 +145,22 @@ class Sds:
         rng: Random,
         *,
         now: float,
-        now_ms: int,
+        offer: Callable[[WaitingMessage, float], Acceptance | Postponed] = (
+            lambda _message, _now: Acceptance.KEPT
+        ),
+        is_part: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._offer = offer
+        self._is_part = is_part
+        self._filter_wanted = False
+        self._has_fetched = False
+        """A recalled message has arrived since the last sync message."""
         self._channel = channel_id
         self._own = sender_id
         self._config = config
         self._journal = journal
         self._rng = rng
-        self._clock = LamportClock(config, journal, now_ms)
+        self._clock = LamportClock(config, journal)
         self._instances = InstanceCheck(config)
         self._stale: OrderedDict[str, None] = OrderedDict()
         self._bloom = (
@@ -152,6 +172,9 @@ class Sds:
         self._log = LocalLog(config, journal, self._outgoing.__contains__)
         self._incoming = Incoming(config, journal)
         self.waits, self.resume = self._incoming.waits, self._incoming.resume
+        self.restart_waits = self._incoming.restart_waits
+        self.reminded = self._outgoing.reminded
+        self.echoed = self._outgoing.echoed
         self._repair = Repair(sender_id, config.repair, journal)
         self._plan = SyncPlan(config, self._log, rng, now)
         self._actions: list[Action] = []
@@ -177,7 +200,6 @@ class Sds:
             message_id=name,
             channel_id=self._channel,
             lamport_timestamp=clock,
-            bloom_filter=self._filter(),
             repair_request=self._repair.due_requests(now),
             content=content,
         ).encode([entry.wire() for entry in names])
@@ -188,6 +210,7 @@ class Sds:
             marks = []
         self._outgoing.add(name, len(data), marks)
         entry = LogEntry(name, clock, self._own, tuple(one.message_id for one in names))
+        entry.position = now
         self._log.hold(entry, data)
         self.stats.sent += 1
         self._actions.append(Broadcast(name, data, Purpose.FIRST))
@@ -203,10 +226,11 @@ class Sds:
         self._actions.append(Broadcast(name, data, Purpose.EPHEMERAL))
         return name
 
-    def dispatched(self, name: str, hint: bytes, now: float) -> None:
-        """Record that a content message was sent, and its retrieval hint."""
+    def dispatched(self, name: str, hint: bytes, now: float, *, stored: bool = False) -> None:
+        """Record that a content message was sent, its retrieval hint, and if a store has it."""
         self._log.publish(name, hint)
-        self._outgoing.dispatched(name, now)
+        may_remind = self._config.causal_history_max > self._config.causal_history_size
+        self._outgoing.dispatched(name, now, stored=stored and bool(hint) and may_remind)
         entry = self._log.get(name)
         if entry is not None:
             self._plan.named(entry.names)
@@ -255,35 +279,47 @@ class Sds:
             self._receive_ephemeral(message)
             return
         self._repair.arrived(message.message_id)
-        if kind is MessageKind.CONTENT and self._handle_if_seen(message, now, now_ms):
+        waiting = WaitingMessage(message, data, hint, set(), [])
+        if kind is MessageKind.CONTENT and self._handle_if_seen(waiting, now, now_ms):
             return
         self._clock.hear(message.sender_id, message.lamport_timestamp or 0, now, now_ms)
         self._repair.heard(message.repair_request, self._log.can_answer, now, now_ms)
-        self._process_acknowledgements(message)
+        self._process_acknowledgements(message, now)
         if kind is MessageKind.CONTENT:
-            waiting = WaitingMessage(message, data, hint, set(), [])
+            self._outgoing.read_at = now
             self._receive_content(waiting, now, now_ms, fetched)
         else:
-            for entry in self._unmet(message):
-                self._miss(entry, now, now_ms, fetched)
+            self._receive_sync(message, now, now_ms, fetched)
         self._plan.heard(message, now)
+
+    def offer_again(self, now: float, now_ms: int) -> None:
+        """Offer the messages that were postponed for lack of room."""
+        self._release(self._incoming.met(ROOM), now, now_ms)
 
     def fetched(self, name: str, now: float) -> None:
         """Record that a fetch has ended, with or without the message."""
         self._incoming.fetched(name, now)
+        if self._incoming.is_recalled(name):  # the store has lost it, but a participant may have it
+            self._repair.short = True
 
     def wake(self, now: float, now_ms: int) -> None:
         """Handle the timers that are due."""
-        again, exhausted = self._outgoing.due(now)
-        for name, attempt in again:
+        overdue = self._outgoing.due(now)
+        for name, attempt in overdue.again:
             self._retransmit(name, attempt)
-        for one in exhausted:
+        if overdue.remind:
+            self._remind(overdue.remind, now_ms)
+        for one in overdue.exhausted:
             self._give_up(one.message_id, one.error, now, now_ms)
-        for entry, free in self._incoming.lose(now):
-            self.stats.lost += 1
+        for missing, free in self._incoming.lose(now):
+            entry = missing.entry
             self._repair.given_up(entry.message_id)
-            self._actions.append(Lost(entry.message_id, entry.sender_id or ""))
+            if not missing.recalled:  # then the layer above reports its payload
+                self.stats.lost += 1
+                self._actions.append(Lost(entry.message_id, entry.sender_id or ""))
             self._release(free, now, now_ms)
+        for entry in self._incoming.take_refused():
+            self._miss(entry, now, now_ms, fetched=True)
         self._actions.extend(Fetch(entry) for entry in self._incoming.due_fetches(now))
         self._request_skipped(now, now_ms)
         for name in self._repair.due_answers(now):
@@ -343,6 +379,11 @@ class Sds:
         return len(self._incoming)
 
     @property
+    def awaits_store(self) -> bool:
+        """Whether further messages would be refused until fetches under way have ended."""
+        return self._incoming.awaits_store
+
+    @property
     def missing(self) -> list[str]:
         """Ids that others have referred to and that we have not received."""
         return list(self._incoming.missing)
@@ -376,15 +417,13 @@ class Sds:
             now_ms: Unix milliseconds.
 
         """
-        self._log.restore(row for row in rows if row.table in {StateTable.LOG, StateTable.BODIES})
+        self._log.restore(rows)
         self._incoming.restore_lost(rows)
         outgoing = []
         for row in rows:
             assert row.value is not None
             self._clock.restore(row)
-            if row.table is StateTable.META and row.key == b"floor":
-                self._log.floor = (int.from_bytes(row.value[:8], "big"), row.value[8:].decode())
-            elif row.table is StateTable.OUTGOING:
+            if row.table is StateTable.OUTGOING:
                 outgoing.append(row)
         waiting = self._incoming.restore(rows, self._unmet, now)
         if self._bloom is not None:
@@ -392,23 +431,27 @@ class Sds:
                 self._bloom.add(name)
         missing = {name: one.entry for name, one in self._incoming.missing.items()}
         self._repair.restore(rows, missing, now, now_ms)
-        self._restore_outgoing(outgoing)
+        self._restore_outgoing(outgoing, now, now_ms)
         self._plan.begin(now)
 
-    def _restore_outgoing(self, rows: list[Row]) -> None:
+    def _restore_outgoing(self, rows: list[Row], now: float, now_ms: int) -> None:
         """Resend the unacknowledged messages, oldest first."""
         by_name = {row.key.decode(): row for row in rows}
         for name in (*self._log.ids(), *self._log.pending):
             row = by_name.get(name)
             body = self._log.body(name)
-            if row is not None and body is not None:
-                marks = self._bloom.marks(name) if self._bloom is not None else []
-                attempt = self._outgoing.restore(row, len(body), marks)
-                purpose = Purpose.FIRST if name in self._log.pending else Purpose.AGAIN
+            entry = self._log.get(name)
+            if row is None or body is None or entry is None:
+                continue
+            marks = self._bloom.marks(name) if self._bloom is not None else []
+            recent = now_ms - entry.lamport < _STORED_FOR_MS
+            attempt = self._outgoing.restore(row, len(body), marks, now, recent=recent)
+            if attempt is not None:
+                purpose = Purpose.FIRST if entry.pending else Purpose.AGAIN
                 self._actions.append(Broadcast(name, body, purpose, attempt))
         for name, row in by_name.items():
             if name not in self._outgoing:
-                self._retransmit(name, self._outgoing.restore(row, 0, []))
+                self._retransmit(name, self._outgoing.restore(row, 0, [], now, recent=False) or 0)
 
     # Receiving
 
@@ -416,6 +459,7 @@ class Sds:
         """Handle a message with our sender id: ours, of an earlier run, or of another instance."""
         name = message.message_id
         self.stats.own += 1
+        self._outgoing.echoed(name, now)
         if self._incoming.wanted(name):
             self._release(self._incoming.met(name), now, now_ms)
         foreign = message.channel_id != self._channel
@@ -435,9 +479,27 @@ class Sds:
         assert content
         self._actions.append(DeliverMessage(name, message.sender_id, content, ephemeral=True))
 
-    def _handle_if_seen(self, message: SdsMessage, now: float, now_ms: int) -> bool:
+    def _receive_sync(self, message: SdsMessage, now: float, now_ms: int, fetched: bool) -> None:
+        for entry in self._unmet(message):
+            self._miss(entry, now, now_ms, fetched)
+        if message.message_id.endswith(FETCHING):
+            self._outgoing.progress.note(-math.inf, now)
+        elif message.message_id.endswith(REMINDER):
+            for entry in message.causal_history:
+                if entry.message_id in self._log:
+                    self._plan.acknowledge(entry.message_id, now)
+
+    def _handle_if_seen(self, waiting: WaitingMessage, now: float, now_ms: int) -> bool:
         """Return whether a content message is a duplicate or stale, and so is fully handled."""
+        message = waiting.message
         name = message.message_id
+        if self._incoming.is_recalled(name):
+            self._offer(waiting, now)
+            self._has_fetched = True
+            self._plan.report_progress(now)
+            self._incoming.restart_waits(now, recalled_only=True)
+            self._release(self._incoming.met(name), now, now_ms)
+            return True
         if name in self._log:
             self.stats.duplicate += 1
             self._plan.acknowledge(name, now)
@@ -446,9 +508,7 @@ class Sds:
             self.stats.duplicate += 1
             return True
         assert message.lamport_timestamp is not None
-        # The log has dropped everything this old, so the message may be a duplicate that can no
-        # longer be recognized.
-        if (message.lamport_timestamp, name) <= self._log.floor:
+        if self._log.is_stale(message.sender_id, (message.lamport_timestamp, name)):
             self.stats.stale += 1
             self._stale[name] = None  # so that its dependents do not wait for it
             if len(self._stale) > self._config.recent_max:
@@ -465,17 +525,8 @@ class Sds:
         message = waiting.message
         entries = self._unmet(message)
         waiting.unmet.update(entry.message_id for entry in entries)
-        if entries:
-            evicted = self._incoming.add(waiting)
-            self._repair.short |= bool(evicted)
-            for one in evicted:
-                self.stats.refused += 1
-                gone = one.message
-                if self._incoming.wanted(gone.message_id):
-                    entry = HistoryEntry(gone.message_id, one.hint or None, gone.sender_id)
-                    self._miss(entry, now, now_ms, fetched)
-            if waiting in evicted:
-                return
+        if entries and not self._buffer(waiting, now, now_ms, fetched):
+            return
         self._incoming.found(message.message_id)
         if self._bloom is not None:
             self._bloom.add(message.message_id)
@@ -485,25 +536,77 @@ class Sds:
         else:
             self._release([waiting], now, now_ms)
 
+    def _buffer(self, waiting: WaitingMessage, now: float, now_ms: int, fetched: bool) -> bool:
+        """Have a message wait; return False if it does not fit."""
+        evicted = self._incoming.add(waiting)
+        self._repair.short |= bool(evicted)
+        for one in evicted:
+            self.stats.refused += 1
+            gone = one.message
+            entry = HistoryEntry(gone.message_id, one.hint or None, gone.sender_id)
+            if self._incoming.wanted(gone.message_id):
+                self._miss(entry, now, now_ms, fetched)
+            else:
+                self._incoming.refuse(entry)
+        # Without a store the sender would send again all that waits here.
+        filter_bytes = math.inf if self._bloom is None else self._bloom.size_bytes
+        if not waiting.hint and self._incoming.size > filter_bytes:
+            self._filter_wanted = True
+            self._plan.answer(now)
+        return not any(one is waiting for one in evicted)
+
     def _release(self, free: list[WaitingMessage], now: float, now_ms: int) -> None:
         """Deliver messages and all that waited for them, in the order of clocks."""
         heap = [(one.message.lamport_timestamp or 0, one.message.message_id, one) for one in free]
         heapq.heapify(heap)
         while heap:
             _, name, waiting = heapq.heappop(heap)
-            self._deliver(waiting, now, now_ms)
+            answer = self._offer_with_kept(waiting, now)
+            if isinstance(answer, Postponed):
+                self._postpone(waiting, answer, now, now_ms)
+                continue
+            self._deliver(waiting, answer, now, now_ms)
             for one in in_order(self._incoming.met(name)):
                 place = one.message.lamport_timestamp or 0
                 heapq.heappush(heap, (place, one.message.message_id, one))
 
-    def _deliver(self, waiting: WaitingMessage, now: float, now_ms: int) -> None:
+    def _offer_with_kept(self, waiting: WaitingMessage, now: float) -> Acceptance | Postponed:
+        """Offer a message, and first those that it needs whose bytes are kept for repair."""
+        answer = self._offer(waiting, now)
+        if not isinstance(answer, Postponed) or not answer.needs:
+            return answer
+        for entry in answer.needs:
+            if (body := self._log.body(entry.message_id)) is not None:
+                self._offer(WaitingMessage(SdsMessage.decode(body), body, b"", set(), []), now)
+        return self._offer(waiting, now)
+
+    def _postpone(
+        self, waiting: WaitingMessage, answer: Postponed, now: float, now_ms: int
+    ) -> None:
+        if answer.needs:
+            self._incoming.recall(waiting, list(answer.needs), now)
+        else:
+            waiting.unmet = {ROOM}
+            self._buffer(waiting, now, now_ms, fetched=False)
+
+    def _deliver(
+        self, waiting: WaitingMessage, answer: Acceptance, now: float, now_ms: int
+    ) -> None:
         message = waiting.message
         assert message.lamport_timestamp is not None
         assert message.content
         clock = self._clock.adopt(message.lamport_timestamp, now, now_ms)
-        self._log.deliver(message, clock, waiting.hint, waiting.data)
-        self._incoming.not_lost(message.message_id)
-        self._plan.acknowledge(message.message_id, now)
+        if answer is Acceptance.KEPT:
+            # The message of a slow clock must stay in the log until it is acknowledged.
+            place = self._clock.value if self._log.would_forget(clock) else clock
+            self._log.deliver(message, place, waiting.hint, waiting.data, now)
+            self._incoming.not_lost(message.message_id)
+            self._plan.acknowledge(message.message_id, now)
+        else:
+            self._incoming.give_up(message.message_id)
+        if now_ms - clock > self._config.acknowledgement_timeout_ms:
+            # We are behind. Others may have acknowledged this one, and not those that follow.
+            self._plan.report_progress(now)
         self.stats.delivered += 1
         self._actions.append(DeliverMessage(message.message_id, message.sender_id, message.content))
 
@@ -538,8 +641,10 @@ class Sds:
 
     # Acknowledging
 
-    def _process_acknowledgements(self, message: SdsMessage) -> None:
+    def _process_acknowledgements(self, message: SdsMessage, now: float) -> None:
         """Process the acknowledgements of our messages in a received one."""
+        if (position := self._log.witnessed(message)) is not None:
+            self._outgoing.progress.note(position, now)
         acknowledged: list[str] = []
         if len(self._outgoing):
             acknowledged = self._outgoing.acknowledge(
@@ -548,7 +653,7 @@ class Sds:
             bloom = message.bloom_filter
             if bloom is not None and self._bloom is not None:
                 if len(bloom) == self._bloom.size_bytes:
-                    acknowledged += self._outgoing.review(message.sender_id, bloom)
+                    acknowledged += self._outgoing.review(message.sender_id, bloom, self._is_part)
                 else:
                     self.stats.filters_ignored += 1
         self._actions.extend(Acknowledged(name) for name in acknowledged)
@@ -558,18 +663,33 @@ class Sds:
         names = self._log.ordered(self._plan.names(content=False))
         owed = self._owed_among(entry.message_id for entry in names)
         self._plan.sent((entry.message_id for entry in names), now)
+        message = self._sync_message(FETCHING if self._has_fetched else "", now_ms)
+        message.repair_request = self._repair.due_requests(now)
+        if self._bloom is not None and self._filter_wanted and len(self._incoming):
+            message.bloom_filter = self._bloom.encode()
+        self._filter_wanted = self._has_fetched = False
+        data = message.encode([entry.wire() for entry in names])
+        self.stats.syncs += 1
+        self._actions.append(Broadcast(message.message_id, data, Purpose.SYNC, acknowledges=owed))
+
+    def _remind(self, ids: list[str], now_ms: int) -> None:
+        """Name stored messages of ours, so that others fetch or acknowledge them."""
+        message = self._sync_message(REMINDER, now_ms)
+        entries = self._log.ordered(name for name in ids if name in self._log)
+        data = message.encode([entry.wire() for entry in entries])
+        self.stats.reminders += 1
+        self._actions.append(
+            Broadcast(message.message_id, data, Purpose.REMINDER, names=tuple(ids))
+        )
+
+    def _sync_message(self, suffix: str, now_ms: int) -> SdsMessage:
         clock = self._clock.tick(now_ms)
-        name = self._instances.sync_id(self._rng.getrandbits(64) ^ clock)
-        data = SdsMessage(
+        return SdsMessage(
             sender_id=self._own,
-            message_id=name,
+            message_id=self._instances.sync_id(self._rng.getrandbits(64) ^ clock) + suffix,
             channel_id=self._channel,
             lamport_timestamp=clock,
-            bloom_filter=self._filter(),
-            repair_request=self._repair.due_requests(now),
-        ).encode([entry.wire() for entry in names])
-        self.stats.syncs += 1
-        self._actions.append(Broadcast(name, data, Purpose.SYNC, acknowledges=owed))
+        )
 
     def _owed_among(self, names: Iterable[str]) -> int:
         entries = (self._log.get(name) for name in names if name in self._plan.to_acknowledge)
@@ -609,6 +729,3 @@ class Sds:
             return
         self.stats.retransmissions += 1
         self._actions.append(Broadcast(name, body, Purpose.AGAIN, attempt))
-
-    def _filter(self) -> bytes | None:
-        return self._bloom.encode() if self._bloom is not None else None

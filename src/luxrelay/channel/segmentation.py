@@ -1,52 +1,51 @@
-"""Splits a payload into segments, and reassembles it.
+"""Reassembles payloads from their segments, in bounded memory.
 
 Theory of operation
 ===================
 
-*Decides*: where a payload is cut, which segments belong together, when a payload is whole, and
-which partial one is given up.
+*Decides*: which segments belong together, which are kept, which may be acknowledged, when a payload
+is whole, and which partial one is given up.
 
-*Does not know*: acknowledgement, order, encryption, the network.
+*Does not know*: causal order, encryption, the network.
 
-*Machines and their states*: a **set** is what segments of one payload of one sender have arrived;
-it is open, then complete or given up. A complete set with parity leaves a **mark**, because the
-segments that were not needed arrive later: the mark swallows each once and is gone when all have
-come. The same payload sent again is therefore whole a second time.
+*Acknowledgement*: a payload's last segment may be acknowledged only once the payload is whole. Its
+sender needs every segment acknowledged, so it is never told of a success that nobody has had.
 
-*Results*: ``add`` returns a `Complete` when a payload is whole, `SetGivenUp` for sets that were
-evicted or did not have the hash they claimed, and raises `SegmentError` for bytes that are no
-segment. ``wake`` returns `SetGivenUp` for sets that waited too long.
+*Room*: the partial payloads other than the largest share ``buffered_bytes_max``, so the largest can
+always grow. Of a segment that does not fit, only the retrieval hint is kept. The segment that would
+complete its payload is then postponed until the others are fetched, for one payload at a time. So a
+payload that never ends delays no other. A segment that no store has is postponed until there is
+room; if the largest payload stalls meanwhile, that is given up.
 
-*Timers*: one for each open set, from its last new segment.
+*Completed payloads* are remembered while segments that they did not need are still to come, which
+would otherwise begin them again.
 
-*Bounds*: `SegmentationConfig`: segments of a payload, open sets and their bytes, marks. Sets are
-kept for each sender by itself, so that one sender cannot occupy another's places by content; the
-number of sets is common to all.
+*Timers*: one for each partial payload, from its last new segment, and one while a segment waits for
+room.
+
+*Bounds*: `SegmentationConfig`. Memory is ``buffered_bytes_max``, the largest payload, and the one
+that is being fetched.
 
 *Deviations from the specification*: revision B, which has no length, leaves the padding of a
 recovered last segment in the payload; here the hash finds it again (at most 16 tries).
-
-*What else to change when you change this*: ``state.Table``, the pages ``explanation/channel.md``.
 
 Source: segmentation specification, revisions B and C; decision C4.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
-from luxrelay.channel.params import SegmentationConfig, SegmentRevision
-from luxrelay.channel.parity import recover
-from luxrelay.channel.segments import Segment, payload_hash
+from luxrelay.channel.actions import Acceptance, Postponed
+from luxrelay.channel.params import SegmentationConfig
+from luxrelay.channel.partial import CompletedPayload, PartialPayload, Span, name_of, place_of
+from luxrelay.channel.segments import Segment
 from luxrelay.channel.state import Row, StateJournal, StateTable
-from luxrelay.errors import ChannelArgumentError
-
-_STRIPS_MAX: Final = 16
-"""Tries to find the end of a recovered last segment (revision B)."""
+from luxrelay.channel.wire import HistoryEntry
 
 
 class Reason(Enum):
@@ -55,6 +54,7 @@ class Reason(Enum):
     EXPIRED = "no new segment for too long"
     EVICTED = "other partial messages needed its place"
     HASH_MISMATCH = "its segments do not have the hash they claim"
+    NOT_STORED = "its segments could not be fetched again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,19 +79,18 @@ class SetGivenUp:
     """Why."""
 
 
-@dataclass(slots=True)
-class _Set:
-    """The segments of one payload that have arrived."""
+@dataclass(frozen=True, slots=True)
+class SegmentOrigin:
+    """The message that a segment came in."""
 
-    sender_id: str
-    payload_hash: bytes
-    length: int
-    data_count: int
-    parity_count: int
-    deadline: float
-    data: dict[int, bytes] = field(default_factory=dict)
-    parity: dict[int, bytes] = field(default_factory=dict)
-    size: int = 0
+    message_id: str = ""
+    """Its id."""
+    clock: int = 0
+    """Its sender's clock."""
+    hint: bytes = b""
+    """Its name in a store; empty if none has it."""
+    lost: Collection[str] = ()
+    """The ids that it has waited for in vain."""
 
 
 @dataclass(slots=True)
@@ -110,6 +109,10 @@ class SegmentationStats:
     """Partial payloads given up."""
 
 
+Outcome = Complete | SetGivenUp
+_UNKNOWN: Final = SegmentOrigin()
+
+
 class Reassembly:
     """Puts segments together. The state of one participant in one channel.
 
@@ -122,115 +125,102 @@ class Reassembly:
     def __init__(self, config: SegmentationConfig, journal: StateJournal) -> None:
         self._config = config
         self._journal = journal
-        self._sets: OrderedDict[bytes, _Set] = OrderedDict()
-        self._marks: OrderedDict[bytes, int] = OrderedDict()
+        self._partial: OrderedDict[bytes, PartialPayload] = OrderedDict()
+        """The one that was active last is last."""
+        self._completed: OrderedDict[bytes, CompletedPayload] = OrderedDict()
+        self._by_name: dict[bytes, list[Span]] = {}
         self._size = 0
+        self._fetching: PartialPayload | None = None
+        self._full_since: float | None = None
+        self._outcomes: list[Outcome] = []
+        self.may_have_room = False
+        """A postponed segment may be taken now; whoever offers them again resets this."""
         self.stats = SegmentationStats()
 
     # Inputs
 
-    def add(self, sender_id: str, data: bytes, now: float) -> list[Complete | SetGivenUp]:
-        """Add a sender's segment; duplicates and late segments are ignored.
+    def offer(
+        self, sender_id: str, data: bytes, now: float, origin: SegmentOrigin = _UNKNOWN
+    ) -> tuple[Acceptance | Postponed, list[Outcome]]:
+        """Return what became of a sender's segment, and which payloads have ended by it.
 
         Raises:
             SegmentError: the bytes are no segment of the configured revision.
 
         """
         segment = Segment.decode(data, self._config)
-        key = _set_key(sender_id, segment)
-        if self._absorb_late(key, segment):
-            self.stats.duplicate += 1
-            return []
-        found = self._sets.get(key)
-        outcomes: list[Complete | SetGivenUp] = []
-        if found is None:
-            found = _Set(
-                sender_id,
-                segment.payload_hash,
-                segment.payload_length,
-                segment.data_count,
-                segment.parity_count,
-                now,
-            )
-            outcomes += self._evict(self._config.sets_max - 1, len(segment.payload))
-            self._sets[key] = found
-            self._journal.put(StateTable.SETS, key, sender_id.encode())
-        elif (found.data_count, found.parity_count) != (segment.data_count, segment.parity_count):
-            self.stats.mismatched += 1
-            return []
-        pieces = found.parity if segment.is_parity else found.data
-        if segment.index in pieces:
-            self.stats.duplicate += 1
-            return []
-        self._keep(key, segment, data, now)
-        if len(found.data) + len(found.parity) >= found.data_count:
-            outcomes.append(self._finish(key, found))
-        elif self._size > self._config.buffered_bytes_max:
-            outcomes += self._evict(self._config.sets_max, 0)
-        return outcomes
+        found = self._payload_of(sender_id, segment, origin.clock)
+        if isinstance(found, CompletedPayload):
+            self._absorb_late(found, segment, origin.clock)
+            return Acceptance.KEPT, []
+        if not isinstance(found, PartialPayload):
+            key = Span.key_of(name_of(sender_id, segment), origin.clock)
+            new = PartialPayload(key, sender_id=sender_id, head=segment, active_at=now)
+            found = self._partial.get(key, new)  # a sender may repeat a clock
+        answer = self._take(found, segment, data, origin, now)
+        return answer, self._drain()
 
-    def wake(self, now: float) -> list[SetGivenUp]:
-        """Give up the sets that have timed out."""
-        timeout = self._config.set_timeout_ms / 1000
-        out = []
-        while self._sets:
-            key, oldest = next(iter(self._sets.items()))
-            if oldest.deadline + timeout > now:
+    def add(self, sender_id: str, data: bytes, now: float) -> list[Outcome]:
+        """As `offer`, for a caller that acknowledges nothing and has room for its payload."""
+        return self.offer(sender_id, data, now)[1]
+
+    def wake(self, now: float) -> list[Outcome]:
+        """Give up the payloads that have timed out, or that stall while others wait for room."""
+        timeout_s = self._config.set_timeout_ms / 1000
+        while self._partial:
+            oldest = next(iter(self._partial.values()))
+            if oldest.active_at + timeout_s > now:
                 break
-            out.append(self._give_up(key, Reason.EXPIRED))
-        return out
+            self._give_up(oldest, Reason.EXPIRED)
+        stalled_at = self._stalled_at()
+        if stalled_at is not None and stalled_at <= now:
+            self._give_up(self._largest(), Reason.EVICTED)
+        return self._drain()
 
     def wake_at(self) -> float | None:
         """Return when `wake` has something to do."""
-        if not self._sets:
+        if not self._partial:
             return None
-        return next(iter(self._sets.values())).deadline + self._config.set_timeout_ms / 1000
+        oldest = next(iter(self._partial.values()))
+        expires_at = oldest.active_at + self._config.set_timeout_ms / 1000
+        stalled_at = self._stalled_at()
+        return expires_at if stalled_at is None else min(expires_at, stalled_at)
+
+    def restart_waits(self, now: float) -> None:
+        """Begin all timeouts again, because we have not been receiving."""
+        for found in self._partial.values():
+            found.active_at = now
 
     def restore(self, rows: Iterable[Row], now: float) -> None:
         """Begin from what was kept; waiting times begin again, until `resume`.
 
         Args:
-            rows: Rows of the tables SETS, SEGMENTS and COMPLETED; others are not looked at.
+            rows: In the order of table and key; those of other parts are not looked at.
             now: Monotonic seconds.
         """
-        senders: dict[bytes, str] = {}
+        sets: dict[bytes, bytes] = {}
         for row in rows:
             assert row.value is not None
             if row.table is StateTable.SETS:
-                senders[row.key] = row.value.decode()
+                sets[row.key] = row.value
             elif row.table is StateTable.COMPLETED:
-                self._marks[row.key] = int.from_bytes(row.value, "big")
-            elif row.table is StateTable.SEGMENTS:
-                key = row.key[:-3]
-                segment = Segment.decode(row.value, self._config)
-                found = self._sets.setdefault(
-                    key,
-                    _Set(
-                        senders[key],
-                        segment.payload_hash,
-                        segment.payload_length,
-                        segment.data_count,
-                        segment.parity_count,
-                        now,
-                    ),
-                )
-                pieces = found.parity if segment.is_parity else found.data
-                pieces[segment.index] = segment.payload
-                found.size += len(segment.payload)
-                self._size += len(segment.payload)
+                self._remember(CompletedPayload.of_row(row.key, row.value))
+            elif row.table in {StateTable.SEGMENTS, StateTable.STORED_SEGMENTS}:
+                self._restore_segment(row, sets[row.key[:-3]], now)
 
     def resume(self, waited_s: Callable[[bytes], float]) -> None:
-        """Count the time that each set went without a segment before a restart."""
-        for (name, _), found in zip(self.waits(), self._sets.values(), strict=True):
-            found.deadline -= waited_s(name)
-        for key in sorted(self._sets, key=lambda key: self._sets[key].deadline):
-            self._sets[key] = self._sets.pop(key)
+        """Count the time that each payload went without a segment before a restart."""
+        for (name, _), found in zip(self.waits(), self._partial.values(), strict=True):
+            found.active_at -= waited_s(name)
+        for found in sorted(self._partial.values(), key=lambda each: each.active_at):
+            self._partial.move_to_end(found.key)
 
     # Queries
 
     def waits(self) -> Iterator[tuple[bytes, float]]:
-        """Yield for each set a key that changes with each segment, and when the last arrived."""
-        return ((b"%s%d" % (key, one.size), one.deadline) for key, one in self._sets.items())
+        """Yield for each payload a key that changes with each segment, and when the last came."""
+        for key, one in self._partial.items():
+            yield b"%s%d" % (key, one.size + len(one.stored)), one.active_at
 
     @property
     def held(self) -> int:
@@ -239,125 +229,227 @@ class Reassembly:
 
     def progress(self) -> list[tuple[str, int, int]]:
         """Return for each partial payload its sender, the segments held and the segments needed."""
-        return [
-            (one.sender_id, len(one.data) + len(one.parity), one.data_count)
-            for one in self._sets.values()
-        ]
+        return [(one.sender_id, one.count, one.head.data_count) for one in self._partial.values()]
 
-    # What serves them
+    # Taking a segment
 
-    def _keep(self, key: bytes, segment: Segment, data: bytes, now: float) -> None:
-        """Put a new segment into its set, which is the youngest from now on."""
-        found = self._sets.pop(key)
-        self._sets[key] = found
-        pieces = found.parity if segment.is_parity else found.data
-        pieces[segment.index] = segment.payload
-        found.size += len(segment.payload)
-        found.deadline = now
-        self._size += len(segment.payload)
-        self._journal.put(
-            StateTable.SEGMENTS, _segment_key(key, segment.is_parity, segment.index), data
-        )
-
-    def _absorb_late(self, key: bytes, segment: Segment) -> bool:
-        """Return whether this is a late segment of a completed payload, and record its arrival."""
-        seen = self._marks.get(key)
-        if seen is None:
-            return False
-        place = 1 << (segment.index + segment.data_count * segment.is_parity)
-        if seen & place:
-            return False
-        seen |= place
-        if seen == (1 << segment.data_count + segment.parity_count) - 1:
-            del self._marks[key]
-            self._journal.remove(StateTable.COMPLETED, key)
-        else:
-            self._mark(key, seen)
-        return True
-
-    def _mark(self, key: bytes, seen: int) -> None:
-        self._marks[key] = seen
-        self._journal.put(StateTable.COMPLETED, key, seen.to_bytes(32, "big"))
-        if len(self._marks) > self._config.completed_max:
-            oldest = next(iter(self._marks))
-            del self._marks[oldest]
-            self._journal.remove(StateTable.COMPLETED, oldest)
-
-    def _finish(self, key: bytes, found: _Set) -> Complete | SetGivenUp:
-        """Return the payload of a set that has enough, or that it is not what it claims."""
-        recovered = len(found.data) < found.data_count
-        payload = self._assemble(found)
-        if payload is None:
-            return self._give_up(key, Reason.HASH_MISMATCH)
-        seen = sum(1 << index for index in found.data)
-        seen |= sum(1 << index + found.data_count for index in found.parity)
-        self._forget(key)
-        if len(found.data) + len(found.parity) < found.data_count + found.parity_count:
-            self._mark(key, seen)
-        self.stats.completed += 1
-        self.stats.recovered += recovered
-        return Complete(found.sender_id, payload)
-
-    def _assemble(self, found: _Set) -> bytes | None:
-        """Return the payload of a set, or None when it does not have its hash."""
-        if len(found.data) == found.data_count:
-            whole = b"".join(found.data[index] for index in range(found.data_count))
-            return whole if self._right(found, whole) else None
-        size = len(next(iter(found.parity.values())))
-        padded = {index: piece.ljust(size, b"\0") for index, piece in found.data.items()}
-        try:
-            shards = recover(padded, found.parity, found.data_count, found.parity_count)
-        except ChannelArgumentError:
-            return None
-        whole = b"".join(shards)
-        if self._config.revision is SegmentRevision.C:
-            whole = whole[: found.length]
-            return whole if self._right(found, whole) else None
-        last = found.data.get(found.data_count - 1)
-        if last is not None:
-            whole = whole[: len(whole) - size + len(last)]
-            return whole if self._right(found, whole) else None
-        shortest = max(len(whole.rstrip(b"\0")), len(whole) - size)
-        for length in range(shortest, min(shortest + _STRIPS_MAX, len(whole)) + 1):
-            if payload_hash(whole[:length]) == found.payload_hash:
-                return whole[:length]
+    def _payload_of(self, sender_id: str, segment: Segment, clock: int) -> Span | None:
+        """Return the payload that a segment belongs to; None if it begins one."""
+        place = place_of(segment)
+        known = self._by_name.get(name_of(sender_id, segment), [])
+        begun = [each for each in known if each.first_clock <= clock]
+        for found in reversed(begun or known[:1]):
+            if isinstance(found, CompletedPayload) and found.seen >> place & 1:
+                continue
+            return None if found.precedes(place, clock) else found
         return None
 
-    def _right(self, found: _Set, whole: bytes) -> bool:
-        """Return whether bytes are what a set claims."""
-        if self._config.revision is SegmentRevision.C and len(whole) != found.length:
-            return False
-        return payload_hash(whole) == found.payload_hash
+    def _take(
+        self,
+        found: PartialPayload,
+        segment: Segment,
+        data: bytes,
+        origin: SegmentOrigin,
+        now: float,
+    ) -> Acceptance | Postponed:
+        place, head = place_of(segment), found.head
+        if (head.data_count, head.parity_count) != (segment.data_count, segment.parity_count):
+            self.stats.mismatched += 1
+            return Acceptance.UNCONFIRMED
+        if place in found.pieces:
+            self.stats.duplicate += 1
+        elif place in found.stored:
+            self._take_fetched(found, segment, data, now)
+        elif found.count + 1 >= head.data_count:
+            return self._take_final(found, segment, origin)
+        elif self._fits(found, len(segment.payload)):
+            self._note(found, place, origin.clock, now)
+            self._keep(found, segment, data)
+        elif origin.hint:
+            self._note(found, place, origin.clock, now)
+            self._leave_in_store(found, segment, origin)
+        else:
+            if self._full_since is None:
+                self._full_since = now
+            return Postponed()
+        return Acceptance.UNCONFIRMED if place == found.places - 1 else Acceptance.KEPT
 
-    def _evict(self, sets: int, size: int) -> list[SetGivenUp]:
-        """Give up the sets that waited longest until ``sets`` are left and ``size`` bytes fit."""
-        out = []
-        while self._sets and (
-            len(self._sets) > sets or self._size + size > self._config.buffered_bytes_max
-        ):
-            out.append(self._give_up(next(iter(self._sets)), Reason.EVICTED))
-        return out
+    def _take_final(
+        self, found: PartialPayload, segment: Segment, origin: SegmentOrigin
+    ) -> Acceptance | Postponed:
+        """Complete a payload, once the segments that were left in a store are back."""
+        if any(entry.message_id in origin.lost for entry in found.stored.values()):
+            self._give_up(found, Reason.NOT_STORED)
+            return Acceptance.UNCONFIRMED
+        if found.stored:
+            self._fetching = self._fetching or found
+            found.waits_for_turn = self._fetching is not found
+            return Postponed(() if found.waits_for_turn else tuple(found.stored.values()))
+        place = place_of(segment)
+        seen = sum(1 << each for each in found.pieces)
+        if origin.message_id:  # a last segment that came early is unacknowledged, and comes again
+            seen &= ~(1 << found.places - 1)
+        seen |= 1 << place
+        found.pieces[place] = segment.payload
+        found.extend(place, origin.clock)
+        payload = found.assemble(self._config.revision)
+        if payload is None:
+            self._give_up(found, Reason.HASH_MISMATCH)
+            return Acceptance.UNCONFIRMED
+        self._forget(found)
+        if seen != (1 << found.places) - 1:
+            completed = CompletedPayload(found.key, found.last_place, found.last_clock, seen=seen)
+            self._remember(completed)
+            self._journal.put(StateTable.COMPLETED, completed.key, completed.row())
+        self.stats.completed += 1
+        self.stats.recovered += found.last_place >= found.head.data_count
+        self._outcomes.append(Complete(found.sender_id, payload))
+        return Acceptance.KEPT
 
-    def _give_up(self, key: bytes, reason: Reason) -> SetGivenUp:
-        found = self._sets[key]
-        self._forget(key)
+    def _take_fetched(
+        self, found: PartialPayload, segment: Segment, data: bytes, now: float
+    ) -> None:
+        if found is not self._fetching:
+            return
+        place = place_of(segment)
+        del found.stored[place]
+        self._journal.remove(StateTable.STORED_SEGMENTS, found.segment_key(place))
+        self._keep(found, segment, data)
+        for each in [found, *(one for one in self._partial.values() if one.waits_for_turn)]:
+            self._touch(each, now)
+
+    def _fits(self, found: PartialPayload, size: int) -> bool:
+        limit = self._config.buffered_bytes_max
+        if self._size + size <= limit or not self._partial:
+            return True
+        largest = self._largest().size
+        return found.size >= largest or self._size + size - max(largest, found.size + size) <= limit
+
+    def _note(self, found: PartialPayload, place: int, clock: int, now: float) -> None:
+        """Record the arrival of a new segment, which may begin its payload."""
+        if found.key not in self._partial:
+            if len(self._partial) >= self._config.sets_max:
+                self._give_up(self._oldest_of_greediest(), Reason.EVICTED)
+            self._open(found)
+        found.extend(place, clock)
+        self._touch(found, now)
+        value = found.sender_id.encode() + b"\0" + found.last_clock.to_bytes(8, "big")
+        self._journal.put(StateTable.SETS, found.key, value)
+
+    def _keep(self, found: PartialPayload, segment: Segment, data: bytes) -> None:
+        self._hold_bytes(found, segment)
+        self._journal.put(StateTable.SEGMENTS, found.segment_key(place_of(segment)), data)
+
+    def _leave_in_store(
+        self, found: PartialPayload, segment: Segment, origin: SegmentOrigin
+    ) -> None:
+        place = place_of(segment)
+        found.stored[place] = HistoryEntry(origin.message_id, origin.hint, found.sender_id)
+        names = f"{origin.message_id}\0{origin.hint.hex()}\0".encode()
+        head = replace(segment, payload=b"").encode(self._config.revision)
+        self._journal.put(StateTable.STORED_SEGMENTS, found.segment_key(place), names + head)
+
+    def _absorb_late(self, found: CompletedPayload, segment: Segment, clock: int) -> None:
+        self.stats.duplicate += 1
+        found.seen |= 1 << place_of(segment)
+        found.extend(place_of(segment), clock)
+        if found.seen == (1 << segment.data_count + segment.parity_count) - 1:
+            self._forget_completed(found)
+        else:
+            self._journal.put(StateTable.COMPLETED, found.key, found.row())
+
+    # The tables
+
+    def _restore_segment(self, row: Row, set_value: bytes, now: float) -> None:
+        assert row.value is not None
+        key, data, names = row.key[:-3], row.value, list[bytes]()
+        if row.table is StateTable.STORED_SEGMENTS:
+            *names, data = data.split(b"\0", 2)
+        segment = Segment.decode(data, self._config)
+        sender, _, clock = set_value.partition(b"\0")
+        if (found := self._partial.get(key)) is None:
+            found = PartialPayload(key, sender_id=sender.decode(), head=segment, active_at=now)
+            self._open(found)
+        place = place_of(segment)
+        found.extend(place, int.from_bytes(clock, "big") if clock else found.last_clock)
+        if names:
+            hint = bytes.fromhex(names[1].decode())
+            found.stored[place] = HistoryEntry(names[0].decode(), hint, found.sender_id)
+        else:
+            self._hold_bytes(found, segment)
+
+    def _hold_bytes(self, found: PartialPayload, segment: Segment) -> None:
+        found.pieces[place_of(segment)] = segment.payload
+        found.size += len(segment.payload)
+        self._size += len(segment.payload)
+
+    def _touch(self, found: PartialPayload, now: float) -> None:
+        found.active_at = now
+        self._partial.move_to_end(found.key)
+
+    def _largest(self) -> PartialPayload:
+        return max(self._partial.values(), key=lambda each: each.size)
+
+    def _oldest_of_greediest(self) -> PartialPayload:
+        """Return the least active payload of the sender that has begun the most."""
+        counts = Counter(each.sender_id for each in self._partial.values())
+        return max(self._partial.values(), key=lambda each: counts[each.sender_id])
+
+    def _stalled_at(self) -> float | None:
+        if self._full_since is None:
+            return None
+        since = max(self._full_since, self._largest().active_at)
+        return since + self._config.stall_timeout_ms / 1000
+
+    def _open(self, found: PartialPayload) -> None:
+        self._partial[found.key] = found
+        self._index(found)
+
+    def _remember(self, found: CompletedPayload) -> None:
+        if (earlier := self._completed.get(found.key)) is not None:
+            self._forget_completed(earlier)
+        self._completed[found.key] = found
+        self._index(found)
+        if len(self._completed) > self._config.completed_max:
+            self._forget_completed(next(iter(self._completed.values())))
+
+    def _index(self, found: Span) -> None:
+        known = self._by_name.setdefault(found.name, [])
+        known.append(found)
+        known.sort(key=lambda each: each.first_clock)
+
+    def _unindex(self, found: Span) -> None:
+        known = [each for each in self._by_name.pop(found.name) if each is not found]
+        if known:
+            self._by_name[found.name] = known
+
+    def _forget_completed(self, found: CompletedPayload) -> None:
+        del self._completed[found.key]
+        self._unindex(found)
+        self._journal.remove(StateTable.COMPLETED, found.key)
+
+    def _give_up(self, found: PartialPayload, reason: Reason) -> None:
+        self._forget(found)
         self.stats.given_up += 1
-        return SetGivenUp(found.sender_id, found.payload_hash, reason)
+        self._outcomes.append(SetGivenUp(found.sender_id, found.head.payload_hash, reason))
 
-    def _forget(self, key: bytes) -> None:
-        """Drop a set and its rows."""
-        found = self._sets.pop(key)
+    def _forget(self, found: PartialPayload) -> None:
+        """Drop a payload and its rows; one of a single segment has none."""
+        if self._partial.get(found.key) is not found:
+            return
+        del self._partial[found.key]
+        self._unindex(found)
         self._size -= found.size
-        self._journal.remove(StateTable.SETS, key)
-        for pieces, is_parity in ((found.data, False), (found.parity, True)):
-            for index in pieces:
-                self._journal.remove(StateTable.SEGMENTS, _segment_key(key, is_parity, index))
+        self._journal.remove(StateTable.SETS, found.key)
+        for place in found.pieces:
+            self._journal.remove(StateTable.SEGMENTS, found.segment_key(place))
+        for place in found.stored:
+            self._journal.remove(StateTable.STORED_SEGMENTS, found.segment_key(place))
+        if found is self._fetching:
+            self._fetching = None
+        self._full_since = None
+        self.may_have_room = True
 
-
-def _set_key(sender_id: str, segment: Segment) -> bytes:
-    """Return the name of a segment's set: payload and sender."""
-    return segment.payload_hash + segment.payload_length.to_bytes(4, "big") + sender_id.encode()
-
-
-def _segment_key(key: bytes, is_parity: bool, index: int) -> bytes:
-    return key + bytes((is_parity,)) + index.to_bytes(2, "big")
+    def _drain(self) -> list[Outcome]:
+        outcomes, self._outcomes = self._outcomes, []
+        return outcomes

@@ -18,7 +18,8 @@ may announce events, dispatch and fetch. ``taken`` forgets events. ``wake`` runs
 *Timers*: those of the parts, and the end of an epoch while a message waits for it.
 
 *Bounds*: those of the parts. At `ChannelConfig.events_max` or ``event_bytes_max`` nothing is
-received, so nothing is acknowledged and the senders retransmit.
+received, so nothing is acknowledged, and no loss is declared. The driver should leave payloads with
+the transport meanwhile (`paused`, `wants_payloads`).
 
 *Deviations from the specification*: events are kept until taken. A segment that is refused or given
 up ends its request, and its other segments are not sent again.
@@ -39,6 +40,7 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay._base.foreign import describe_at
 from luxrelay.channel.actions import (
+    Acceptance,
     Acknowledged,
     Action,
     Broadcast,
@@ -47,12 +49,14 @@ from luxrelay.channel.actions import (
     Exhausted,
     Fetch,
     Lost,
+    Postponed,
     Purpose,
 )
 from luxrelay.channel.announcing import Announce, ChannelEventQueue
 from luxrelay.channel.budget import fixed_bytes
 from luxrelay.channel.encryption import DEFAULT_OVERHEAD_BYTES, Encryption, SealedBoxEncryption
 from luxrelay.channel.events import ReliableSendId
+from luxrelay.channel.incoming import WaitingMessage
 from luxrelay.channel.outbox import ChannelOutbox, Dispatch
 from luxrelay.channel.params import (
     ChannelConfig,
@@ -63,7 +67,7 @@ from luxrelay.channel.params import (
 )
 from luxrelay.channel.requests import SendRequests
 from luxrelay.channel.sds import Sds
-from luxrelay.channel.segmentation import Complete, Reassembly
+from luxrelay.channel.segmentation import Complete, Outcome, Reassembly, SegmentOrigin
 from luxrelay.channel.segments import split
 from luxrelay.channel.state import KeptWaits, Row, StateJournal, StateTable
 from luxrelay.channel.wire import SdsMessage
@@ -78,8 +82,8 @@ from luxrelay.errors import (
 if TYPE_CHECKING:
     from random import Random
 
-LAYOUT_VERSION: Final = 1
-"""The version of the saved rows; any other is refused."""
+LAYOUT_VERSION: Final = 2
+"""The version of the saved rows. Those of layout 1 are valid in it; any other is refused."""
 _ECHOES_MAX: Final = 4_096
 """How many of our own payloads are remembered, so that their echoes need not be decrypted."""
 _SEEN_STEP_MS: Final = 10_000
@@ -123,7 +127,7 @@ class ChannelSession:
         payload_bytes_max: The transport's largest payload.
         rng: The source of randomness.
         now: Monotonic seconds.
-        now_ms: Unix milliseconds.
+        begins_live: Without saved state, the subscription has no stored messages.
     """
 
     def __init__(
@@ -139,8 +143,9 @@ class ChannelSession:
         payload_bytes_max: int,
         rng: Random,
         now: float,
-        now_ms: int,
+        begins_live: bool = True,
     ) -> None:
+        self._begins_live = begins_live
         self._channel_id, self._sender_id = channel_id, sender_id
         self._segmentation = segmentation
         self._config = config
@@ -158,7 +163,16 @@ class ChannelSession:
         self._journal = StateJournal()
         self._saved_waits = KeptWaits(self._journal)
         self._requests = SendRequests(self._journal, config.segments_remembered_max)
-        self._sds = Sds(channel_id, sender_id, sds, self._journal, rng, now=now, now_ms=now_ms)
+        self._sds = Sds(
+            channel_id,
+            sender_id,
+            sds,
+            self._journal,
+            rng,
+            now=now,
+            offer=self._offer,
+            is_part=self._requests.is_part,
+        )
         self._outbox = ChannelOutbox(
             rate_limit,
             self._journal,
@@ -170,7 +184,10 @@ class ChannelSession:
         self._events = ChannelEventQueue(config, self._journal)
         self._last_seen_ms = 0
         self._unflushed: int | None = None
-        self._echoes: OrderedDict[int, None] = OrderedDict()
+        self._echoes: OrderedDict[int, tuple[tuple[str, ...], int]] = OrderedDict()
+        """By the hash of a payload: the ids that it stands for, and when it left."""
+        self._outcomes: dict[str, list[Outcome]] = {}
+        """By the id of an offered message: what is announced with its `DeliverMessage`."""
         self._actions: list[SessionAction] = []
         self.stats = SessionStats()
 
@@ -245,8 +262,11 @@ class ChannelSession:
         if self.paused:
             self.stats.paused += 1
             return
-        if hash(payload) in self._echoes:
+        if (echo := self._echoes.get(hash(payload))) is not None:
             self.stats.echoes += 1
+            for name in echo[0]:
+                self._sds.echoed(name, now)
+            self._note_activity(echo[1])
             return
         exempt = fetched and store_checked
         if self.requires_proofs and not exempt and not self._proven(payload, proof, now_ms):
@@ -268,25 +288,30 @@ class ChannelSession:
         if content and self._decrypt(self._inner, content) is None:
             return
         self._sds.receive(message, data, hint[:64], now, now_ms, fetched=fetched)
-        self._note_activity(now_ms)
+        if not fetched:
+            # Not our own time: a reader of stored messages must go on where it has stopped.
+            self._note_activity(min(now_ms, message.lamport_timestamp or 0))
         self._pump(now, now_ms)
 
     def fetched(self, message_id: str, now: float) -> None:
         """Record that a fetch has ended, with or without the message."""
         self._sds.fetched(message_id, now)
 
-    def dispatched(self, ticket: int, hint: bytes, now: float, now_ms: int) -> None:
-        """Record that the transport has accepted a payload, and its retrieval hint."""
-        broadcast = self._outbox.settle(ticket)
+    def dispatched(
+        self, ticket: int, hint: bytes, now: float, now_ms: int, *, stored: bool = False
+    ) -> None:
+        """Record that the transport has accepted a payload, its hint, and if a store has it."""
+        broadcast = self._settle(ticket, now)
         if broadcast is not None and self._unflushed is not None:
             self._unflushed -= broadcast.acknowledges
         if broadcast is None or broadcast.purpose not in {Purpose.FIRST, Purpose.AGAIN}:
             return
-        self._sds.dispatched(broadcast.message_id, hint[:64], now)
+        self._sds.dispatched(broadcast.message_id, hint[:64], now, stored=stored)
         change = self._requests.dispatched(broadcast.message_id)
         if change is not None:
             self._events.changed(change)
-        self._note_activity(now_ms)
+        if self._begins_live and not self._last_seen_ms:
+            self._note_activity(now_ms)
         self._pump(now, now_ms)
 
     def dispatch_failed(
@@ -301,7 +326,7 @@ class ChannelSession:
             now_ms: Unix milliseconds.
             refused: The failure is permanent; otherwise the payload is retried later.
         """
-        broadcast = self._outbox.settle(ticket)
+        broadcast = self._settle(ticket, now)
         if broadcast is None or broadcast.purpose not in {Purpose.FIRST, Purpose.AGAIN}:
             return
         if refused:
@@ -320,9 +345,12 @@ class ChannelSession:
 
     def wake(self, now: float, now_ms: int) -> None:
         """Handle the timers that are due."""
+        if self.paused:
+            self._sds.restart_waits(now)
+            self._reassembly.restart_waits(now)
         self._sds.wake(now, now_ms)
-        for given in self._reassembly.wake(now):
-            self._events.lost(given.sender_id, given.payload_hash.hex(), given.reason.value)
+        self._pump(now, now_ms)
+        self._announce(self._reassembly.wake(now))
         if self._saved_waits.write_at is not None and self._saved_waits.write_at <= now:
             self._saved_waits.write(self._waits(), now)
         self._outbox.flush(now, now_ms)
@@ -361,6 +389,11 @@ class ChannelSession:
         return self._events.full
 
     @property
+    def wants_payloads(self) -> bool:
+        """Whether the subscription is to be read; fetched payloads are taken unless `paused`."""
+        return not self.paused and not self._sds.awaits_store
+
+    @property
     def acknowledgements_unsent(self) -> int:
         """Delivered segments whose acknowledgement the transport has yet to take."""
         if self._unflushed is not None:
@@ -384,7 +417,7 @@ class ChannelSession:
 
     @property
     def last_seen_ms(self) -> int:
-        """The saved time of the last activity, Unix milliseconds; 0 if there was none."""
+        """The saved time up to which the topic was read, Unix milliseconds; 0 if there was none."""
         return self._last_seen_ms
 
     def room_for(self, payload_bytes: int) -> bool:
@@ -410,7 +443,11 @@ class ChannelSession:
         version = LAYOUT_VERSION.to_bytes(2, "big")
         for row in rows:
             assert row.value is not None
-            if row.table is StateTable.META and row.key == b"version" and row.value != version:
+            if (
+                row.table is StateTable.META
+                and row.key == b"version"
+                and row.value not in {b"\0\1", version}
+            ):
                 raise ChannelError(
                     f"state of layout {int.from_bytes(row.value, 'big')}, not {LAYOUT_VERSION}",
                     where="create_reliable_channel",
@@ -425,6 +462,7 @@ class ChannelSession:
         self._reassembly.restore(rows, now)
         self._events.restore(rows, taken)
         self._sds.restore(rows, now, now_ms)
+        self._sds.offer_again(now, now_ms)
         self._sds.resume(self._saved_waits.waited_s)
         self._reassembly.resume(self._saved_waits.waited_s)
         self._pump(now, now_ms)
@@ -433,20 +471,33 @@ class ChannelSession:
 
     def _pump(self, now: float, now_ms: int) -> None:
         """Run the actions of SDS, and collect those for the driver."""
+        while self._reassembly.may_have_room:
+            self._reassembly.may_have_room = False
+            self._sds.offer_again(now, now_ms)
         for action in self._sds.drain():
             self._do(action, now, now_ms)
         out, failures = self._outbox.drain()
         for dispatch in out:
             if dispatch.ours:
-                self._echoes[hash(dispatch.payload)] = None
+                self._echoes[hash(dispatch.payload)] = dispatch.names, now_ms
             self._actions.append(dispatch)
         while len(self._echoes) > _ECHOES_MAX:
             del self._echoes[next(iter(self._echoes))]
-        for message_id, error in failures:
-            self._fail(message_id, error)
+        for broadcast, error in failures:
+            if broadcast.purpose is Purpose.REMINDER:
+                self._sds.reminded(now)
+            self._fail(broadcast.message_id, error)
+        while self._outcomes:  # of a recalled message that was not what its id promised
+            self._announce(self._outcomes.popitem()[1])
         self._actions += self._events.drain()
         if self._saved_waits.write_at is None and any(self._waits()):
             self._saved_waits.begin(now)
+
+    def _settle(self, ticket: int, now: float) -> Broadcast | None:
+        broadcast = self._outbox.settle(ticket)
+        if broadcast is not None and broadcast.purpose is Purpose.REMINDER:
+            self._sds.reminded(now)
+        return broadcast
 
     def _waits(self) -> Iterator[tuple[bytes, float]]:
         return chain(self._sds.waits(), self._reassembly.waits())
@@ -457,7 +508,7 @@ class ChannelSession:
             case Broadcast():
                 self._outbox.put(action, now, now_ms)
             case DeliverMessage():
-                self._deliver(action, now)
+                self._deliver(action)
             case Acknowledged():
                 for change in self._requests.acknowledged(action.message_id):
                     self._events.changed(change)
@@ -470,19 +521,30 @@ class ChannelSession:
             case Fetch():
                 self._actions.append(action)
 
-    def _deliver(self, action: DeliverMessage, now: float) -> None:
-        """Pass a delivered segment to reassembly, and announce the results."""
-        content = self._decrypt(self._inner, action.content)
+    def _offer(self, waiting: WaitingMessage, now: float) -> Acceptance | Postponed:
+        """Pass a segment to reassembly."""
+        message = waiting.message
+        content = self._decrypt(self._inner, message.content or b"")
         if content is None:
-            return
-        if action.ephemeral:
-            self._events.received(content, action.sender_id, ephemeral=True)
-            return
+            return Acceptance.UNCONFIRMED
+        clock = message.lamport_timestamp or 0
+        origin = SegmentOrigin(message.message_id, clock, waiting.hint, waiting.lost)
         try:
-            outcomes = self._reassembly.add(action.sender_id, content, now)
+            answer, outcomes = self._reassembly.offer(message.sender_id, content, now, origin)
         except SegmentError:
             self.stats.bad_segments += 1
-            return
+            return Acceptance.UNCONFIRMED
+        if outcomes:
+            self._outcomes[message.message_id] = outcomes
+        return answer
+
+    def _deliver(self, action: DeliverMessage) -> None:
+        if not action.ephemeral:
+            self._announce(self._outcomes.pop(action.message_id, []))
+        elif (content := self._decrypt(self._inner, action.content)) is not None:
+            self._events.received(content, action.sender_id, ephemeral=True)
+
+    def _announce(self, outcomes: list[Outcome]) -> None:
         for outcome in outcomes:
             if isinstance(outcome, Complete):
                 self._events.received(outcome.payload, outcome.sender_id)
@@ -501,7 +563,7 @@ class ChannelSession:
             self._events.changed(change)
 
     def _note_activity(self, now_ms: int) -> None:
-        """Save the time of the last activity, at most every `_SEEN_STEP_MS`."""
+        """Save the time up to which the topic was read, at most every `_SEEN_STEP_MS`."""
         if now_ms - self._last_seen_ms >= _SEEN_STEP_MS:
             self._last_seen_ms = now_ms
             self._journal.put(StateTable.META, b"seen", now_ms.to_bytes(8, "big"))

@@ -48,6 +48,8 @@ class StateTable(IntEnum):
     """Events not yet taken by the application by position."""
     BODIES = 12
     """Delivered messages as bytes by id, for repair."""
+    STORED_SEGMENTS = 13
+    """Where a store has the segments for which there was no room, by set, class and index."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,10 @@ class SyncPlan:
         """Schedule a sync message soon, even if it acknowledges nothing."""
         self._answer_at = min(self._answer_at, now + self._config.acknowledge_after_ms / 1000)
 
+    def report_progress(self, now: float) -> None:
+        """Schedule a sync message within the timeout, so that senders keep waiting for us."""
+        self._answer_at = min(self._answer_at, now + self._config.acknowledgement_timeout_ms / 1000)
+
     def begin(self, now: float) -> None:
         """After a restart, schedule the newest messages of the log for acknowledgement."""
         for name in self._log.newest(self._config.causal_history_max):

@@ -42,7 +42,7 @@ class Participant:
             segmentation=SegmentationConfig(segment_size_bytes=512, **segments),
             sds=SdsConfig(bloom_capacity=10), rate_limit=RateLimitConfig(),
             config=ChannelConfig(encryption_position=position), rng=random.Random(name),
-            now=0.0, now_ms=NOW_MS,
+            now=0.0,
         )  # fmt: skip
 
     def frames(self):

@@ -239,18 +239,21 @@ def test_causal_history_max_bounds_what_is_named(new_net: Make, quick: Make) -> 
     assert named >= {f"m{number:02}" for number in range(40)}
 
 
-def test_message_does_not_show_itself(new_net: Make) -> None:
-    """The filter of a message shows what was received before, not the message."""
-    net = new_net("a")
-    first = net["a"].say(b"one")
-    second = net["a"].say(b"two")
-    bloom = SdsMessage.decode(net["a"].sent[1][1].data).bloom_filter
-    twin = RollingBloom(100, 0.001)
-    twin.add(first)
+def test_a_filter_is_sent_only_where_it_saves_retransmissions(new_net: Make) -> None:
+    """That is while more bytes than it has wait for a missing message, and no store has them."""
+    net = new_net("ab")
+    ours = net["a"].say(b"one")
+    net.run(60.0)
+    net["a"].take(crafted(net, "stored", "gap", content=bytes(1_000)), hint=b"hint")
+    net.run(2.0)
+    sent = [one for name in "ab" for _, one in net[name].sent]
+    assert {SdsMessage.decode(one.data).bloom_filter for one in sent} == {None}
 
-    assert bloom == twin.encode()
-    twin.add(second)
-    assert bloom != twin.encode()
+    net["a"].take(crafted(net, "large", "gap", content=bytes(1_000)))
+    net.run(1.1)
+
+    filters = [SdsMessage.decode(one.data).bloom_filter for _, one in net["a"].sent]
+    assert list(filter(None, filters)) == [filter_of(ours, "stored", "large")]
 
 
 def test_no_filter_when_configured_so(new_net: Make, quick: Make) -> None:

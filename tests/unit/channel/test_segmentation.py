@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from itertools import combinations
 from typing import Any
 
 import pytest
 
+from luxrelay.channel.actions import Acceptance, Postponed
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
-from luxrelay.channel.segmentation import Complete, Reason, Reassembly, SetGivenUp
+from luxrelay.channel.segmentation import Complete, Reason, Reassembly, SegmentOrigin, SetGivenUp
 from luxrelay.channel.segments import Segment, split
 from luxrelay.channel.state import Row, StateJournal, StateTable
 from luxrelay.errors import SegmentError
@@ -190,18 +192,75 @@ def test_sets_max_evicts_the_one_that_waited_longest() -> None:
     assert held.add(split(payloads[0], held.cut)[2]) == [Complete("a", payloads[0])]
 
 
-def test_buffered_bytes_max_evicts() -> None:
-    """Bytes beyond buffered_bytes_max make the oldest give way, and the bound holds."""
-    held = Held(config(buffered_bytes_max=1000))
-    for n in range(3):
-        held.add(split(bytes([n]) * 600, held.cut)[0])
-    assert held.machine.held == 768
+def test_without_room_or_a_store_a_segment_is_postponed() -> None:
+    """The largest payload may always grow; it is given up if it stalls while others wait."""
+    held = Held(config(buffered_bytes_max=600))
+    first, *others = (split(bytes([n]) * 2_000, held.cut) for n in range(4))
+    for data in (*first[:2], others[0][0], others[1][0], first[2]):
+        assert held.machine.offer("a", data, 0.0) == (Acceptance.KEPT, [])
 
-    (given,) = held.add(split(bytes([9]) * 600, held.cut)[0])
+    assert held.machine.offer("a", others[2][0], 1.0) == (Postponed(), [])
+    assert held.machine.offer("a", first[3], 5.0) == (Acceptance.KEPT, [])
+    assert (held.machine.held, held.machine.wake_at()) == (6 * 256, 20.0)
 
-    assert isinstance(given, SetGivenUp)
-    assert held.machine.held <= 1000
-    assert held.machine.stats.given_up == 1
+    (given,) = held.machine.wake(20.0)
+    assert given.payload_hash == Segment.decode(first[0], held.cut).payload_hash
+    assert held.machine.offer("a", others[2][0], 20.0) == (Acceptance.KEPT, [])
+
+
+def test_a_sender_that_begins_many_payloads_evicts_its_own() -> None:
+    held = Held(config(sets_max=4))
+    honest = split(MESSAGE, held.cut)
+    held.add(honest[0], sender="honest")
+    for n in range(20):
+        held.add(split(bytes([n]) * 600, held.cut)[0], sender="greedy")
+
+    outcomes = [one for data in honest[1:] for one in held.add(data, sender="honest")]
+
+    assert outcomes == [Complete("honest", MESSAGE)]
+
+
+@pytest.mark.parametrize("cut", [config(), PARITY], ids=["plain", "parity"])
+@pytest.mark.parametrize("restart", [False, True])
+def test_equal_payloads_stay_apart_whatever_the_first_has_lost(cut, restart) -> None:
+    """The second is whole at once, and the first when its segments come after all."""
+    segments = split(MESSAGE, cut)
+
+    def feed(places, first_clock):
+        outcomes = []
+        for place in places:
+            origin = SegmentOrigin(f"m{first_clock + place}", first_clock + place)
+            outcomes += held.machine.offer("a", segments[place], 0.0, origin)[1]
+            held.commit()
+            if restart:
+                held.restart()
+        return outcomes
+
+    places = range(len(segments))
+    for count in range(1, len(segments)):
+        for lost in combinations(places, count):
+            held = Held(cut)
+            first = feed([place for place in places if place not in lost], 100)
+            assert feed(places, 200) == [Complete("a", MESSAGE)]
+            assert first + feed(lost, 100) == [Complete("a", MESSAGE)]
+            assert held.machine.progress() == []
+
+
+def test_rows_of_layout_1_go_on() -> None:
+    """Their keys have no clock."""
+    held = Held(config())
+    segments = split(MESSAGE, held.cut)
+    key = Segment.decode(segments[0], held.cut).payload_hash + (1000).to_bytes(4, "big") + b"a"
+    held.rows[StateTable.SETS, key] = b"a"
+    for index in (0, 2):
+        held.rows[StateTable.SEGMENTS, key + bytes((0, 0, index))] = segments[index]
+    held.restart()
+
+    held.machine.offer("a", segments[1], 0.0, SegmentOrigin("m1", 101))
+    answer = held.machine.offer("a", segments[3], 0.0, SegmentOrigin("m3", 103))
+    held.commit()
+
+    assert (answer, held.rows) == ((Acceptance.KEPT, [Complete("a", MESSAGE)]), {})
 
 
 def test_completed_max_forgets_the_oldest_mark() -> None:

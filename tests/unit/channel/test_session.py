@@ -211,7 +211,7 @@ def test_event_bytes_max_pauses_receiving(channels: ModuleType) -> None:
 
 def test_outgoing_bounds_are_said(channels: ModuleType) -> None:
     """Beyond `outgoing_max` or `outgoing_bytes_max` there is no room, and `send` says so."""
-    for bounds in ({"outgoing_max": 3}, {"outgoing_bytes_max": 5_000}):
+    for bounds in ({"outgoing_max": 3}, {"outgoing_bytes_max": 600}):
         net = channels.SessionNet("ab", loss=1.0, sds=channels.quick(**bounds))
         sent = 0
         while net["a"].session.room_for(10):
@@ -599,7 +599,7 @@ def test_every_message_carries_a_proof(channels: ModuleType) -> None:
 def test_unknown_layout_is_refused(channels: ModuleType) -> None:
     """State of another version is refused, not guessed at."""
     net = channels.SessionNet("a")
-    rows = [Row(StateTable.META, b"version", b"\x00\x02")]
+    rows = [Row(StateTable.META, b"version", b"\x00\x03")]
 
     with pytest.raises(ChannelError) as caught:
         net["a"]._made().restore(rows, net.now, net.now_ms)

@@ -62,8 +62,10 @@ class _SegmentClient(AsyncClient):
 class _ClientMessaging(RemoteMessaging):
     """Sends and receives through a client; a newcomer begins with what the relay holds."""
 
+    begins_live = False
+
     def __init__(self, client: AsyncClient, calls: AsyncRelayClient, key: SigningKey) -> None:
-        super().__init__(calls, key)
+        super().__init__(calls, key, clock_ms=client._core.relay_time_ms)  # noqa: SLF001
         self._segments = client
 
     def subscribe(  # type: ignore[override]  # the same, without the decorator's private type

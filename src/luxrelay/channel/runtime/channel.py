@@ -4,6 +4,8 @@ One task owns the session. It takes all inputs that wait, up to a batch, feeds t
 changes durable in one commit, and only then lets the actions take effect: payloads to the task that
 dispatches them in order, fetches to tasks of their own, events to the application.
 
+While the session has no room, payloads wait here and then in the transport; none is dropped.
+
 Source: reliable-channel-api; decisions C1 to C9.
 """
 
@@ -78,6 +80,9 @@ class ReliableChannel:
         self._blocking = blocking
         self._clock_ms = clock_ms
         self._inputs: deque[Input] = deque()
+        self._arrivals: deque[Envelope] = deque()
+        self._fetches: deque[Input] = deque()
+        """The results of fetches."""
         self._sends: deque[_Send] = deque()
         self._to_confirm: list[_Send] = []
         self._dispatches: deque[Dispatch] = deque()
@@ -221,7 +226,7 @@ class ReliableChannel:
         try:
             while not self._closing:
                 await self._step(tasks)
-                if not self._inputs and not self._startable():
+                if not (self._inputs or self._receivable() or self._startable()):
                     await self._wait()
             await anyio.lowlevel.checkpoint()  # ends here when there is nothing to flush
             await self._flush()
@@ -251,11 +256,7 @@ class ReliableChannel:
         """Feed what waits, commit, then let it take effect."""
         now, now_ms = anyio.current_time(), self._clock_ms()
         session = self._session
-        for _ in range(min(len(self._inputs), self._config.batch_max)):
-            self._inputs.popleft()(now, now_ms)
-        if len(self._inputs) < self._config.inbox_max:
-            self._drained.set()
-            self._drained = anyio.Event()
+        self._feed(now, now_ms)
         self._start_sends(now, now_ms)
         if session.wake_at() <= now:
             session.wake(now, now_ms)
@@ -277,6 +278,21 @@ class ReliableChannel:
             self._dispatch_signal.set()
             self._dispatch_signal = anyio.Event()
 
+    def _feed(self, now: float, now_ms: int) -> None:
+        """Feed a batch of the inputs that wait, and one of the payloads."""
+        for _ in range(min(len(self._inputs), self._config.batch_max)):
+            self._inputs.popleft()(now, now_ms)
+        for _ in range(self._config.batch_max):
+            if not self._receivable():
+                break
+            if self._fetches:
+                self._fetches.popleft()(now, now_ms)
+            else:
+                self._received(self._arrivals.popleft(), now, now_ms)
+        if len(self._arrivals) < self._config.inbox_max:
+            self._drained.set()
+            self._drained = anyio.Event()
+
     def _announce(self, action: Announce) -> None:
         if isinstance(event := action.event, SenderClash):
             fields = {"topic": self._topic, "sender": event.sender_id}
@@ -285,6 +301,12 @@ class ReliableChannel:
             self._post(lambda _now, _now_ms: self._session.discard(event.position))
         else:
             self.message_events.put(event)
+
+    def _receivable(self) -> bool:
+        """Return whether a payload waits that the session can take."""
+        if self._fetches:
+            return not self._session.paused
+        return bool(self._arrivals) and self._session.wants_payloads
 
     def _startable(self) -> bool:
         """Return whether the oldest waiting call of `send` can start."""
@@ -323,9 +345,10 @@ class ReliableChannel:
         """Queue the envelopes that arrive; if the transport fails or ends, the channel fails."""
         try:
             async for envelope in arriving:
-                while len(self._inputs) >= self._config.inbox_max:
+                while len(self._arrivals) >= self._config.inbox_max:
                     await self._drained.wait()
-                self._post(partial(self._received, envelope))
+                self._arrivals.append(envelope)
+                self._wake()
             self._break(MessagingError("the transport has closed", where=self._topic))
         except LuxRelayError as error:
             self._break(error)
@@ -357,8 +380,7 @@ class ReliableChannel:
         except Exception as error:  # noqa: BLE001 - an adapter may raise anything
             text, refused = describe_at(error), False
         else:
-            hint = receipt.hint
-            return lambda now, now_ms: session.dispatched(ticket, hint, now, now_ms)
+            return partial(session.dispatched, ticket, receipt.hint, stored=receipt.stored)
         return lambda now, now_ms: session.dispatch_failed(
             ticket, text, now, now_ms, refused=refused
         )
@@ -384,7 +406,8 @@ class ReliableChannel:
                 )
             self._session.fetched(entry.message_id, now)
 
-        self._post(act)
+        self._fetches.append(act)
+        self._wake()
 
     # What serves them
 

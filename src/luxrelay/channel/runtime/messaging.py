@@ -11,7 +11,9 @@ The events of the transport, as its specification names them, are the outcomes o
 These attributes are optional: ``carries_proofs``, False for a layer that drops `Envelope.proof`;
 ``proof_overhead_bytes``, the most that a proof takes of ``payload_bytes_max``; a coroutine method
 ``fetch_envelope``, which is `Messaging.fetch` with the proof, for stores that do not check proofs;
-and a coroutine method ``channel_defaults`` that returns `ChannelDefaults`.
+a method ``clock_ms`` that returns the network's time in Unix milliseconds; ``begins_live``, False
+if `Messaging.subscribe` yields all stored messages when it is given no time; and a coroutine method
+``channel_defaults`` that returns `ChannelDefaults`.
 
 Adapters: `luxrelay.testing.wire` in one process; the others are next to the transports that they
 use.
@@ -72,8 +74,8 @@ class ChannelReceipt:
 Subscription = AsyncIterator[Envelope]
 """Payloads of one topic, in the order of arrival, duplicates included.
 
-It ends when the transport closes. It holds a bounded number of payloads; what arrives while it is
-full is dropped, and the channel has it repaired.
+It ends when the transport closes. A channel that has no room stops reading it. It holds a bounded
+number of payloads; further ones wait in a store, or are dropped, and the channel has them repaired.
 """
 
 

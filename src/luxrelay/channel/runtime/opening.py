@@ -64,7 +64,7 @@ class _OpenArguments:
     bounds: ChannelConfig
     folder: Path | None
     events_taken: int
-    clock_ms: Callable[[], int]
+    clock_ms: Callable[[], int] | None
     rng: random.Random
 
 
@@ -148,7 +148,7 @@ def create_reliable_channel(
     folder: Path | str | None = None,
     tasks: TaskGroup | Nursery | None = None,
     events_taken: int = 0,
-    clock_ms: Callable[[], int] = wall_clock_ms,
+    clock_ms: Callable[[], int] | None = None,
     rng: random.Random | None = None,
 ) -> ChannelOpening:
     """Open a channel; await the result, or enter it with ``async with``.
@@ -174,7 +174,7 @@ def create_reliable_channel(
         folder: Folder for the state, separate for each content topic; None for the relay's.
         tasks: A task group or nursery in which the channel runs.
         events_taken: Events up to this position count as handled, whatever the state says.
-        clock_ms: The wall clock, Unix milliseconds; for tests.
+        clock_ms: Unix milliseconds, for tests; None for the relays' time, or else the machine's.
         rng: The source of randomness; for tests.
 
     Raises:
@@ -225,8 +225,10 @@ async def _made(asked: _OpenArguments) -> _UnstartedChannel:
         )
     persistence = _persistence_of(asked, sds, defaults)
     rows, kept = await _opened(persistence, asked.scope)
+    network_clock_ms: Callable[[], int] = getattr(messaging, "clock_ms", wall_clock_ms)
+    clock_ms = asked.clock_ms or network_clock_ms
     try:
-        now, now_ms = anyio.current_time(), asked.clock_ms()
+        now, now_ms = anyio.current_time(), clock_ms()
         session = ChannelSession(
             channel_id=asked.scope.channel_id,
             sender_id=asked.scope.sender_id,
@@ -238,7 +240,7 @@ async def _made(asked: _OpenArguments) -> _UnstartedChannel:
             payload_bytes_max=payload_bytes_max,
             rng=asked.rng,
             now=now,
-            now_ms=now_ms,
+            begins_live=getattr(messaging, "begins_live", True),
         )
         _restore(session, kept, now, now_ms, asked.events_taken)
     except BaseException:
@@ -253,7 +255,7 @@ async def _made(asked: _OpenArguments) -> _UnstartedChannel:
         asked.bounds,
         rows,
         blocking=persistence.blocking,
-        clock_ms=asked.clock_ms,
+        clock_ms=clock_ms,
     )
     return _UnstartedChannel(channel, rows, since_ms)
 

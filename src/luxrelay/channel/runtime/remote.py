@@ -85,6 +85,7 @@ class RemoteMessaging:
     ) -> None:
         self._client = client
         self._payload_bytes_max = payload_bytes_max
+        self._clock_ms = clock_ms
         self._relay = _ConnectionOf(url=client.endpoint.place, connect_s=connect_s, calls=client)
         config = PublisherConfig(clock_ms=clock_ms, remember=remember)
         self._sender = SenderContext(
@@ -105,6 +106,10 @@ class RemoteMessaging:
         """The longest payload that `send` takes, bytes."""
         return self._payload_bytes_max
 
+    def clock_ms(self) -> int:
+        """Return Unix milliseconds; from the first subscription on, corrected by the relays'."""
+        return self._clock_ms()
+
     @asynccontextmanager
     async def subscribe(
         self, content_topic: str, *, since_ms: int | None = None
@@ -121,6 +126,7 @@ class RemoteMessaging:
             AsyncClient(self._relay, lazy=True) as client,
             subscription(client, content_topic, since_ms, own_key) as envelopes,
         ):
+            self._clock_ms = client._core.relay_time_ms  # noqa: SLF001
             yield envelopes
 
     async def send(

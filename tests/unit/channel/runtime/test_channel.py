@@ -948,17 +948,44 @@ def test_a_participant_with_a_slow_clock_is_heard(slow_ms: int, others: str) -> 
 
 
 @pytest.mark.regression
-def test_a_stale_sender_is_told_and_heard_the_next_time() -> None:
-    """It has heard nobody before it writes, and the channel is quiet."""
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_slow_clock_is_stale_only_against_the_senders_own_past(returns: bool) -> None:
+    """It has heard nobody before it writes. If it is stale, it is told and heard the next time."""
     quiet = replace(SHORT_LOG, sync_interval_ms=300_000)
 
     async def main() -> None:
         async with Wire() as wire, opened(wire, "a", sds=quiet) as a:
+            if returns:
+                async with opened(wire, "b", sds=quiet) as b:
+                    assert isinstance(await ending(b), MessageSent)
             await fill_the_log(a)
             await anyio.sleep(60)
             async with opened(wire, "b", sds=quiet, slow_ms=3_600_000) as b:
-                assert "probably stale: its clock is 3,626 s behind" in (await ending(b)).error
+                if returns:
+                    assert "probably stale: its clock is 3,6" in (await ending(b)).error
                 assert isinstance(await ending(b), MessageSent)
+
+    run("virtual", main)
+
+
+def test_a_reader_without_room_leaves_stored_payloads_with_the_transport() -> None:
+    """Their sender has left, and nobody could repair them."""
+    tight = ChannelConfig(events_max=1, inbox_max=2)
+    cut = SegmentationConfig(segment_size_bytes=1_000)
+
+    async def main() -> None:
+        async with (
+            Wire(stored=True) as wire,
+            opened(wire, "b", segmentation_config=cut, config=tight) as b,
+        ):
+            async with opened(wire, "a", segmentation_config=cut) as a:
+                for number in range(4):
+                    await a.send(bytes([number]) * 3_000)
+                await anyio.sleep(1)
+            await anyio.sleep(10)
+            got = await until(b, MessageReceived, count=4)
+            assert [each.message for each in got] == [bytes([n]) * 3_000 for n in range(4)]
+            assert b.session.stats.paused == 0
 
     run("virtual", main)
 
