@@ -110,6 +110,8 @@ class OutgoingMessages:
         """Whoever sees messages arrive at others notes it here."""
         self.read_at = -math.inf
         """When new content of another participant last arrived."""
+        self.restarts = 0
+        """How often progress has begun a count of transmissions again."""
         self._reminded_at = -math.inf
         """When the last reminder left; infinity while it is being dispatched."""
 
@@ -196,6 +198,7 @@ class OutgoingMessages:
             is_unread = not message.echoed and not message.error and self.read_at > message.since
             if progress_at > message.since or is_unread:
                 message.transmissions = 1
+                self.restarts += 1
             if progress_at > message.since and progress_at + self._timeout_s > now:
                 self._wait(message, progress_at)
             elif message.stored and self._reminded_at == math.inf:

@@ -369,6 +369,11 @@ class Sds:
         return len(self._outgoing)
 
     @property
+    def progress(self) -> int:
+        """A number that rises while our messages wait behind others that are arriving."""
+        return self._outgoing.restarts
+
+    @property
     def owed(self) -> int:
         """Delivered messages of others that no participant has acknowledged yet."""
         return self._owed_among(self._plan.to_acknowledge)

@@ -21,7 +21,7 @@ from luxrelay.channel.events import (
 from luxrelay.channel.runtime.channel import ReliableChannel
 from luxrelay.client._core.activity import LOG, Activity, Receiving, interrupted
 from luxrelay.client._core.client import ClientCore
-from luxrelay.errors import PublishError
+from luxrelay.errors import MessagingError, PublishError
 
 
 class ChannelActivity(Activity):
@@ -91,19 +91,26 @@ class ChannelActivity(Activity):
 
     async def send(self, payload: bytes) -> None:
         """Queue a payload."""
-        await self._channel.send(payload)
+        try:
+            await self._channel.send(payload)
+        except MessagingError as error:  # the subscription has ended
+            raise PublishError(error.what, where=self._topic, hint=error.hint) from error
 
     async def flush(self, *, acknowledged: bool) -> None:
         """Wait until all that was sent is stored, or acknowledged; see `AsyncChannel.flush`."""
         goal = "acknowledged" if acknowledged else "stored"
+        sds = self._channel.session.sds
         while self._left(acknowledged=acknowledged):
             before = self._segments_left(acknowledged=acknowledged)
+            progress = sds.progress
             with self._runtime.timeout(self._wait_s):
                 while self._left(acknowledged=acknowledged) and not self._is_over:
                     await self._changes.wait()
             left = self._left(acknowledged=acknowledged)
-            if left and before == self._segments_left(acknowledged=acknowledged):
-                why = f": {self.failure}" if self.failure else f" after {self._wait_s:g} s"
+            is_queued = acknowledged and sds.progress != progress
+            if left and not is_queued and before == self._segments_left(acknowledged=acknowledged):
+                failure = self._channel.failure or self.failure
+                why = f": {failure}" if failure else f" after {self._wait_s:g} s"
                 raise PublishError(
                     f"{left:,} messages ({before:,} segments) are not {goal}{why}",
                     where=self._topic,

@@ -155,6 +155,7 @@ class AsyncChannel(AsyncForm):
         Raises:
             ChannelArgumentError: it has more than 256 segments of 100 KiB.
             ChannelError: the state cannot be saved.
+            PublishError: the relay has refused the topic or the token.
         """
         self._require_open()
         await self._activity.send(as_bytes(payload))

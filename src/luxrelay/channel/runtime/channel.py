@@ -186,6 +186,11 @@ class ReliableChannel:
         return self._closing or self._ended.is_set() or self._error is not None
 
     @property
+    def failure(self) -> LuxRelayError | None:
+        """The error that has ended the channel, if any."""
+        return self._error
+
+    @property
     def session(self) -> ChannelSession:
         """The state machine and its counters; read-only."""
         return self._session
