@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "luxrelay"
-PACKAGES = ("node", "_relay", "store", "sync")
+PACKAGES = ("node", "_relay/cluster", "_relay/mesh", "_relay/core", "_relay/net", "store", "sync")
 EXCEPTIONS = {
     "RelayHost.here",  # released
     # These change with the phase of one connection or call.

@@ -135,5 +135,5 @@ def test_ci_runs_it() -> None:
     """`make lint` asks, `make test` lints, and CI runs `make test`."""
     lint = (ROOT / "Makefile").read_text().split("\nlint:")[1].split("\n\n")[0]
     assert "tools/check_dependencies.py" in lint
-    assert " lint\n" in (ROOT / "Makefile").read_text().split("\ntest:")[1].split("\n\n")[0]
+    assert "lint" in (ROOT / "Makefile").read_text().split("\ntest:")[1].split("##")[0].split()
     assert "\nmake test\n" in (ROOT / ".ci" / "run").read_text()
