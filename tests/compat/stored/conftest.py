@@ -56,18 +56,19 @@ class Stored:
         shift_clock(shift_ns, monkeypatch)
         return replace(self, shift_ns=shift_ns)
 
+    @property
+    def environment(self):
+        """That of a process with the same clock."""
+        paths = filter(None, (str(HERE / "clock"), os.environ.get("PYTHONPATH")))
+        shift = str(self.shift_ns)
+        return os.environ | {"PYTHONPATH": os.pathsep.join(paths), "FIXTURE_CLOCK_SHIFT_NS": shift}
+
     @contextmanager
     def running_relay(self, eventually, part="."):
         """Run today's relay on the release's configuration and data folder."""
         folder = self.folder / part
-        variables = {
-            "PYTHONPATH": os.pathsep.join(
-                filter(None, (str(HERE / "clock"), os.environ.get("PYTHONPATH")))
-            ),
-            "FIXTURE_CLOCK_SHIFT_NS": str(self.shift_ns),
-        }
         line = [sys.executable, "-m", "luxrelay", "node", "run", "--config", "relay.toml"]
-        with subprocess.Popen(line, cwd=folder, env=os.environ | variables) as process:
+        with subprocess.Popen(line, cwd=folder, env=self.environment) as process:
 
             def started():
                 assert process.poll() is None

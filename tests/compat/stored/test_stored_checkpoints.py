@@ -54,7 +54,9 @@ def test_the_archives_offset_goes_on_and_shrinks(stored, eventually, monkeypatch
 
 
 @pytest.mark.parametrize(
-    "stored", ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"], indirect=True
+    "stored",
+    ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
+    indirect=True,
 )
 def test_the_offsets_of_a_topic_and_a_pattern_go_on_and_shrink(stored, eventually, monkeypatch):
     """An offset without dates names fifteen lanes of the first day, which go at once."""

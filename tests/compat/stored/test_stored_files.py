@@ -38,7 +38,7 @@ def test_a_store_is_whole_and_takes_more(stored, cli, folder):
     """After an orderly stop, and after SIGKILL."""
     assert len(stored.messages) == 14
     held = stored.messages
-    if folder == "killed" and stored.release in {"72fc6e31", "625272d3", "e0d429f9"}:
+    if folder == "killed" and stored.release in {"72fc6e31", "625272d3", "e0d429f9", "68c428c2"}:
         # The relay was killed before it had saved the topic's name.
         held = [{k: v for k, v in line.items() if k != "topic"} for line in held]
     assert exported(cli, folder) == held
@@ -86,7 +86,16 @@ def test_segments_are_read_beside_new_ones(stored, cli, kind):
 
 @pytest.mark.parametrize(
     "stored",
-    ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"],
+    [
+        "ba98f2a9",
+        "e2253339",
+        "f31dd203",
+        "5c3ce7e3",
+        "72fc6e31",
+        "625272d3",
+        "e0d429f9",
+        "68c428c2",
+    ],
     indirect=True,
 )
 def test_a_proof_holds(stored, cli):

@@ -10,7 +10,7 @@ from luxrelay.errors import ClientRefusedError, PublishError
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.parametrize(
-        "stored", ["5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"], indirect=True
+        "stored", ["5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"], indirect=True
     ),
 ]
 JOBS, ROOM = "/jobs/1/work", "/chat/1/room"

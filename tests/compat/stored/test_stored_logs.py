@@ -9,7 +9,9 @@ from luxrelay.client import Client
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("stored", ["72fc6e31", "625272d3", "e0d429f9"], indirect=True),
+    pytest.mark.parametrize(
+        "stored", ["72fc6e31", "625272d3", "e0d429f9", "68c428c2"], indirect=True
+    ),
 ]
 LOG, JOBS, ROOM = "/logs/1/app", "/jobs/1/work", "/chat/1/room"
 

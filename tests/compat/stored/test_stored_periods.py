@@ -9,7 +9,10 @@ from planned_stream import PlannedStream, last_offset
 from luxrelay.archive import stream_status
 from luxrelay.client import Client
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("stored", ["e0d429f9"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("stored", ["e0d429f9", "68c428c2"], indirect=True),
+]
 ROOM, ORDERS = "/chat/1/room", "/freight/north/orders"
 
 

@@ -5,6 +5,9 @@
 Needs the history of the repository, Node, Java and the Delta jars. The script takes the commit's
 source out of git and starts itself again with that source on PYTHONPATH, so it may use only what
 every release offers, or ask first. ``expected.json`` says what the release itself read back.
+
+The writers use the interfaces of the releases up to 0.7.0. To record a later one, port their uses
+of `Publisher`, `Subscriber`, the command `subscribe` and the source's option `topics`.
 """
 
 import io
@@ -32,6 +35,7 @@ from write_fleet import write_fleet
 from write_jobs import write_jobs
 from write_logs import write_logs
 from write_periods import write_periods
+from write_seals import write_seals
 
 from luxrelay import channel, client
 from luxrelay.bus import topic_namespace
@@ -242,30 +246,20 @@ def write_all():
     shutil.rmtree("data")
     Path("kept").rename("data")
     expected["unacknowledged"] = anyio.run(write_channel)
-    if Path(os.environ["FIXTURE_JS"]).exists():
-        Path("applications").mkdir()
-        with chdir("applications"):
-            expected["applications"] = write_applications(CONFIG)
-    if hasattr(client, "Client"):
-        Path("fleet").mkdir()
-        with chdir("fleet"):
-            expected["fleet"] = write_fleet(CONFIG)
-    if hasattr(client, "Missed"):  # the release that also has envelopes
-        Path("jobs").mkdir()
-        with chdir("jobs"):
-            expected["jobs"] = write_jobs(CONFIG)
-    if hasattr(client, "Withheld"):  # the release that also has packs and erasure
-        Path("logs").mkdir()
-        with chdir("logs"):
-            expected["logs"] = write_logs(CONFIG)
-    if hasattr(client, "LogHandler"):  # the release that also has rosters
-        Path("firms").mkdir()
-        with chdir("firms"):
-            expected["firms"] = write_firms(CONFIG)
-    if hasattr(client, "Resolution"):  # the release that also has limits and spools
-        Path("periods").mkdir()
-        with chdir("periods"):
-            expected["periods"] = write_periods(CONFIG)
+    parts = (
+        ("applications", write_applications, Path(os.environ["FIXTURE_JS"]).exists()),
+        ("fleet", write_fleet, hasattr(client, "Client")),
+        ("jobs", write_jobs, hasattr(client, "Missed")),  # which came with envelopes
+        ("logs", write_logs, hasattr(client, "Withheld")),  # with packs and erasure
+        ("firms", write_firms, hasattr(client, "LogHandler")),  # with rosters
+        ("periods", write_periods, hasattr(client, "Resolution")),  # with limits and spools
+        ("seals", write_seals, " prove " in command("--help")),
+    )
+    for name, write, is_offered in parts:
+        if is_offered:
+            Path(name).mkdir()
+            with chdir(name):
+                expected[name] = write(CONFIG)
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 

@@ -1,4 +1,4 @@
-"""The folder ``periods`` of a fixture: resolved times, closed days, limits and a spool of 0.6.0.
+"""The folder ``periods`` of a fixture: resolved times, closed days, limits and a log spool.
 
 The relay ``single`` ran on three days, and was restored from a copy on the second. So its archive
 has a complete day and one with a loss. The relay ``shipper`` has the reports of its partner
@@ -141,6 +141,8 @@ def write_consortium(config, south):
             Path("relay.toml").write_text(config)
             north = running.enter_context(relay(signal.SIGTERM))
         wait_for(Path("shipper/data/newest.roster").exists)
+        # What South may have accepted before it could know of the limit is waited for.
+        time.sleep(65)
         since_ms = time.time_ns() // 10**6
         with client.Client(shipper["gateway"], tokens["shipper"]) as reader:
             wait_for(lambda: reader.resolved(ORDERS, since_ms, since_ms + 1).complete)

@@ -1,6 +1,7 @@
 """Spark goes on writing the archives in tests/compat/stored; here, to share the JVM."""
 
 import json
+import shutil
 import tarfile
 from collections import Counter
 from contextlib import ExitStack, contextmanager
@@ -12,10 +13,12 @@ from archives import derived_differences
 from bare_relay import bare_relay, lane_of
 from deltalake import DeltaTable, write_deltalake
 from planned_stream import last_offset
+from pyspark.sql.readwriter import DataFrameWriter
 
 from luxrelay.archive import audit, compact, create_views, erase, ingest
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.tables._committer import Committer
 from luxrelay.archive.tables.root import files_below, locate, write_whole
 from luxrelay.archive.upkeep.statements import Statements, apply_finality
 from luxrelay.bus import MsgHeader, topic_namespace
@@ -103,6 +106,34 @@ def test_ingest_goes_on_from_the_checkpoint(spark, folder, relay):
     assert states(out) == {1: 3, 2: 3, 3: 3, 11: 3}
     statement = f"SELECT count(*) FROM delta.`{out}/messages` WHERE finality = 3"  # noqa: S608
     assert spark.spark.sql(statement).first()[0] == 4
+
+
+@pytest.mark.parametrize("folder", ["482efbd", "e2253339"], indirect=True)
+def test_a_conversion_that_is_killed_before_any_commit_goes_on(spark, folder, relay, monkeypatch):
+    """From the archive's versions 1 and 2. A copy before a commit is what a kill there leaves."""
+    out, (address, _), copies = folder / "archive", relay, []
+
+    def copying(commit):
+        def run(*arguments, **more):
+            copies.append(shutil.copytree(out, folder / f"killed-{len(copies)}"))
+            return commit(*arguments, **more)
+
+        return run
+
+    def contents(archive):
+        rows = ArchiveReader(archive).rows(["header", "blob"]).sort_by("header")
+        return rows.to_pylist(), states(archive), list(audit(spark, out=archive).gaps)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DataFrameWriter, "save", copying(DataFrameWriter.save))
+        patch.setattr(Committer, "commit", copying(Committer.commit))
+        ingest(spark, relays=[address], out=out, heads="latest")
+    whole = contents(out)
+    assert (len(whole[0]), len(copies) > 3) == (15, True)
+
+    for copy in copies:
+        ingest(spark, relays=[address], out=copy, heads="latest")
+        assert (contents(copy), derived_differences(copy)) == (whole, []), copy
 
 
 @pytest.mark.parametrize("folder", ["f31dd203"], indirect=True)
@@ -217,7 +248,7 @@ def test_a_stream_fills_a_table_of_nine_columns(spark, folder, relay, source):
     assert (table.num_columns, table.num_rows) == (9, 15 if source == "luxrelay" else 14)
 
 
-@pytest.mark.parametrize("folder", ["e0d429f9"], indirect=True)
+@pytest.mark.parametrize("folder", ["e0d429f9", "68c428c2"], indirect=True)
 def test_the_audit_has_the_closed_days_and_their_losses(spark, folder):
     """The archive has no gap, and fails only for the loss that its relay has reported."""
     saved = json.loads((folder / "expected.json").read_text())["periods"]["single"]["days"]
