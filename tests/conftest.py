@@ -151,7 +151,11 @@ class NodeProcess:
             if sections["gossip"].get("peers"):
                 sections["node"] = {"default_replicas": 1} | sections["node"]
         if sections.get("gateway", {}).get("listen"):  # the default admin port is a fixed one
-            sections["gateway"] = {"admin_listen": "127.0.0.1:0"} | sections["gateway"]
+            usual = {"admin_listen": "127.0.0.1:0", "anonymous": "loopback"}
+            sections["gateway"] = usual | sections["gateway"]
+        # Tests make a relay lose messages by a small limit; one about refusals says so.
+        if sections.get("store", {}).keys() & {"namespace_quota_bytes", "max_storage_bytes"}:
+            sections["store"] = {"when_full": "evict"} | sections["store"]
         for section, values in sections.items():
             lines.append(f"[{section}]")
             lines += [f"{name} = {json.dumps(value)}" for name, value in values.items()]

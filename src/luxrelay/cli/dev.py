@@ -25,7 +25,7 @@ from luxrelay.cli.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, _user_folder, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.keyfile import read_or_create
-from luxrelay.node._config.retention import A_DAY, bounds_text
+from luxrelay.node._config.retention import bounds_text
 from luxrelay.node.config import NodeConfig, load_config, unknown_variables
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store._topic_rules import TopicRule, TopicRules
@@ -41,6 +41,8 @@ _LOCAL_PAGES: Final = tuple(
     for scheme in ("http", "https")
     for host in ("localhost", "127.0.0.1", "[::1]")
 )
+_LISTENERS: Final = b"[gossip]"
+"""Where the part of the file begins that has the ports."""
 _CONFIG: Final = """\
 # Written once by `luxrelay dev`; edit it and start again. `luxrelay node init` shows every key.
 [node]
@@ -49,7 +51,7 @@ data_dir = "data"
 log_level = "warning"
 
 [store]
-{store}
+
 [gossip]
 listen = ["/ip4/127.0.0.1/tcp/{}"]
 carry = "open"
@@ -100,8 +102,7 @@ def register(commands: SubParsers) -> None:
 
 
 def _text(port: int) -> bytes:
-    lines = "".join(f"{key} = {value}\n" for key, value in A_DAY.items())
-    return _CONFIG.format(*(port and port + offset for offset in _OFFSETS), store=lines).encode()
+    return _CONFIG.format(*(port and port + offset for offset in _OFFSETS)).encode()
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -117,7 +118,8 @@ def _run(arguments: argparse.Namespace) -> int:
         _configure(path, arguments.port)
 
     def read() -> NodeConfig:
-        config = _with_every_name(_with_local_pages(load_config(path, os.environ)))
+        config = _with_local_readers(load_config(path, os.environ))
+        config = _with_every_name(_with_local_pages(config))
         network_id = config.network_id or _network_id(path.with_name(_NETWORK_ID_FILE))
         keys = config.erase_keys or (read_or_create(path.with_name(ERASE_KEY_FILE)).public_field,)
         return replace(config, kzg=config.kzg or "auto", network_id=network_id, erase_keys=keys)
@@ -142,6 +144,13 @@ def _run(arguments: argparse.Namespace) -> int:
         raise
 
 
+def _with_local_readers(config: NodeConfig) -> NodeConfig:
+    """Let the programs of this machine read without a token, unless the file says who may."""
+    if "gateway.anonymous" in config.given:
+        return config
+    return replace(config, gateway=replace(config.gateway, anonymous="loopback"))
+
+
 def _with_local_pages(config: NodeConfig) -> NodeConfig:
     """Accept the pages of this machine, unless the file lists origins or opens the gateway."""
     gateway = config.gateway
@@ -162,24 +171,26 @@ def _with_every_name(config: NodeConfig) -> NodeConfig:
 
 
 def _configure(path: Path, port: int | None) -> None:
-    """Write the file, unless somebody has edited it."""
+    """Write the file, or change its ports unless somebody has edited that part."""
     if port and port + _OFFSETS[0] < 1:
         raise UsageError("there are no three ports below it", where="--port")
     if path.exists():
         known = int(load_config(path).gateway.listen.rpartition(":")[2] or 0)
-        if port in {None, known}:
+        if port is None or port == known:
             return
-        if path.read_bytes() != _text(known):
+        head, heading, listeners = path.read_bytes().partition(_LISTENERS)
+        if listeners != _text(known).partition(_LISTENERS)[2]:
             raise UsageError(
                 f"the file was edited and has port {known}",
                 where=str(path),
                 hint="change the ports there, or give another --name",
             )
-    else:
-        make_folder(path.parent)
-        # Not for a store that is older than this file: its senders know it without an id.
-        if not path.with_name("data").exists():
-            write_whole(path.with_name(_NETWORK_ID_FILE), f"{secrets.token_hex(16)}\n".encode())
+        write_whole(path, head + heading + _text(port).partition(_LISTENERS)[2])
+        return
+    make_folder(path.parent)
+    # Not for a store that is older than this file: its senders know it without an id.
+    if not path.with_name("data").exists():
+        write_whole(path.with_name(_NETWORK_ID_FILE), f"{secrets.token_hex(16)}\n".encode())
     write_whole(path, _text(_PORT if port is None else port))
 
 

@@ -72,6 +72,7 @@ from luxrelay.node._health.assembly import (
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.displacements import Displacements
 from luxrelay.node._health.evictions import Evictions
+from luxrelay.node._health.filling import filling_problems
 from luxrelay.node._health.lanes import lane_problems
 from luxrelay.node._health.network import NetworkHealth
 from luxrelay.node._health.problems import Health
@@ -382,6 +383,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         Throttling(base.meters.peers.peers, parts.guards.rates.take_limited_peers).problems,
         parts.displacements.problems,
         Evictions(parts.store, parts.hosted).problems,
+        partial(filling_problems, parts.store, parts.hosted),
         partial(lane_problems, parts.store),
         partial(seal_problems, parts.store, parts.names, parts.clock_ms),
         partial(parts.links.problems, parts.load.is_high),

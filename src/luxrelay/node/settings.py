@@ -41,6 +41,13 @@ KEYS: Final = tuple(
 """In the order of the template and the reference."""
 
 
+OPEN_NETWORK: Final[dict[str, Any]] = {
+    "store.ttl_ms": 10 * MINUTE_MS,
+    "store.max_storage_bytes": 1024 * MIB,
+    "store.when_full": "evict",
+}
+"""The defaults on the open network and of a light node, which others' stores back (LP-6421)."""
+
 PROFILES: Final[dict[str, dict[str, Any]]] = {
     "relay": {},
     "store": {
@@ -54,6 +61,7 @@ PROFILES: Final[dict[str, dict[str, Any]]] = {
         "gossip.inline_blob_max": 4 * 1024,
         "store.ttl_ms": 2 * MINUTE_MS,
         "store.max_storage_bytes": 64 * MIB,
+        "store.when_full": "evict",
         "limits.node_messages_per_s": 2_000,
     },
     "messenger": {

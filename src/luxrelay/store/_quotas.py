@@ -31,6 +31,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
+from luxrelay.store._room import crowds_lanes
 from luxrelay.store._routes import OWN, UNKNOWN, LaneRoute, LaneRoutes, largest_route
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.namespaces import NamespaceState
@@ -44,6 +45,8 @@ RELEASE_LANES_PERCENT: Final = 60
 """Above this percentage of ``store.lanes_max``, queues let their finished lanes go."""
 WARN_LANES_PERCENT: Final = 70
 """Above this one the health page warns, which finished lanes thus never cause."""
+WARN_BYTES_PERCENT: Final = 70
+"""Above this percentage of a limit that refuses, the health page warns."""
 END_USER_LANES_PERCENT: Final = 75
 """End users open no lane above this one in the topics that patterns carry."""
 _MANY: Final = 16
@@ -138,6 +141,10 @@ class _StorageAccount:
     heap: list[tuple[int, NamespaceId]] = field(default_factory=list)
     """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
 
+    evicts: bool = True
+    family: str = ""
+    """Like the quota, these two stay while it has messages, also if its name comes late."""
+
     groups: dict[LaneRoute, _StorageAccount] = field(default_factory=dict)
     """The same members by their route; empty while all have been the relay's own."""
 
@@ -213,15 +220,19 @@ class QuotaAccounts:
         "_config",
         "_default",
         "_evictable",
+        "_evicting",
+        "_family_lanes",
         "_full",
         "_homes",
         "_kept",
         "_patterns",
         "brought",
+        "filling",
         "foreign",
         "lanes_by_route",
         "rerouted",
         "routes",
+        "yielding_bytes",
     )
 
     def __init__(self, config: RelayStoreConfig) -> None:
@@ -231,6 +242,13 @@ class QuotaAccounts:
         self._accounts: dict[NamespaceId, _StorageAccount] = {}
         self._homes: dict[NamespaceId, NamespaceId] = {}
         self._full: set[NamespaceId] = set()
+        self._evicting: set[NamespaceId] = set()
+        """In a store that refuses, the accounts that evict."""
+        self._family_lanes = Counter[str]()
+        self.filling: set[NamespaceId] = set()
+        """The accounts above `WARN_BYTES_PERCENT` that will refuse, other than queues."""
+        self.yielding_bytes = 0
+        """The size of the queues and of the accounts that evict, which may make room."""
         self.routes: dict[NamespaceId, LaneRoutes] = {}
         """Of the lanes that have messages or are being written, and are not the relay's own."""
         self.brought: dict[NamespaceId, BroughtBytes] = {}
@@ -282,8 +300,32 @@ class QuotaAccounts:
         return self.size_bytes(account) - self.extra_bytes(account)
 
     def is_spared(self, account: NamespaceId) -> bool:
-        """Return whether an account is a queue within its quota, which a full store keeps."""
-        return account in self._config.queues and self.counted_bytes(account) <= self.quota(account)
+        """Return whether a full store keeps an account: it refuses, or is a queue in its quota."""
+        config = self._config
+        if account not in config.queues:
+            return not self.evicts(account)
+        refuses = config.topic_choices.get(account, config.when_full) is WhenFull.REFUSE
+        return refuses or self.counted_bytes(account) <= self.quota(account)
+
+    def crowds_lanes(self, account: NamespaceId, free: int) -> bool:
+        """Return whether an account must leave the ``free`` lanes to other topics."""
+        known = self._accounts.get(account)
+        family = known.family if known else self._config.topic_families.get(account, "")
+        return crowds_lanes(len(known.members) if known else 0, self._family_lanes[family], free)
+
+    def may_evict_for(self, shortage: Shortage) -> bool:
+        """Return whether anything could be deleted for a message, other than a queue's jobs."""
+        if shortage.lack is Lack.STORE:
+            return self._config.when_full is WhenFull.EVICT or bool(self._evicting)
+        # A lane is freed only of what has expired.
+        return shortage.lack is Lack.NAMESPACES or self.evicts(shortage.account)
+
+    def largest_evicting(self, above_bytes: int) -> NamespaceId | None:
+        """Return the largest lane of the largest account that evicts in a store that refuses."""
+        account = max(self._evicting, key=self.size_bytes, default=None)
+        if account is None or self.size_bytes(account) <= above_bytes:
+            return None
+        return self.largest(account)
 
     def free_bytes(self, namespace: NamespaceId, parent: NamespaceId) -> int:
         """Return how much more the account of a namespace may hold."""
@@ -366,7 +408,8 @@ class QuotaAccounts:
 
     def evicts(self, account: NamespaceId) -> bool:
         """Return whether an account's messages can be evicted to make room."""
-        return self._config.when_full is WhenFull.EVICT and account not in self._config.queues
+        known = self._accounts.get(account)
+        return self._config.evicts(account) if known is None else known.evicts
 
     def kept_by_route(self, account: NamespaceId | None) -> dict[LaneRoute, int]:
         """Return others' bytes that cannot be evicted, in such an account or else in the store."""
@@ -414,18 +457,18 @@ class QuotaAccounts:
         return bool(others)
 
     def over(self) -> NamespaceId | None:
-        """Return an account above its quota that is no queue, None without one.
+        """Return an account above its quota that evicts, None without one.
 
         Quotas are enforced on arrival, so only a changed configuration leaves an account above.
         """
-        return min(self._full - self._config.queues, default=None)
+        return min(self._full, default=None)
 
     def namespaces(self, account: NamespaceId) -> list[NamespaceId]:
         """Return the namespaces of an account that have messages, the longest unchanged first."""
         return list(known.members) if (known := self._accounts.get(account)) else []
 
     def largest_unspared(self) -> NamespaceId | None:
-        """Return the largest namespace of the largest account, but of no queue within its quota."""
+        """Return the largest namespace of the largest account that is not spared."""
         accounts = [each for each in self._accounts if not self.is_spared(each)]
         return self.largest(max(accounts, key=self.size_bytes)) if accounts else None
 
@@ -447,13 +490,33 @@ class QuotaAccounts:
         known = self._accounts.get(account)
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
+            known.evicts = self._config.evicts(account)
+            known.family = self._config.topic_families.get(account, "")
             self._accounts[account] = known
         if known.groups or namespace in self.routes or namespace in self.brought:
             self._group(account, self._payer(namespace), namespace, size_bytes)
+        lanes_before, bytes_before = len(known.members), known.size_bytes
         known.resize(namespace, size_bytes)
-        if known.size_bytes > known.quota:
-            self._full.add(account)
+        if known.family and len(known.members) != lanes_before:
+            self._family_lanes[known.family] += len(known.members) - lanes_before
+            if not self._family_lanes[known.family]:
+                del self._family_lanes[known.family]
+        if known.evicts:
+            self.yielding_bytes += known.size_bytes - bytes_before
+            _include(self._full, account, wanted=known.size_bytes > known.quota)
+            if self._config.when_full is WhenFull.REFUSE:
+                _include(self._evicting, account, wanted=bool(known.members))
+        elif account in self._config.queues:
+            self.yielding_bytes += known.size_bytes - bytes_before
         else:
-            self._full.discard(account)
+            is_filling = 100 * known.size_bytes > WARN_BYTES_PERCENT * known.quota
+            _include(self.filling, account, wanted=is_filling)
         if not known.members:
             del self._accounts[account]
+
+
+def _include(accounts: set[NamespaceId], account: NamespaceId, *, wanted: bool) -> None:
+    if wanted:
+        accounts.add(account)
+    else:
+        accounts.discard(account)

@@ -1,4 +1,4 @@
-"""Times to live and quotas that follow from the names of topics.
+"""Times to live, quotas and the choice to evict, as they follow from the names of topics.
 
 The store looks them up by id for every message, so a name is matched once, when it is learnt.
 A topic whose name is not known may match any rule, and has the longest time to live meanwhile.
@@ -9,16 +9,35 @@ Does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import cached_property
 from hashlib import sha3_256
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import PatternIndex, TopicPattern
 from luxrelay.errors import BusArgumentError
+
+REPLIES: Final = "/replies"
+"""The end of the names of reply topics. They evict, since nobody reads an old reply."""
+
+
+class WhenFull(StrEnum):
+    """What happens to a message when its quota or the store is full."""
+
+    EVICT = "evict"
+    """The oldest messages of its quota, or of the whole store, are evicted for it."""
+    REFUSE = "refuse"
+    """It is refused as FULL until others expire."""
+
+
+def default_choice(name: str) -> WhenFull | None:
+    """Return what a topic does by its name alone; None for what the store does."""
+    return WhenFull.EVICT if name.endswith(REPLIES) else None
 
 
 class TopicRule(NamedTuple):
@@ -27,6 +46,7 @@ class TopicRule(NamedTuple):
     text: str
     ttl_ms: int = 0
     quota_bytes: int = 0
+    when_full: WhenFull | None = None
 
     @property
     def account(self) -> NamespaceId:
@@ -76,10 +96,14 @@ class TopicRules:
         """Return a topic's time to live, its account and that account's quota; 0 for a default."""
         return (0, topic, 0) if topic in self.exempt else self._values(topic, name)
 
+    def matches(self, name: str) -> list[TopicRule]:
+        """Return the patterns that match a name, the longest literal beginning first."""
+        matched = (self.patterns[each] for each in sorted(self._index.match(name)))
+        return sorted(matched, key=lambda rule: -len(rule.text.partition("*")[0]))
+
     def pattern_of(self, name: str) -> str:
         """Return the pattern that counts first for a name; ``**`` without one."""
-        matched = (self.patterns[each].text for each in sorted(self._index.match(name)))
-        return max(matched, key=lambda text: len(text.partition("*")[0]), default="**")
+        return next((rule.text for rule in self.matches(name)), "**")
 
     def longest_ttl_ms_of(self, pattern: TopicPattern, default_ms: int) -> int:
         """Return the longest time to live that a name which a pattern matches may get.
@@ -135,7 +159,9 @@ class TopicRules:
 
     def encode(self) -> bytes:
         """Return the record from which a later start learns what was in force; empty for none."""
-        rules = [self.patterns, self.prefixes, sorted(each.hex() for each in self.exempt)]
+        patterns = [(x.text, x.ttl_ms, x.quota_bytes) for x in self.patterns]
+        prefixes = [(x.text, x.ttl_ms, x.quota_bytes) for x in self.prefixes]
+        rules = [patterns, prefixes, sorted(each.hex() for each in self.exempt)]
         return json.dumps(rules).encode() if self.ttls_ms else b""
 
     @classmethod
@@ -154,30 +180,60 @@ class TopicRules:
 
 
 class RuledTopics:
-    """The time to live and quota of each topic with a known name; updated in place.
+    """What the rules give each topic with a known name; updated in place.
 
     Args:
         rules: The rules.
         ttls: The times to live of the topics that are configured one by one.
         default_ms: That of a named topic to which no rule gives one.
+        choices: What the topics that are configured one by one do when they are full.
 
     """
 
-    def __init__(self, rules: TopicRules, ttls: Mapping[NamespaceId, int], default_ms: int) -> None:
+    def __init__(
+        self,
+        rules: TopicRules,
+        ttls: Mapping[NamespaceId, int],
+        default_ms: int,
+        choices: Mapping[NamespaceId, WhenFull],
+    ) -> None:
         self._rules = rules
         self._default_ms = default_ms
-        self.needed = bool(rules.patterns) and any(
+        self._has_values = bool(rules.patterns) and any(
             each.ttl_ms or each.quota_bytes for each in (*rules.patterns, *rules.prefixes)
         )
-        """Whether any rule has a value."""
         self._configured = frozenset(ttls)
         self.ttls = rules.ttls_of({}, default_ms) | dict(ttls)
         self.accounts: dict[NamespaceId, tuple[NamespaceId, int]] = {}
+        self._chosen = frozenset(choices)
+        self.choices = {x.account: x.when_full for x in rules.patterns if x.when_full}
+        self.choices.update(choices)
+        self.families: dict[NamespaceId, str] = {}
 
-    def update(self, names: Mapping[NamespaceId, str], gone: Iterable[NamespaceId] = ()) -> None:
+    def update(self, names: Mapping[NamespaceId, str], gone: Collection[NamespaceId] = ()) -> None:
         """Apply the rules to new names, and forget the topics that the store no longer has."""
-        if not self.needed:
-            return
+        for topic, name in names.items():
+            self._classify(topic, name)
+        for topic in gone:
+            self.families.pop(topic, None)
+            if topic not in self._chosen:
+                self.choices.pop(topic, None)
+        if self._has_values:
+            self._apply_values(names, gone)
+
+    def _classify(self, topic: NamespaceId, name: str) -> None:
+        matches = [] if topic in self._rules.exempt else self._rules.matches(name)
+        if matches:
+            # With the first part of the name, since one pattern may carry every application.
+            application = name.lstrip("/").partition("/")[0]
+            self.families[topic] = sys.intern(f"{matches[0].text} {application}")
+        choice = next((x.when_full for x in matches if x.when_full), default_choice(name))
+        if choice and topic not in self._chosen:
+            self.choices[topic] = choice
+
+    def _apply_values(
+        self, names: Mapping[NamespaceId, str], gone: Collection[NamespaceId]
+    ) -> None:
         rules, default_ms = self._rules, self._default_ms
         for topic, name in names.items():
             ttl_ms, account, quota_bytes = rules.resolve(topic, name)

@@ -18,6 +18,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store._topic_rules import RuledTopics, TopicRules
+from luxrelay.store._topic_rules import WhenFull as WhenFull  # noqa: PLC0414
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -33,17 +34,9 @@ BATCH_FLOOR_BYTES: Final = c.MAX_BLOB_BYTES + c.MAX_HEADER_BYTES
 
 
 DEFAULT_QUOTA_PERCENT: Final = 10
+CLOSED_QUOTA_PERCENT: Final = 25
 DEFAULT_QUOTA_BYTES_MIN: Final = 16 * MIB
-"""The default quota of a namespace is this percentage of the store, and at least this size."""
-
-
-class WhenFull(StrEnum):
-    """What happens to a message when its quota or the store is full."""
-
-    EVICT = "evict"
-    """The oldest messages of its quota, or of the whole store, are evicted for it."""
-    REFUSE = "refuse"
-    """It is refused as FULL until others expire."""
+"""The default quota of a namespace is a percentage of the store, and at least this size."""
 
 
 class Durability(StrEnum):
@@ -81,23 +74,21 @@ class RelayStoreConfig:
     cold_store_ttl_ms: int = setting(
         10 * MINUTE_MS, key="store.ttl_ms", unit="milliseconds", low=1000, high=365 * DAY_MS
     )
-    """Time to live of a message, from the earlier of its arrival and its timestamp. A change
-    applies to stored messages at the next start, which rewrites them once (LP-6421 §1.1)."""
+    """Time to live of a message, from the earlier of its arrival and its timestamp. On the open
+    network the default is ten minutes (LP-6421 §1.1). A change applies to stored messages at the
+    next start, which rewrites them once."""
     retention_window_ms: int = 30 * DAY_MS
     """A message is always deleted this many milliseconds after its timestamp."""
-    max_storage_bytes: int = setting(
-        GIB, key="store.max_storage_bytes", unit="bytes", low=MIB, high=2**50
-    )
-    """Maximum size of all stored messages, including their index rows (LP-6421 §1.1). If a file of
-    the profile `relay` sets only a larger namespace_quota_bytes, it is four times that. In a
-    consortium, partners' messages that cannot be evicted can add up to half as much again."""
+    max_storage_bytes: int = GIB
+    """Maximum size of all stored messages, including their index rows (LP-6421 §1.1)."""
     when_full: WhenFull = setting(WhenFull.EVICT, key="store.when_full")
-    """What a full quota or store does: `evict` the oldest messages, or `refuse` new ones."""
+    """What a full quota or store does: `evict` the oldest messages, or `refuse` new ones.
+    On the open network and at a light node the default is `evict`. A topic may choose otherwise."""
     namespace_quota_bytes: int | None = setting(
         None, key="store.namespace_quota_bytes", unit="bytes", high=2**50
     )
-    """Maximum size of one namespace with its lanes. If unset (0 in a file), a tenth of
-    max_storage_bytes and at least 16 MiB."""
+    """Maximum size of one namespace with its lanes. If unset (0 in a file), a quarter of
+    max_storage_bytes, on the open network a tenth, and at least 16 MiB."""
     namespace_quotas: Mapping[NamespaceId, int] = field(default_factory=dict)
     """Logical bytes by namespace; 0 denies it. A lane listed here does not share its quota."""
     durability: Durability = setting(Durability.FSYNC, key="store.durability")
@@ -112,7 +103,8 @@ class RelayStoreConfig:
         100_000, key="store.lanes_max", unit="lanes", low=1, high=10_000_000
     )
     """Maximum lanes with messages, one for each sender in each topic; a message of a further one
-    is refused. In topics that patterns carry, the last quarter is kept from end users."""
+    is refused. Outside the open network, no topic and no pattern's new topics take more than three
+    quarters of what the others leave. End users open no lane of a pattern in the last quarter."""
     forgotten_max: int = 1_000_000
     """The most heads of empty lanes that are cached on disk (about 200 bytes each) when their
     messages have expired everywhere; never more than ten times namespaces_max."""
@@ -207,6 +199,13 @@ class RelayStoreConfig:
     them, for each name that it knows, in ``namespace_ttls`` and ``topic_accounts``."""
     topic_accounts: Mapping[NamespaceId, tuple[NamespaceId, int]] = field(default_factory=dict)
     """The account that a topic is charged to, and its quota."""
+    topic_choices: Mapping[NamespaceId, WhenFull] = field(default_factory=dict)
+    """What some accounts do in place of ``when_full``; an open store adds those of its rules."""
+    topic_families: Mapping[NamespaceId, str] = field(default_factory=dict)
+    """The topics that a pattern carries, by a name for those that share their part of the lanes."""
+    closed_network: bool = False
+    """Only known relays send copies. These are stored beyond a limit that refuses, and the last of
+    the room and of the lanes is kept for small senders and topics; see `_room`."""
     lasting_heads_max: int | None = None
     """Empty heads that stay listed after their messages have expired everywhere; None for a tenth
     of namespaces_max, and 1,000 at most."""
@@ -267,6 +266,11 @@ class RelayStoreConfig:
         Each lane with messages may keep its topic's row listed, and empty lanes need room too.
         """
         return 5 * self.namespaces_max // 2
+
+    def evicts(self, account: NamespaceId) -> bool:
+        """Return whether an account's messages may be evicted to make room."""
+        choice = self.topic_choices.get(account, self.when_full)
+        return choice is WhenFull.EVICT and account not in self.queues
 
     def ttl_ms_of(self, parent: NamespaceId, name: str = "") -> int:
         """Return the time to live of a namespace and its lanes; nothing else decides it.
@@ -362,7 +366,8 @@ class RelayStoreConfig:
         """
         if self.namespace_quota_bytes is not None:
             return self.namespace_quota_bytes
-        share = self.max_storage_bytes * DEFAULT_QUOTA_PERCENT // 100
+        percent = CLOSED_QUOTA_PERCENT if self.closed_network else DEFAULT_QUOTA_PERCENT
+        share = self.max_storage_bytes * percent // 100
         return max(share, DEFAULT_QUOTA_BYTES_MIN)
 
 
@@ -370,9 +375,18 @@ def with_names(
     config: RelayStoreConfig, names: Callable[[], Mapping[NamespaceId, str]]
 ) -> tuple[RelayStoreConfig, RuledTopics]:
     """Return a configuration with what its rules give some topics, and what keeps that current."""
-    ruled = RuledTopics(config.topic_rules, config.namespace_ttls, config.cold_store_ttl_ms)
-    ruled.update(names() if ruled.needed else {})
-    return replace(config, namespace_ttls=ruled.ttls, topic_accounts=ruled.accounts), ruled
+    ruled = RuledTopics(
+        config.topic_rules, config.namespace_ttls, config.cold_store_ttl_ms, config.topic_choices
+    )
+    ruled.update(names())
+    named = replace(
+        config,
+        namespace_ttls=ruled.ttls,
+        topic_accounts=ruled.accounts,
+        topic_choices=ruled.choices,
+        topic_families=ruled.families,
+    )
+    return named, ruled
 
 
 def tool_config() -> RelayStoreConfig:
@@ -410,6 +424,9 @@ _NO_BOUNDS: Final = frozenset(
         "queues",
         "topic_rules",
         "topic_accounts",
+        "topic_choices",
+        "topic_families",
+        "closed_network",
     }
 )
 _OPTIONAL: Final = frozenset(

@@ -25,6 +25,7 @@ from luxrelay.store._horizons import Horizons
 from luxrelay.store._hot_cache import HotCache
 from luxrelay.store._quotas import BroughtBytes, QuotaAccounts
 from luxrelay.store._released import ReleasedRuns
+from luxrelay.store._room import crowds_bytes
 from luxrelay.store._routes import decode_route
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.index import DisplacedIndex
@@ -296,14 +297,16 @@ class Ledger:
         account = self.quotas.account_of(namespace, parent)
         quota, held = self.quotas.quota(account), self.quotas.counted_bytes(account)
         most = self._config.max_storage_bytes
-        if not self.head(namespace).messages and self.quotas.lanes >= self._config.namespaces_max:
-            return (
-                f"{self.quotas.lanes:,} lanes have messages, the most; wait until some expire, "
-                "or raise store.lanes_max"
-            )
+        head, closed = self.head(namespace), self._config.closed_network
+        if not head.messages and (why := self._why_no_lane(account)):
+            return why
         if size_bytes > quota:
             return f"the message takes {size_bytes:,} bytes, its namespace's quota is {quota:,}"
-        if held + size_bytes > quota and account in self._config.queues:
+
+        def lacks(free: int) -> bool:
+            return size_bytes > free or (closed and crowds_bytes(head.size_bytes, free))
+
+        if lacks(quota - held) and account in self._config.queues:
             jobs, remedy = "unfinished jobs", "add workers"
             state = self.find(namespace) or NamespaceState(namespace_id=namespace, parent=parent)
             if self.watermark(state) is not None:
@@ -313,17 +316,20 @@ class Ledger:
                 f"the queue is full: it holds {held:,} of {quota:,} bytes of {jobs}; "
                 f"{remedy}, or raise the topic's quota_bytes"
             )
-        if (
-            self.quotas.routes
-            and held + size_bytes <= quota
-            and self.counted_bytes + size_bytes <= most
-        ):
+        if self.quotas.routes and not (lacks(quota - held) or lacks(most - self.counted_bytes)):
             return "partners have used their share of the topic's quota or of the store"
-        if held + size_bytes > quota:
-            what, of = f"its namespace holds {held:,}", quota
-        else:
-            what, of = f"the store holds {self.counted_bytes:,}", most
-        return f"{what} of {of:,} bytes, the message takes {size_bytes:,} and can evict none"
+        evicts = self.quotas.evicts(account)
+        if lacks(quota - held):
+            return _why_no_bytes("topic", held, quota, size_bytes, evicts=evicts)
+        return _why_no_bytes("store", self.counted_bytes, most, size_bytes, evicts=evicts)
+
+    def _why_no_lane(self, account: NamespaceId) -> str:
+        lanes, remedy = self.quotas.lanes, "wait until some expire, or raise store.lanes_max"
+        if (free := self._config.namespaces_max - lanes) <= 0:
+            return f"{lanes:,} lanes have messages, the most; {remedy}"
+        if self._config.closed_network and self.quotas.crowds_lanes(account, free):
+            return f"{lanes:,} lanes have messages, and the rest is for other topics; {remedy}"
+        return ""
 
     def forget(self, names: Iterable[NamespaceId]) -> None:
         """Remove empty states from memory; they stay on disk."""
@@ -397,6 +403,18 @@ def _is_held(database: Database, ledger: Ledger, family: str, key: bytes) -> boo
         if database.get(family, key) is None:
             return False
     raise StoreError("a namespace has no state", where=namespace.hex(), code="store.corrupt")
+
+
+def _why_no_bytes(what: str, held: int, limit: int, size_bytes: int, *, evicts: bool) -> str:
+    key = "store.max_storage_bytes" if what == "store" else "the topic's quota_bytes"
+    cause = f"the message takes {size_bytes:,}"
+    remedy = f'raise {key}, shorten ttl_ms, or give the topic when_full = "evict"'
+    if evicts:
+        cause += " and can evict none"
+        remedy = f"raise {key}, or shorten ttl_ms"
+    elif held + size_bytes <= limit:
+        cause = "the rest is for smaller senders"
+    return f"the {what} is full: it holds {held:,} of {limit:,} bytes, {cause}; {remedy}"
 
 
 def _find_runs(ledger: Ledger, state: NamespaceState) -> None:

@@ -157,6 +157,12 @@ class ClientMessage(IncomingMessage):
     __slots__ = ()
 
 
+class OwnMessage(ClientMessage):
+    """A dead letter, which the relay publishes for a job that has a receipt."""
+
+    __slots__ = ()
+
+
 @dataclass(slots=True, unsafe_hash=True)
 class StoredMessage:
     """A stored message, with exactly the bytes that arrived.

@@ -57,12 +57,12 @@ def capacity_warnings(config: RelayStoreConfig, rates: Iterable[DeclaredRate]) -
         if needed > quota:
             found.append(
                 f"namespace {rate.namespace_id.hex()} may bring {needed} bytes in "
-                f"{window_ms(config)} ms, its quota is {quota}; its oldest messages go early"
+                f"{window_ms(config)} ms, its quota is {quota}; it will be full"
             )
     if total > config.max_storage_bytes:
         found.append(
             f"all namespaces may bring {total} bytes in {window_ms(config)} ms, "
-            f"max_storage_bytes is {config.max_storage_bytes}; the oldest messages go early"
+            f"max_storage_bytes is {config.max_storage_bytes}; the store will be full"
         )
     return found
 

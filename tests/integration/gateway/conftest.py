@@ -73,6 +73,7 @@ TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)
 TTL_MS = 3_600_000
 GENEROUS = GatewayConfig(
+    anonymous="loopback",
     listen="127.0.0.1:0",
     admin_listen="127.0.0.1:0",
     anonymous_requests_per_s=1_000_000,

@@ -19,6 +19,9 @@ NO_BOUNDS = {
     "queues",
     "topic_rules",
     "topic_accounts",
+    "topic_choices",
+    "topic_families",
+    "closed_network",
 }
 
 

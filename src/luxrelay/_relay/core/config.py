@@ -68,10 +68,10 @@ class GatewayConfig:
     """Maximum concurrent archive queries for subscriptions that start before this node's window;
     further subscriptions wait."""
     anonymous: str = setting(
-        "loopback", key="gateway.anonymous", check=one_of("nobody", "loopback", "anybody")
+        "nobody", key="gateway.anonymous", check=one_of("nobody", "loopback", "anybody")
     )
     """Who may read without a token: `nobody`, `anybody`, or with `loopback` the clients of a
-    gateway that listens on loopback."""
+    gateway that listens on loopback. Under `luxrelay dev` the default is `loopback`."""
     tls_certificate: str = setting(
         "", key="gateway.tls_certificate", unit="path", check=path_text()
     )

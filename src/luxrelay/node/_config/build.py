@@ -25,6 +25,7 @@ from luxrelay.node._config.limits import RateLimits
 from luxrelay.node._config.namespaces import namespaces_of
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._config.store import StoreLimits
+from luxrelay.node._config.store_defaults import complete_store
 from luxrelay.node._config.sync import SyncLimits
 from luxrelay.node._config.warnings import warnings_of
 from luxrelay.node._parts.listeners import sharing_a_port
@@ -34,8 +35,6 @@ from luxrelay.node.settings import SECTIONS
 
 _T = TypeVar("_T")
 _BLOB_RATES: Final = ("gossip.blob_bytes_per_s", "gossip.blob_requests_per_s")
-_QUOTAS_IN_STORE: Final = 4
-_STORE_BYTES_MAX: Final = 2**50
 
 
 def config_of(document: Document, base: Path) -> NodeConfig:
@@ -45,7 +44,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     def build(owner: type[_T], **given: Any) -> _T:
         return owner(**arguments_for(owner, values, base) | given)
 
-    _fit_store(values, document)
+    complete_store(values, document, base)
     _check_ports(values, document)
     validators = _key_fields(values["validators.keys"], document, "validators")
     signers = _signers(values, document, validators)
@@ -90,17 +89,11 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         namespaces=namespaces,
         topic_rules=topic_rules,
         consortium=consortium,
+        given=frozenset(filter(document.sets, values)),
     )
     _check_gossip(config, document)
     _check_headers_only(config, document)
     return replace(config, warnings=warnings_of(config, values, document))
-
-
-def _fit_store(values: dict[str, Any], document: Document) -> None:
-    """Raise the default size of the store if it would not hold the quota of one namespace."""
-    quota, key = values["store.namespace_quota_bytes"], "store.max_storage_bytes"
-    if quota > values[key] and values["node.profile"] == "relay" and not document.sets(key):
-        values[key] = min(_QUOTAS_IN_STORE * quota, _STORE_BYTES_MAX)
 
 
 def _net_bounds(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay._base.settings.checks import list_of, match, text
+from luxrelay._base.settings.checks import list_of, match, one_of, text
 from luxrelay._base.settings.field import arguments_for, setting
 from luxrelay._base.settings.load import Document
 from luxrelay._base.settings.paths import path_text
@@ -18,7 +18,7 @@ from luxrelay.bus._model.groups import GROUP_NAME, GROUP_NAME_RULE
 from luxrelay.bus._patterns import NAME_BYTES_MAX, TopicPattern, looks_like_pattern
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import BusArgumentError, ConfigError
-from luxrelay.store._topic_rules import TopicRule, TopicRules
+from luxrelay.store._topic_rules import TopicRule, TopicRules, WhenFull, default_choice
 
 NAMESPACES_MAX: Final = 1024
 """Most [[namespace]] tables in one file."""
@@ -44,7 +44,7 @@ class NamespaceTable:
     of the path, a last `**` the rest. Such topics have the default open policy and no gossip mesh,
     and travel between relays that list each other in gossip.peers, and to the members of a
     consortium if they are shared. A topic's own table comes first.
-    Of the other keys, quota_bytes and ttl_ms apply."""
+    Of the other keys, quota_bytes, ttl_ms and when_full apply."""
     policy_hash: str = setting(
         "",
         key="namespace.policy_hash",
@@ -60,8 +60,11 @@ class NamespaceTable:
     sidecars. A relative path starts at the configuration file's folder."""
     quota_bytes: int = setting(0, key="namespace.quota_bytes", unit="bytes", high=2**50)
     """Maximum size of this namespace with its lanes; 0 for that of its prefix, else
-    store.namespace_quota_bytes. With a pattern: of all its topics together, of which the largest
-    is evicted from first."""
+    store.namespace_quota_bytes. With a pattern: of all its topics together."""
+    when_full: str = setting("", key="namespace.when_full", check=one_of("", "evict", "refuse"))
+    """What it does when its quota is full. If empty, a topic whose name ends in /replies evicts,
+    and any other follows store.when_full. Topics that share a pattern's quota follow that
+    pattern."""
     headers_only: bool = setting(False, key="namespace.headers_only")
     """Receive headers from headers/global instead of the namespace's own topic, and fetch a payload
     when a reader requests it; for validators and indexers (LP-6420 §2.2)."""
@@ -121,6 +124,8 @@ class NamespaceEntry:
     """The groups for which it is a queue."""
     table: int = field(default=0, compare=False, repr=False)
     """Which of the file's tables it is, counted from 0; `NAMESPACES_MAX` for none."""
+    when_full: WhenFull | None = field(default=None, compare=False)
+    """None for what the store does."""
 
 
 def namespaces_of(
@@ -199,10 +204,12 @@ def _completed(
 
 
 def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> TopicRule:
-    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes)
-    if table != NamespaceTable(pattern=rule.text, ttl_ms=rule.ttl_ms, quota_bytes=rule.quota_bytes):
+    choice = WhenFull(table.when_full) if table.when_full else None
+    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice)
+    if replace(table, ttl_ms=0, quota_bytes=0, when_full="") != NamespaceTable(pattern=rule.text):
+        what = "a pattern takes only ttl_ms, quota_bytes and when_full"
         hint = "a topic with a policy, a queue or a thin_ratio needs a table of its own"
-        raise ConfigError("a pattern takes only ttl_ms and quota_bytes", where=where, hint=hint)
+        raise ConfigError(what, where=where, hint=hint)
     try:
         TopicPattern.parse(rule.text)
     except BusArgumentError as error:
@@ -231,8 +238,8 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
         raise ConfigError("thin_ratio is 1", where=where, hint="0 keeps all, 2 every second one")
     if 0 < table.ttl_ms < _TTL_MS_MIN:
         raise ConfigError(_SHORT_TTL[0], where=where, hint=_SHORT_TTL[1])
-    if table.queue_groups and (not topic or table.thin_ratio):
-        hint = "groups name their topic by content_topic, and a thin_ratio would delete jobs"
+    if table.queue_groups and (not topic or table.thin_ratio or table.when_full == WhenFull.EVICT):
+        hint = "groups name their topic by content_topic, and thinning or eviction deletes jobs"
         raise ConfigError("this namespace cannot be a queue", where=where, hint=hint)
     if table.policy_file and table.policy_hash:
         raise ConfigError(
@@ -253,4 +260,5 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
         table.headers_only,
         table.ttl_ms,
         tuple(dict.fromkeys(table.queue_groups)),
+        when_full=WhenFull(table.when_full) if table.when_full else default_choice(topic),
     )

@@ -149,10 +149,14 @@ class NodeConfig:
     heartbeat_ms: int = setting_of(GossipParams, "heartbeat_interval_s")
     peering: Peering
     following: Following
-    ttl_ms: int = setting_of(RelayStoreConfig, "cold_store_ttl_ms")
-    max_storage_bytes: int = setting_of(RelayStoreConfig, "max_storage_bytes")
+    ttl_ms: int = setting_of(RelayStoreConfig, "cold_store_ttl_ms", default=7 * DAY_MS)
+    max_storage_bytes: int = setting(0, key="store.max_storage_bytes", unit="bytes", high=2**50)
+    """Maximum size of all stored messages, including their index rows. 0 means 40 % of the volume
+    that has data_dir, and at least 1 GiB; on the open network the default is 1 GiB. If a file of
+    the profile `relay` sets only a namespace_quota_bytes above 1 GiB, it is at least four times
+    that. Peers' copies, and partners' messages, can each add up to half as much again."""
     durability: str = setting_of(RelayStoreConfig, "durability")
-    when_full: str = setting_of(RelayStoreConfig, "when_full")
+    when_full: str = setting_of(RelayStoreConfig, "when_full", default="refuse")
     namespace_quota_bytes: int = setting_of(RelayStoreConfig, "namespace_quota_bytes", default=0)
     expire_interval_ms: int = setting(
         MINUTE_MS, key="store.expire_interval_ms", unit="milliseconds", low=100, high=DAY_MS
@@ -234,6 +238,8 @@ class NodeConfig:
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Settings that are valid but limited by another, without effect, or probably mistyped."""
     consortium: ConsortiumSection = field(default_factory=ConsortiumSection)
+    given: frozenset[str] = field(default=frozenset(), compare=False)
+    """The keys to which the file or the environment gives a value."""
 
     @property
     def tokens_dir(self) -> Path:

@@ -2,38 +2,51 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
-from luxrelay._base.settings.units import DAY_MS, MIB, duration_text, size_text
-from luxrelay.errors import StoreError
+from luxrelay._base.settings.units import duration_text, size_text
+from luxrelay.errors import ConfigError, StoreError
+from luxrelay.node._config.store_defaults import VOLUME_PERCENT
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.store.config import WhenFull
 from luxrelay.store.durability.folder import MARKER
-from luxrelay.store.maintenance._forecast import early_deletions
+from luxrelay.store.maintenance._forecast import early_deletions, evicting_topics
 
-A_DAY: Final = {"ttl_ms": DAY_MS, "namespace_quota_bytes": 2 * 1024 * MIB}
-"""The ``[store]`` of `luxrelay dev` and `cluster init`. A topic holds a day of 30 small messages a
-second. One that is flooded evicts only its own, because its quota is a quarter of the store.
-``max_storage_bytes`` follows from that, and is left out so that operators' scripts can add it."""
-_SMALL_MESSAGE_BYTES: Final = 800
-"""The stored size of a payload of 100 bytes, with its header and index rows."""
+_SIZES: Final = ("store.max_storage_bytes", "store.namespace_quota_bytes")
 
 
 def bounds_text(config: NodeConfig) -> str:
     """Return for how long and up to what size messages are kept, in two lines."""
     store = store_config_of(config)
     quota = min(store.default_quota_bytes(), store.max_storage_bytes)
-    messages = quota // _SMALL_MESSAGE_BYTES
-    beyond = (
-        "new ones are refused" if store.when_full is WhenFull.REFUSE else "the oldest are evicted"
-    )
-    return (
-        f"for {duration_text(config.ttl_ms)}, up to {size_text(quota)} a topic and "
-        f"{size_text(store.max_storage_bytes)} in all; beyond that {beyond}\n"
-        f"(a topic holds about {round(messages, 2 - len(str(messages))):,} messages of 100 bytes)"
-    )
+    sizes = f"{size_text(quota)} a topic and {size_text(store.max_storage_bytes)} in all"
+    # No figure of this machine, since the relay may run on another.
+    if store.closed_network and config.profile == "relay" and config.given.isdisjoint(_SIZES):
+        sizes = f"{VOLUME_PERCENT} % of the volume in all and a quarter of that a topic"
+    beyond = "new ones are refused" if store.when_full is WhenFull.REFUSE else "the oldest go"
+    return f"for {duration_text(config.ttl_ms)}, up to {sizes};\nbeyond that {beyond}"
+
+
+def require_choice(config: NodeConfig, now_ms: int) -> None:
+    """Raise `ConfigError` if topics that have been evicting would refuse, and nobody chose that."""
+    path = config.data_dir / STORE_FOLDER
+    if config.when_full != WhenFull.REFUSE or "store.when_full" in config.given:
+        return
+    names = {each.namespace_id: each.content_topic for each in config.namespaces}
+    with suppress(StoreError, OSError):  # `deletion_warnings` reports it
+        if not (path / MARKER).exists():
+            return
+        if topics := evicting_topics(path, store_config_of(config), names, now_ms):
+            raise ConfigError(
+                f"messages of {topics} are being evicted; by default the relay refuses publishers "
+                "instead",
+                where="store.when_full",
+                hint='write when_full = "evict" to go on evicting, or when_full = "refuse" to keep '
+                "what is acknowledged, in the [[namespace]] table or in [store]",
+            )
 
 
 def deletion_warnings(config: NodeConfig, now_ms: int) -> list[str]:

@@ -21,7 +21,7 @@ from luxrelay.node._config.consortium import is_public
 from luxrelay.node._config.namespaces import NamespaceEntry
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._parts.peering import outbound_max
-from luxrelay.node.settings import KEYS, PROFILES
+from luxrelay.node.settings import KEYS, OPEN_NETWORK, PROFILES
 
 ARCHIVE_WAIT_MS: Final = 30 * 86_400_000
 """Age up to which an expired message waits for the archive: the store's retention window."""
@@ -212,8 +212,7 @@ def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
 
 def _has_default_ttl(config: NodeConfig, entry: NamespaceEntry) -> bool:
     chosen = entry.ttl_ms or config.topic_rules.resolve(entry.namespace_id, entry.content_topic)[0]
-    default = next(each.default for each in KEYS if each.key == "store.ttl_ms")
-    return not chosen and config.ttl_ms == default
+    return not chosen and config.ttl_ms == OPEN_NETWORK["store.ttl_ms"]
 
 
 def _is_address(text: str) -> bool:

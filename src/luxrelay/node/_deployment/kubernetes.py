@@ -195,7 +195,7 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        # About twice store.max_storage_bytes, for indexes, the log and upgrades of the layout.
+        # The store takes 40 % of it, unless store.max_storage_bytes is set.
         resources:
           requests: {{storage: 20Gi}}
 """

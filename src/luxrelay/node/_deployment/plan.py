@@ -9,10 +9,9 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from luxrelay._base.settings.template import toml_value
+from luxrelay._base.settings.units import DAY_MS
 from luxrelay._relay.net.names import host_port_objection
-from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.errors import UsageError
-from luxrelay.node._config.retention import A_DAY
 
 LOOPBACK: Final = "127.0.0.1"
 CONFIG_FILE: Final = "relay.toml"
@@ -25,7 +24,8 @@ PORT_STEP: Final = 20
 """From one relay's ports to those of the next on the same host."""
 _GOSSIP, _SYNC, _HTTP, _ADMIN = -3, -2, -1, 1
 """The other listeners, relative to the gateway's port."""
-_QUEUE_TTL: Final = "7d"
+_TTL_MS: Final = 7 * DAY_MS
+"""The default, written out so that joining the open network later deletes no message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ class ClusterPlan:
         mutual = {**files, "tls_client_ca": AUTHORITY_FILE, "tls_peer_ca": AUTHORITY_FILE}
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
         yield "[node]", node | own["node"] | {"erase_keys": list(self.erase_keys)}
-        yield "[store]", dict(A_DAY)
+        yield "[store]", {"ttl_ms": _TTL_MS}
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]
         yield "[gossip]", own["gossip"] | {"peers": gossip}
         sync = own["sync"] | {"peers": [each.sync_address() for each in others]}
@@ -179,8 +179,6 @@ class ClusterPlan:
             table: dict[str, Any] = {"content_topic": topic}
             if topic in self.queues:
                 table["queue_groups"] = list(self.queues[topic])
-            if topic.removesuffix(DEAD_LETTERS) in self.queues:
-                table["ttl_ms"] = _QUEUE_TTL
             yield "[[namespace]]", table
         for pattern in self.patterns:
             yield "[[namespace]]", {"pattern": pattern}

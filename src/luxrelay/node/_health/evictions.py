@@ -46,6 +46,9 @@ class Evictions:
         if not count or last is None:
             return []
         lack, namespace = last
+        config = self._store.config
+        if config.topic_choices.get(self._store.account_of(namespace, namespace)):
+            return []  # the topic has chosen this
         topic = (
             repr(name)
             if (name := self._hosted.name_of(namespace))
@@ -56,7 +59,7 @@ class Evictions:
             if self._store._has_partners:  # noqa: SLF001  no user needs it
                 cause = f"the store or the partners' half of it is full (last: {topic})"
         else:
-            account, _ = self._store.config.topic_accounts.get(namespace, (namespace, 0))
+            account, _ = config.topic_accounts.get(namespace, (namespace, 0))
             owner = topic if account == namespace else f"the pattern that carries {topic}"
             cause = f"the quota of {owner} is full"
             keys = "store.max_storage_bytes, store.namespace_quota_bytes or the topic's quota_bytes"

@@ -10,6 +10,7 @@ from luxrelay._relay.core.groups.registry import Groups
 from luxrelay._relay.core.groups.runner import GroupRunner
 from luxrelay._relay.core.groups.values import is_visitor
 from luxrelay.node._health.problems import Problem
+from luxrelay.store._quotas import WARN_BYTES_PERCENT
 
 UNATTENDED_MS: Final = 30_000
 """How long a backlog may have no member, as while workers are replaced."""
@@ -57,6 +58,13 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
         text = f"{_named(idle)} has a backlog and no members"
         remedy = "start its workers before the messages expire, or delete the group"
         yield Problem("group-backlog", text, remedy, failing=False)
+    if filling := [x for x in runners if x.overview.filled_percent >= WARN_BYTES_PERCENT]:
+        text = (
+            f"the unfinished jobs of {_named(filling)} take about "
+            f"{filling[0].overview.filled_percent} % of the quota; a full queue refuses publishers"
+        )
+        remedy = "add workers, or raise the topic's quota_bytes"
+        yield Problem("group-filling", text, remedy, failing=False)
     yield from _losses(groups, runners, now_ms)
 
 

@@ -36,6 +36,7 @@ from luxrelay.bus._saved_chain import CHAINS_FOLDER
 from luxrelay.errors import ConfigError, LuxRelayError, StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.keyfile import read_key_file
+from luxrelay.node._config.retention import require_choice
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
 from luxrelay.node._lifecycle.shared_past import shared_past
 from luxrelay.node._lifecycle.wider_share import require_no_eviction
@@ -52,7 +53,7 @@ from luxrelay.store.maintenance._forecast import stored_topics
 
 
 def start_problems(config: NodeConfig, now_ms: int) -> list[ConfigError]:
-    """Return the errors with which a start would refuse the relay's files."""
+    """Return the errors with which a start would refuse the relay's files, and open choices."""
     found = []
     for load in _loaders(config, now_ms):
         try:
@@ -119,6 +120,7 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
         _on_copy, data / FOLLOWED_FILE, lambda x: hosted_of(replace(config, data_dir=x.parent))
     )
     yield partial(_open_store, config, now_ms)
+    yield partial(require_choice, config, now_ms)
     if config.gateway.listen:
         yield TokenFile(config.tokens_dir, config.gateway.tokens_max).check
         yield partial(_read_groups, data / GROUPS_FOLDER)

@@ -42,6 +42,8 @@ def changes_between(old: NodeConfig, new: NodeConfig) -> ConfigChanges:
         refused.append("ttl_ms")
     elif _queues(old.namespaces) != _queues(new.namespaces):
         refused.append("queue_groups")
+    elif _choices(old.namespaces) != _choices(new.namespaces):
+        refused.append("when_full")
     if _names(old.namespaces) == _names(new.namespaces) and old.namespaces != new.namespaces:
         taken.append("policies")
     return ConfigChanges(tuple(taken), tuple(refused))
@@ -57,6 +59,10 @@ def _ratios(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, int]:
 
 def _quotas(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, int]:
     return {bytes(entry.namespace_id): entry.quota_bytes for entry in entries}
+
+
+def _choices(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, str | None]:
+    return {bytes(entry.namespace_id): entry.when_full for entry in entries}
 
 
 def _queues(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, set[str]]:

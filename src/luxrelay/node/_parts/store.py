@@ -28,8 +28,11 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
             if entry.quota_bytes
         },
         namespace_ttls=config.namespace_ttls,
+        max_storage_bytes=config.max_storage_bytes,
         topic_rules=config.topic_rules,
         queues=frozenset(x.namespace_id for x in config.namespaces if x.queue_groups),
+        topic_choices={x.namespace_id: x.when_full for x in config.namespaces if x.when_full},
+        closed_network=not config.peering.on_open_network,
         thin_ratios={
             entry.namespace_id: entry.thin_ratio for entry in config.namespaces if entry.thin_ratio
         },

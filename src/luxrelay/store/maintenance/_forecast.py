@@ -6,7 +6,7 @@ It reads heads and names, not messages, so it is quick on a large store and besi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -19,6 +19,7 @@ from luxrelay.store._quotas import QuotaAccounts
 from luxrelay.store._topic_rows import read_names
 from luxrelay.store.config import RelayStoreConfig, WhenFull, with_names
 from luxrelay.store.durability.folder import DATABASE
+from luxrelay.store.ledger import read_state
 from luxrelay.store.maintenance._beside_writer import open_beside_writer
 from luxrelay.store.maintenance._ttl import recorded_ttls
 from luxrelay.store.maintenance.upgrade import open_for_reading
@@ -56,6 +57,13 @@ def reduced_topics(path: Path, config: RelayStoreConfig) -> set[str]:
     return _ask(path, config, {}, _Forecast.reduced)
 
 
+def evicting_topics(
+    path: Path, config: RelayStoreConfig, configured: Mapping[NamespaceId, str], now_ms: int
+) -> str:
+    """Describe the topics that have been evicting, and refuse only as the store does."""
+    return _ask(path, config, configured, lambda x: x.evicting(now_ms))
+
+
 def _ask(
     path: Path,
     config: RelayStoreConfig,
@@ -82,8 +90,9 @@ class _Forecast:
         self._before = recorded_ttls(database, stored)
         self._config, _ = with_names(config, lambda: stored)
         self._names = {**stored, **configured}
-        states = (layout.decode_state(*row) for row in database.scan(layout.NAMESPACES, b"", b""))
-        self._lanes = [each for each in states if each.messages]
+        rows = database.scan(layout.NAMESPACES, b"", b"")
+        self._states = [read_state(database, *row) for row in rows]
+        self._lanes = [each for each in self._states if each.messages]
 
     def topics(self) -> Mapping[str, int]:
         found = Counter[str]()
@@ -127,26 +136,25 @@ class _Forecast:
 
     def _above_quota(self) -> list[NamespaceState]:
         config, quotas = self._config, QuotaAccounts(self._config)
-        if config.when_full is WhenFull.REFUSE:
-            return []
         accounts: dict[NamespaceId, list[NamespaceState]] = {}
         for lane in self._lanes:
             accounts.setdefault(quotas.account_of(lane.namespace_id, lane.parent), []).append(lane)
         return [
             lane
             for account, lanes in accounts.items()
-            if account not in config.queues and _size_bytes(lanes) > quotas.quota(account)
+            if config.evicts(account) and _size_bytes(lanes) > quotas.quota(account)
             for lane in lanes
         ]
 
     def evicted(self) -> Iterator[str]:
-        if (config := self._config).when_full is WhenFull.REFUSE:
-            return
+        config = self._config
         if over := self._above_quota():
             yield (
                 f"quota_bytes or store.namespace_quota_bytes is too low for {self._described(over)}"
                 ": the relay evicts the oldest"
             )
+        if config.when_full is WhenFull.REFUSE:
+            return
         queued = (x for x in self._lanes if x.parent in config.queues)
         routes = partial(self._database.get, layout.META)
         partners = [x for x in queued if routes(layout.ROUTES_PREFIX + x.namespace_id)]
@@ -157,14 +165,30 @@ class _Forecast:
                 "the relay evicts the oldest messages"
             )
 
+    def evicting(self, now_ms: int) -> str:
+        config, quotas = self._config, QuotaAccounts(self._config)
+        chosen = {*config.topic_choices, *config.queues}
+        topics = {
+            each.parent
+            for each in self._states
+            # The last messages that the lane has lost were evicted, and would still be there.
+            if 0 < each.floor <= each.evicted
+            and each.floor_ms + self._before.ttl_ms_of(each.parent) > now_ms
+            and quotas.account_of(each.namespace_id, each.parent) not in chosen
+        }
+        return self._listed(sorted(topics))
+
+    def _listed(self, topics: Sequence[NamespaceId]) -> str:
+        shown = ", ".join(self._names.get(x) or x.hex() for x in topics[:_SHOWN_MAX])
+        return shown + f" and {len(topics) - _SHOWN_MAX:,} more topics" * (len(topics) > _SHOWN_MAX)
+
     def _described(self, lanes: list[NamespaceState]) -> str:
         topics: Counter[NamespaceId] = Counter()
         for lane in lanes:
             topics[lane.parent] += lane.messages
-        shown = ", ".join(self._names.get(x) or x.hex() for x, _ in topics.most_common(_SHOWN_MAX))
-        more = f" and {len(topics) - _SHOWN_MAX:,} more topics" * (len(topics) > _SHOWN_MAX)
+        shown = self._listed([topic for topic, _ in topics.most_common()])
         size = size_text(_size_bytes(lanes))
-        return f"{topics.total():,} stored messages ({size}) of {shown}{more}"
+        return f"{topics.total():,} stored messages ({size}) of {shown}"
 
 
 def _size_bytes(lanes: list[NamespaceState]) -> int:

@@ -22,7 +22,7 @@ from luxrelay.store._forgotten_list import ForgottenLane
 from luxrelay.store._head_log import Changed
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
+from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT, WARN_BYTES_PERCENT
 from luxrelay.store._routes import OWN, LaneRoute, spare_of
 from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.blobs import (
@@ -33,7 +33,7 @@ from luxrelay.store.blobs import (
     read_blob,
     referring_namespaces,
 )
-from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.displaced.reading import DisplacedMessages
 from luxrelay.store.ledger import Ledger, read_heads
 from luxrelay.store.messages import Fate, MessageTrace, StoredMessage, require_ms
@@ -537,6 +537,23 @@ class StoreReading:
     def quota_of(self, account: NamespaceId) -> int:
         """Return the bytes that an account may hold."""
         return self._ledger.quotas.quota(account)
+
+    def evicts(self, account: NamespaceId) -> bool:
+        """Return whether an account's messages are evicted when it is full."""
+        return self._ledger.quotas.evicts(account)
+
+    def fullest(self) -> list[tuple[NamespaceId | None, int, int]]:
+        """Return account, size and limit of all that will refuse soon, the fullest first.
+
+        None stands for the store. Queues are left out, since their finished jobs make room.
+        """
+        quotas, most = self._ledger.quotas, self.config.max_storage_bytes
+        found: list[tuple[NamespaceId | None, int, int]]
+        found = [(x, quotas.counted_bytes(x), quotas.quota(x)) for x in quotas.filling.copy()]
+        if self.config.when_full is WhenFull.REFUSE:
+            found.append((None, self._ledger.counted_bytes - quotas.yielding_bytes, most))
+        found = [x for x in found if x[2] and 100 * x[1] > WARN_BYTES_PERCENT * x[2]]
+        return sorted(found, key=lambda each: -each[1] / each[2])
 
     def _size_of(self, account: NamespaceId) -> int:
         """Return the bytes that an account holds."""

@@ -16,6 +16,7 @@ from typing import Final
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.store import layout
+from luxrelay.store._room import crowds_bytes
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.layout import BlobLocation
 from luxrelay.store.ledger import Ledger
@@ -74,7 +75,8 @@ class Append:
             self._room_bytes = min(self._room_bytes, ledger.quotas.free_bytes(name, parent))
         encoded = header.encode()
         charge = layout.INDEX_COSTS[bool(blob)] + len(encoded) + len(message.source) + len(blob)
-        if self._size_bytes + charge > self._room_bytes:
+        free = self._room_bytes - self._size_bytes
+        if charge > free or (crowds_bytes(state.size_bytes, free) and self._may_refuse(state)):
             return False
 
         state, part = (state.copy(), Part(where, name)) if lane is None else lane[:2]
@@ -91,6 +93,12 @@ class Append:
         if blob or not header.blob_len:
             self._runs.add(header, parent, blob, message.received_at, rival=False)
         return True
+
+    def _may_refuse(self, state: NamespaceState) -> bool:
+        """Return whether a large lane may be refused before a limit is reached."""
+        quotas = self._ledger.quotas
+        evicts = quotas.evicts(quotas.account_of(state.namespace_id, state.parent))
+        return self._config.closed_network and not evicts
 
     def _add_rows(self, message: IncomingMessage, encoded: bytes, expires_at: int) -> None:
         """Cut keys and values from the bytes that came, so that no field is encoded again."""

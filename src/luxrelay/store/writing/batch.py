@@ -28,13 +28,20 @@ from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._released import RunChanges
+from luxrelay.store._room import Standing, crowds_bytes, overflow_bytes
 from luxrelay.store._routes import accepted_by
-from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.displaced.changes import DisplacedChanges
 from luxrelay.store.displaced.rows import DisplacedRow
 from luxrelay.store.layout import BlobLocation, MessageRow
 from luxrelay.store.ledger import Ledger
-from luxrelay.store.messages import ClientMessage, IncomingMessage, PutOutcome, StoredMessage
+from luxrelay.store.messages import (
+    ClientMessage,
+    IncomingMessage,
+    OwnMessage,
+    PutOutcome,
+    StoredMessage,
+)
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.sealing.writing import SealedWrite
@@ -224,8 +231,11 @@ class PendingWrite:
         charge = layout.charge_bytes(row)
         # The contents that lose the slot free their bytes, so only the difference must fit.
         freed = sum([layout.charge_bytes(layout.decode_row(rows[gone])) for gone in leaving])
-        exempt = state.parent in self.overfull and message.replicated  # a peer has acknowledged it
-        if not self._fits(state, charge - freed, exempt=exempt):
+        standing = self._standing(message)
+        # A queue first deletes its finished jobs.
+        has_receipt = message.replicated or standing is Standing.ACKNOWLEDGED
+        exempt = has_receipt and state.parent in self.overfull
+        if not self._fits(state, charge - freed, standing, exempt=exempt):
             self.equivocations = known_equivocations  # the message may come again and fit
             del self.evidence[known_equivocations:]
             return PutOutcome.FULL
@@ -638,27 +648,60 @@ class PendingWrite:
     def _is_thinned(self, slot: bytes) -> bool:
         return self._slices.get(layout.THINNED, slot) is not None
 
-    def _fits(self, state: NamespaceState, growth: int, *, exempt: bool) -> bool:
+    def _standing(self, message: IncomingMessage) -> Standing:
+        if not self._config.closed_network:
+            return Standing.PLAIN
+        if isinstance(message, ClientMessage):
+            return Standing.ACKNOWLEDGED if isinstance(message, OwnMessage) else Standing.CLIENT
+        # A partner has a share of the room, and keeps what does not fit.
+        is_partners = message.header.namespace_id in self._ledger.quotas.foreign
+        return Standing.ACKNOWLEDGED if message.replicated and not is_partners else Standing.PLAIN
+
+    def _fits(
+        self, state: NamespaceState, growth: int, standing: Standing, *, exempt: bool
+    ) -> bool:
         """Return True if ``growth`` more bytes fit; otherwise `shortage` names the limit.
 
-        With ``exempt`` the quota does not count.
+        With ``exempt`` a queue's quota does not count.
         """
-        namespace = state.namespace_id
-        account = self._accounts.get(namespace) or self._account(state)
-        room = self._free_bytes_of(account)
+        account = self._accounts.get(state.namespace_id) or self._account(state)
         lack = None
-        if not state.messages and self._lanes >= self._config.namespaces_max:
+        if not state.messages and not self._has_lane(account, standing):
             lack = Lack.NAMESPACES
         elif growth > 0:
-            if self._growth.get(account, 0) + growth > room and not exempt:
+            if not (exempt or self._fits_quota(state, account, growth, standing)):
                 denied = growth > self._ledger.quotas.quota(account)
                 lack = Lack.DENIED if denied else Lack.ACCOUNT
-            elif self._size_bytes + growth > self._store_free:
+            elif not self._fits_store(state, growth, standing):
                 lack = Lack.STORE
             if lack is not None and growth > self._config.max_storage_bytes:
                 lack = Lack.DENIED
         self.shortage = None if lack is None else Shortage(lack, account)
         return lack is None
+
+    def _has_lane(self, account: NamespaceId, standing: Standing) -> bool:
+        free = self._config.namespaces_max - self._lanes
+        if standing is Standing.CLIENT and self._ledger.quotas.crowds_lanes(account, free):
+            return False
+        return free > 0
+
+    def _fits_quota(
+        self, state: NamespaceState, account: NamespaceId, growth: int, standing: Standing
+    ) -> bool:
+        free = self._free_bytes_of(account) - self._growth.get(account, 0)
+        if standing is Standing.PLAIN or self._ledger.quotas.evicts(account):
+            return growth <= free
+        if standing is Standing.CLIENT:
+            return growth <= free and not crowds_bytes(state.size_bytes, free)
+        return growth <= free or account not in self._config.queues
+
+    def _fits_store(self, state: NamespaceState, growth: int, standing: Standing) -> bool:
+        free = self._store_free - self._size_bytes
+        if standing is Standing.PLAIN or self._config.when_full is WhenFull.EVICT:
+            return growth <= free
+        if standing is Standing.CLIENT:
+            return growth <= free and not crowds_bytes(state.size_bytes, free)
+        return growth <= free + overflow_bytes(self._config.max_storage_bytes)
 
     def _free_bytes_of(self, account: NamespaceId) -> int:
         room = self._quota_free.get(account)
@@ -693,7 +736,8 @@ class PendingWrite:
             return
         growth = layout.charge_bytes(row) - layout.charge_bytes(held)
         # A queue has admitted the header, and its job would be blocked without the payload.
-        if not self._fits(state, growth, exempt=state.parent in self._config.queues):
+        is_queue = state.parent in self._config.queues
+        if not self._fits(state, growth, self._standing(message), exempt=is_queue):
             return
         where = self._slices.of(row.expires_at)
         rows[content] = layout.encode_row(row)

@@ -6,6 +6,9 @@ be evicted for it is refused, because it would be the next to go.
 
 In a consortium, partners' messages go before the firm's own, and evict only each other (`_routed`).
 
+A store that refuses evicts only from the topics that have chosen to, and a store that evicts spares
+those that refuse.
+
 A queue gives up only what is finished (`_releasing`). A full store spares the rest of it while the
 queue is within its quota.
 
@@ -40,6 +43,10 @@ from luxrelay.store.slices import NEVER, Slice, Slices
 
 ROWS_PER_MESSAGE: Final = 8
 """Rows that a chunk may scan for each message of its limit."""
+_SPARED_SHARE: Final = 100
+_STEP_SHARE: Final = 1000
+"""In a store that refuses, a topic that evicts keeps a hundredth of the store from others, and
+gives way in thousandths."""
 
 
 class Sweep:
@@ -92,7 +99,8 @@ class Evictor:
         self._ledger = ledger
         self._config = config
         self._pressed: set[NamespaceId] = set()
-        self._store_pressed = ledger.counted_bytes > config.max_storage_bytes
+        self._store_evicts = config.when_full is WhenFull.EVICT
+        self._store_pressed = self._store_evicts and ledger.counted_bytes > config.max_storage_bytes
 
     def victims_for(self, shortage: Shortage, header: MsgHeader) -> list[bytes]:
         """Return messages to evict so that ``header`` may fit; none if it must be refused."""
@@ -108,11 +116,25 @@ class Evictor:
         if account is not None:
             self._pressed.add(account)
             return self._of_account(account, header, self._config.gc_chunk_size)
+        if not self._store_evicts:
+            return self._of_evicting(shortage.account, header)
         self._store_pressed = True
         over = self._ledger.quotas.over()
         if over is not None:
             return self._of_account(over, None, self._config.gc_chunk_size)
         return self._of_store(header, self._config.gc_chunk_size)
+
+    def _of_evicting(self, account: NamespaceId, header: MsgHeader) -> list[bytes]:
+        """Return what makes room for a message in a store that refuses."""
+        quotas, most = self._ledger.quotas, self._config.max_storage_bytes
+        # A refused client tries again and again, and must not take each reply before it is read.
+        if (payer := quotas.largest_evicting(most // _SPARED_SHARE)) is not None:
+            payment = Payment(payer, most // _STEP_SHARE)
+        elif quotas.evicts(account) and (payer := quotas.largest(account)) is not None:
+            payment = Payment(payer, 1)
+        else:
+            return []
+        return self._of_lane(payment, header, self._config.gc_chunk_size)
 
     def _limit(self, account: NamespaceId | None) -> int:
         quotas = self._ledger.quotas
@@ -162,8 +184,6 @@ class Evictor:
 
     def victims_of_pressure(self, limit: int) -> tuple[list[bytes], Lack]:
         """Return up to ``limit`` messages above a low-water mark, and the limit concerned."""
-        if self._config.when_full is WhenFull.REFUSE:
-            return [], Lack.STORE
         over = self._ledger.quotas.over()
         if over is not None:
             self._pressed.add(over)
@@ -250,13 +270,15 @@ class Evictor:
         if header is not None and header.timestamp < self._ledger.time_hint:
             return []
         oldest = [first, *islice(keys, limit - 1)]
-        if self._config.queues and not (oldest := [x for x in oldest if not self._is_spared(x)]):
+        may_spare = self._config.queues or self._config.topic_choices
+        if may_spare and not (oldest := [x for x in oldest if not self._is_spared(x)]):
             return self._of_largest(needed, limit)
         return _take(self._with_values(oldest), needed, limit)
 
     def _is_spared(self, index_key: bytes) -> bool:
         lane, _ = layout.split_slot(index_key[8:])
-        return self._ledger.quotas.is_spared(self._ledger.states[lane].parent)
+        quotas, topic = self._ledger.quotas, self._ledger.states[lane].parent
+        return quotas.is_spared(quotas.account_of(topic, topic))
 
     def _of_largest(self, needed: int, limit: int) -> list[bytes]:
         """Return the oldest messages of the largest namespace that is not spared."""

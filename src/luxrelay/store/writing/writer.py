@@ -34,7 +34,7 @@ from luxrelay.store._locks import FairLock
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._routes import LaneRoute, Provenance
-from luxrelay.store.config import RelayStoreConfig, WhenFull
+from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.durability.marks import HEADS_MAX, HighWaterMark
 from luxrelay.store.durability.sync import Durable
 from luxrelay.store.erasure.letters import LetterIndex
@@ -588,8 +588,7 @@ class StoreWriter:
         shortage = group.shortage
         while outcome is PutOutcome.FULL and shortage is not None:
             queue = shortage.lack in _QUOTA and shortage.account in self._config.queues
-            # Freeing a lane evicts no message, so a store that refuses when full may do it too.
-            evicts = self._config.when_full is WhenFull.EVICT or shortage.lack is Lack.NAMESPACES
+            evicts = self._ledger.quotas.may_evict_for(shortage)
             if shortage.account in group.overfull if queue else not (evicts or self._config.queues):
                 break
             self._commit(group)

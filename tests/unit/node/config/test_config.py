@@ -33,8 +33,10 @@ def test_defaults() -> None:
     config = parse(MINIMAL)
 
     assert config.data_dir == Path("/etc/data")
-    assert config.ttl_ms == 600_000
-    assert config.max_storage_bytes == 1024**3
+    assert (config.ttl_ms, config.when_full) == (7 * 86_400_000, "refuse")
+    assert config.gateway.anonymous == "nobody"
+    public = parse(f"{MINIMAL}\n[gossip]\nopen = true\n")
+    assert (public.ttl_ms, public.max_storage_bytes) == (600_000, 1024**3)
     assert config.gossip_listen == ("/ip4/127.0.0.1/tcp/9640",)
     assert (config.sync_listen, config.allow_publish) == ("127.0.0.1:9641", False)
     assert config.namespaces == ()

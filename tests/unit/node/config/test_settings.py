@@ -46,7 +46,8 @@ def changed(setting):
     if isinstance(value, bool):
         return f"{setting.key} = {toml_value(not value)}"
     if isinstance(value, int):
-        return f"{setting.key} = {value + 1 if value < setting.high else value - 1}"
+        least = 2**20 if setting.key == "store.max_storage_bytes" else 0
+        return f"{setting.key} = {max(value + 1, least) if value < setting.high else value - 1}"
     return None
 
 
@@ -70,7 +71,8 @@ def test_descriptions_are_sentences_without_decision_ids():
 @pytest.mark.parametrize("name", COMPONENTS)
 def test_a_component_gets_its_own_default_and_what_the_file_says(name):
     build = COMPONENTS[name]
-    default = build(parse())
+    # The store has the defaults of the open network.
+    default = build(parse("gossip.open = true" * (name == "store")))
     for field, setting in settings_of(type(default)).items():
         assert getattr(default, field) == setting.field_default, setting.key
         if line := changed(setting):

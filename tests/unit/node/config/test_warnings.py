@@ -9,6 +9,8 @@ from luxrelay.cli.main import main
 from luxrelay.node._config.warnings import CAPPED_BY, NEEDS
 from luxrelay.node.settings import KEYS, PROFILES
 
+OPEN = "gossip.open = true\n"
+
 
 @pytest.fixture
 def check(tmp_path, capsys):
@@ -34,14 +36,14 @@ def namespace(topic="/a/1/b", more=""):
     ("lines", "said"),
     [
         (
-            'store.blob_ttl_ms = "1h"',
+            'gossip.open = true\nstore.blob_ttl_ms = "1h"',
             "blob_ttl_ms: 3,600,000 is limited to 600,000 by store.ttl_ms",
         ),
         (
             'store.namespace_quota_bytes = "2GiB"\nstore.max_storage_bytes = "1GiB"',
             "by store.max_storage_bytes",
         ),
-        (namespace(more='quota_bytes = "2GiB"'), "relay.toml:4 [namespace] quota_bytes"),
+        (namespace(more=f"quota_bytes = {2**50}"), "relay.toml:4 [namespace] quota_bytes"),
         ("gossip.outbound_target = 30", "30 is limited to 16"),
         ('gateway.listen = "127.0.0.1:0"\ngateway.event_id_lanes_max = 999', "limited to 167"),
         ('gateway.anonymous = "anybody"', "no effect without gateway.listen"),
@@ -86,9 +88,9 @@ def test_a_warning_names_the_variable_on_standard_error(tmp_path, capsys, monkey
     """The plain command says it too, and still succeeds."""
     path = tmp_path / "relay.toml"
     path.write_text('node.data_dir = "d"\n')
-    monkeypatch.setenv("LUXRELAY_STORE_HOT_TTL_MS", "1d")
+    monkeypatch.setenv("LUXRELAY_STORE_HOT_TTL_MS", "10d")
     assert main(["node", "check", "--config", str(path)]) == 0
-    assert "LUXRELAY_STORE_HOT_TTL_MS: 86,400,000 is limited" in capsys.readouterr().err
+    assert "LUXRELAY_STORE_HOT_TTL_MS: 864,000,000 is limited" in capsys.readouterr().err
 
 
 def test_every_rule_names_keys_that_exist():
@@ -117,7 +119,7 @@ def test_commands_warn_of_a_topic_in_their_arguments(tmp_path, capsys):
 )
 def test_a_queue_on_the_default_time_to_live_is_pointed_out(check, before, inside, after, warns):
     queue = namespace(more=f'queue_groups = ["g"]\n{inside}')
-    said = check(f'gateway.listen = "127.0.0.1:0"\n{before}\n{queue}\n{after}')
+    said = check(f'{OPEN}gateway.listen = "127.0.0.1:0"\n{before}\n{queue}\n{after}')
     assert ["/a/1/b expire after the default of 10m" in each for each in said] == [True] * warns
 
 
@@ -125,5 +127,5 @@ def test_a_queue_on_the_default_time_to_live_is_pointed_out(check, before, insid
 def test_dead_letters_on_the_default_time_to_live_are_pointed_out(check, inside, warns):
     queue = namespace(more='queue_groups = ["g"]\nttl_ms = "7d"')
     letters = f'[[namespace]]\ncontent_topic = "/a/1/b/dead-letters"\n{inside}'
-    said = check(f'gateway.listen = "127.0.0.1:0"\n{queue}\n{letters}')
+    said = check(f'{OPEN}gateway.listen = "127.0.0.1:0"\n{queue}\n{letters}')
     assert ["dead letters expire after the default of 10m" in x for x in said] == [True] * warns

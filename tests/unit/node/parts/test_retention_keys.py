@@ -33,7 +33,7 @@ def test_the_topic_comes_before_the_longest_prefix(tmp_path):
     names = list(
         map(topic_namespace, ("/jobs/1/mail", "/jobs/1/render", "/jobs/2/render", "/chat/1/room"))
     )
-    assert [config.ttl_ms_of(each) // 60_000 for each in names] == [90 * 24 * 60, 120, 60, 10]
+    assert [config.ttl_ms_of(each) // 60_000 for each in names] == [90 * 24 * 60, 120, 60, 10_080]
     assert config.namespace_quotas == dict.fromkeys(names[:2], 2**20)
     assert (config.queues, config.retention_window_ms) == ({names[0]}, config.ttl_ms_of(names[0]))
 
@@ -66,7 +66,7 @@ def test_a_prefix_applies_to_the_topics_of_a_pattern_and_a_listed_topic_keeps_it
     ("text", "words"),
     [
         ('pattern = "/fleet/device-*"', "whole part"),
-        ('pattern = "/fleet/*"\ncontent_topic = "/a"', "only ttl_ms and quota_bytes"),
+        ('pattern = "/fleet/*"\ncontent_topic = "/a"', "only ttl_ms, quota_bytes and when_full"),
         ('pattern = "/fleet/*"\npolicy_file = "a"', "a table of its own"),
         ('pattern = "/fleet/*"\nttl_ms = 60', "below a second"),
         ('pattern = "/fleet/*"\n[[namespace]]\npattern = "/fleet/*"', "listed twice"),
@@ -83,7 +83,7 @@ def test_mistakes_in_patterns_are_named(tmp_path, text, words):
 @pytest.mark.parametrize(
     ("pattern", "others", "hours"),
     [
-        ('ttl_ms = "5h"', "", 5),
+        ('ttl_ms = "5h"', '[store]\nttl_ms = "1h"', 5),
         ('ttl_ms = "5h"', '[store]\nttl_ms = "9h"', 9),
         ('ttl_ms = "5h"', '[[retention]]\nprefix = "/"\nttl_ms = "1h"', 5),
         ('ttl_ms = "5h"', '[[retention]]\nprefix = "/"\nttl_ms = "7h"', 7),

@@ -40,8 +40,11 @@ content_topic = "{HALL}"
 
 
 def test_defaults_are_the_store_s(tmp_path: Path) -> None:
-    """A file that says nothing leaves the store's own defaults (21-36)."""
-    made, default = store_config_of(parse(tmp_path)), RelayStoreConfig()
+    """On the open network, a file that says nothing leaves the store's own defaults (21-36)."""
+    text = 'node.data_dir = "data"\ngossip.open = true'
+    made = store_config_of(parse_config(text, source="relay.toml", base=tmp_path))
+    default = RelayStoreConfig()
+    assert made.max_storage_bytes == default.max_storage_bytes
     for name in settings_of(RelayStoreConfig):
         assert getattr(made, name) == getattr(default, name), name
 

@@ -71,17 +71,18 @@ def test_reject_what_would_be_open_by_mistake(text: str, line: int, word: str) -
 @pytest.mark.parametrize(
     ("text", "read"),
     [
-        ('listen = "127.0.0.1:0"', True),
-        ('listen = "[::1]:0"', True),
-        ('listen = "localhost:0"', True),
-        ('listen = "127.0.0.1:0"\nbehind_proxy = true', False),
-        ('listen = "0.0.0.0:0"\nbehind_proxy = true', False),
+        ('listen = "127.0.0.1:0"', False),
+        ('listen = "127.0.0.1:0"\nanonymous = "loopback"', True),
+        ('listen = "[::1]:0"\nanonymous = "loopback"', True),
+        ('listen = "localhost:0"\nanonymous = "loopback"', True),
+        ('listen = "127.0.0.1:0"\nbehind_proxy = true\nanonymous = "loopback"', False),
+        ('listen = "0.0.0.0:0"\nbehind_proxy = true\nanonymous = "loopback"', False),
         ('listen = "0.0.0.0:0"\nbehind_proxy = true\nanonymous = "anybody"', True),
         ('listen = "127.0.0.1:0"\nanonymous = "nobody"', False),
     ],
 )
 def test_who_reads_without_a_token(text: str, *, read: bool) -> None:
-    """Only on loopback, and not behind a proxy, unless the operator says anybody."""
+    """Nobody by default; with `loopback`, nobody behind a proxy."""
     assert gateway(text).anonymous_read is read
 
 

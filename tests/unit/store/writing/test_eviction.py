@@ -68,8 +68,8 @@ def test_refuse_instead_when_configured(
 
 
 WHY_FULL = {
-    "quota": "its namespace holds {held} of {held} bytes, the message takes {size} and",
-    "store": "the store holds {held} of {held} bytes, the message takes {size} and",
+    "quota": "the topic is full: it holds {held} of {held} bytes, the message takes {size}; raise",
+    "store": "the store is full: it holds {held} of {held} bytes, the message takes {size}; raise",
     "denied": "the message takes {size} bytes, its namespace's quota is 0",
     "namespaces": "2 lanes have messages, the most; wait until some expire",
 }

@@ -35,7 +35,6 @@ from luxrelay.bus import (
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import HeaderError, LuxRelayError
-from luxrelay.store.config import WhenFull
 from luxrelay.sync import WireMessage
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
@@ -301,12 +300,12 @@ class Receiver:
         return Disposition.WHOLE if crowded and lacks and wanted else Disposition.SETTLED
 
     def _may_come_again(self, header: MsgHeader, parent: NamespaceId, verdict: Verdict) -> bool:
-        store = self._parts.store
-        if verdict.code is Code.STORE_FULL and store.config.when_full is WhenFull.EVICT:
-            if self._peer.member and header.seq > store.head(header.namespace_id).earliest_seq:
+        store, lane = self._parts.store, header.namespace_id
+        if verdict.code is Code.STORE_FULL and store.evicts(store.account_of(lane, parent)):
+            if self._peer.member and header.seq > store.head(lane).earliest_seq:
                 return True  # the firm's own messages fill the room, and will leave it
             # If the lane has room, the message is older than all that it could evict, and stays so.
-            return parent in store.config.queues or not store.has_room_for(header.namespace_id)
+            return not store.has_room_for(lane)
         # Our own clock may be slow, so a timestamp is no final objection.
         ignored = verdict.kind is VerdictKind.IGNORE and verdict.code not in _SETTLED
         return ignored or verdict.code is Code.TIMESTAMP_INVALID

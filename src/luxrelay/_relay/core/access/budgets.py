@@ -13,8 +13,7 @@ messages, as long as they evict nobody else's either. In a queue only unfinished
 with messages is ever dropped, so nobody gets a new budget by crowding the table.
 
 If a second user writes to a topic that one has filled, the first can still send messages of about 3
-KiB that evict only its own. In a queue, or with ``store.when_full = "refuse"``, a topic's only
-writer has the usual budget.
+KiB that evict only its own. In a topic that does not evict, the only writer has the usual budget.
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ from luxrelay.bus.seq_ranges import minus
 from luxrelay.bus.verdict import ExceededBudget, VerdictKind
 from luxrelay.store import RelayStore
 from luxrelay.store._quotas import ROOMY_PERCENT
-from luxrelay.store.config import WhenFull
 from luxrelay.store.layout import INDEX_BYTES
 
 LANES_MIN: Final = 16
@@ -264,9 +262,7 @@ class UserBudgets:
 
     def _evicts_only(self, account: NamespaceId, parent: NamespaceId) -> bool:
         """Return whether a topic has a quota of its own, which refuses nobody when it is full."""
-        config = self._store.config
-        refuses = account in config.queues or config.when_full is WhenFull.REFUSE
-        return account == parent and not refuses
+        return account == parent and self._store.evicts(account)
 
     def _is_alone(self, user: _UserCharges, name: NamespaceId, account: NamespaceId) -> bool:
         return all(each == name or each in user.lanes for each in self._store.lanes_of(account))

@@ -40,7 +40,7 @@ from luxrelay.bus.verdict import ignore
 from luxrelay.errors import StoreError
 from luxrelay.store import IncomingMessage, PutOutcome
 from luxrelay.store._routes import UNKNOWN, Provenance
-from luxrelay.store.messages import ClientMessage
+from luxrelay.store.messages import ClientMessage, OwnMessage
 
 log = field_log(logging.getLogger("luxrelay.node.ingress"))
 
@@ -90,6 +90,10 @@ class IngestStore(Protocol):
 
     def has_sidecar(self, commitment: bytes, now_ms: int) -> bool:
         """Return True when the sidecar of a commitment is stored."""
+
+
+def _kind_of(batch: Batch) -> type[ClientMessage]:
+    return OwnMessage if batch.own else ClientMessage
 
 
 def _provenance(batch: Batch, is_shared: Callable[[NamespaceId], bool]) -> Provenance:
@@ -239,7 +243,7 @@ class Ingest:
         self, batch: Batch, verdicts: list[Verdict], now_ms: int, *, replicated: bool
     ) -> Batch:
         """Store the accepted rows, and make their verdicts final; return the displaced ones."""
-        kind = IncomingMessage if replicated else ClientMessage
+        kind = IncomingMessage if replicated else _kind_of(batch)
         rows, incoming = [], []
         for row, header in enumerate(batch.headers):
             if verdicts[row].accepted:

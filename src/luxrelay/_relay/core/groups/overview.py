@@ -21,8 +21,9 @@ from luxrelay._relay.core.groups.values import (
 )
 from luxrelay._relay.core.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.core.parts import RelayParts
-from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus._model.groups import Blocked
+from luxrelay.store._quotas import WARN_BYTES_PERCENT
 
 _BLOCKED_SENT_MAX: Final = 256
 _EXPIRING_SHARE: Final = 3
@@ -53,6 +54,8 @@ class GroupOverview:
         self.expiring: tuple[MsgHeader, int] | None = None
         """The oldest job and when it expires, if it has waited for long; see `check_expiring`."""
         self._checked_ms = 0
+        self.filled_percent = 0
+        """Of a queue's quota, by the group's unfinished jobs; 0 while the queue has much room."""
 
     def _at_coordinator(self) -> GroupActivity | None:
         return self._role.activity(self._key) if self._role else None
@@ -100,9 +103,10 @@ class GroupOverview:
         return self._waiting.census.count(heads, now, self._parts.clock_ms()).oldest is not None
 
     def check_expiring(self, record: GroupRecord, lag: int) -> None:
-        """Renew `expiring`, if that is due; blocks."""
+        """Renew `filled_percent`, and `expiring` if that is due; blocks."""
         ttl_ms = self._parts.store.config.ttl_ms_of(topic_namespace(record.topic), record.topic)
         pause_ms = min(ttl_ms // _EXPIRING_CHECKS, _EXPIRING_PAUSE_MS_MAX)
+        self.filled_percent = self._filled_percent(topic_namespace(record.topic), lag)
         if not lag:
             self.expiring = None
         elif self.expiring or abs(self._parts.clock_ms() - self._checked_ms) >= pause_ms:
@@ -112,6 +116,17 @@ class GroupOverview:
                 self.expiring = job.header, job.header.timestamp + ttl_ms
             else:
                 self.expiring = None
+
+    def _filled_percent(self, topic: NamespaceId, lag: int) -> int:
+        """Return an estimate, for which all jobs have the same size."""
+        store = self._parts.store
+        if topic not in store.config.queues or not (quota := store.quota_of(topic)):
+            return 0
+        percent = 100 * store._size_of(topic) // quota  # noqa: SLF001
+        if percent < WARN_BYTES_PERCENT:
+            return 0
+        jobs = sum(each.messages for each in heads_of(store, topic))
+        return percent * min(lag, jobs) // max(jobs, 1)
 
     def status(self, record: GroupRecord, dead_letters_evicted: int) -> GroupStatus:
         """Return its numbers; blocks."""

@@ -543,7 +543,7 @@ class GroupRunner:
         has_due_jobs = partial(self.overview.has_due_jobs, trio.current_time())
         if is_visitor(self.record.owner):  # no warning is about such a group
             return
-        if lag or self.overview.expiring:
+        if lag or self.overview.expiring or self.overview.filled_percent:
             await self._work.wait_and_run(partial(self.overview.check_expiring, self.record, lag))
         matters = lag and not attended
         waits = matters and await self._work.wait_and_run(has_due_jobs) and not self._members

@@ -84,7 +84,7 @@ def _of_peers(health: Mapping[str, Any], state: Mapping[str, Any]) -> Iterator[T
 def _of_store(state: Mapping[str, Any]) -> Iterator[Trouble]:
     store = state["store"]
     if (share := store["sizeBytes"] / store["maxBytes"]) > FULL_SHARE:
-        remedy = "raise store.max_storage_bytes, or messages will be evicted before they expire"
+        remedy = "raise store.max_storage_bytes, or messages will be refused or evicted"
         yield Trouble("store-nearly-full", f"the store is {100 * share:.0f} % full", remedy)
     if store["refused"]:
         text = f"{_messages(store['refused'])} refused for lack of room since the relay started"

@@ -1,0 +1,50 @@
+"""Who gets the last of a limit that refuses, in a closed network. Pure.
+
+Whoever holds more than a multiple of what is still free gets no more. So the largest is refused
+first, each leaves a part to the next, and many small ones can use all of it. The rule needs no list
+of senders, and no share that is fixed in advance.
+
+The relay's own dead letters and its peers' copies are not refused for a quota, since their
+publishers have a receipt. They may exceed the store's limit by half.
+
+Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches".
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+_BYTES_PER_FREE: Final = 19
+"""A sender alone fills 95 %. That is above the low-water mark, to which a queue makes room."""
+_LANES_PER_FREE: Final = 3
+"""A topic alone, or the new topics of a family, take 75 % of the lanes."""
+_FAMILY_LANES_PER_FREE: Final = 9
+"""The family's topics that have messages can take new senders up to 90 %."""
+
+
+class Standing(Enum):
+    """The claim of a message to room."""
+
+    CLIENT = auto()
+    """It leaves a part to smaller senders."""
+    PLAIN = auto()
+    """It may use a limit up."""
+    ACKNOWLEDGED = auto()
+    """It may exceed a limit."""
+
+
+def crowds_bytes(held_bytes: int, free_bytes: int) -> bool:
+    """Return whether a lane must leave the rest of a limit to smaller ones."""
+    return held_bytes > _BYTES_PER_FREE * free_bytes
+
+
+def crowds_lanes(of_account: int, of_family: int, free: int) -> bool:
+    """Return whether a topic must leave the remaining lanes to others."""
+    per_free = _FAMILY_LANES_PER_FREE if of_account else _LANES_PER_FREE
+    return of_account > _LANES_PER_FREE * free or of_family > per_free * free
+
+
+def overflow_bytes(limit_bytes: int) -> int:
+    """Return by how much acknowledged messages may exceed the limit of a store that refuses."""
+    return limit_bytes // 2
