@@ -123,6 +123,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not use its changed TLS files"
           action: "/healthz says why; correct them before the relay is restarted"
+      - alert: RelayFillsUp
+        expr: luxrelay_store_fullest_ratio > 0.7
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of a limit at which it refuses publishers"
+          action: "/healthz names it; raise the limit, shorten ttl_ms, or let the topic evict (when_full)"
       - alert: RelayRefusesMessages
         expr: sum by (instance) (rate(luxrelay_store_refused_total[5m])) > 0
         for: 5m

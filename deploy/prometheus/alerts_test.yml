@@ -112,6 +112,7 @@ tests:
       - {eval_time: 80m, alertname: CertificateAboutToExpire}
       - {eval_time: 80m, alertname: CertificateInvalid}
       - {eval_time: 80m, alertname: CertificateFilesRefused}
+      - {eval_time: 80m, alertname: RelayFillsUp}
       - {eval_time: 80m, alertname: RelayRefusesMessages}
       - {eval_time: 80m, alertname: RelayLanesRunOut}
       - {eval_time: 80m, alertname: RelayWindowShort}
@@ -158,6 +159,7 @@ tests:
       - {series: 'luxrelay_certificate_days_left{job="luxrelay", instance="b", setting="gateway.tls_certificate"}', values: "2.5x90"}
       - {series: 'luxrelay_certificate_valid{job="luxrelay", instance="b", setting="sync.tls_certificate"}', values: "0x90"}
       - {series: 'luxrelay_certificate_files_refused{job="luxrelay", instance="b"}', values: "1x90"}
+      - {series: 'luxrelay_store_fullest_ratio{job="luxrelay", instance="b"}', values: "0.71x90"}
       - {series: 'luxrelay_store_lanes{job="luxrelay", instance="b"}', values: "701x90"}
       - {series: 'luxrelay_store_lanes_max{job="luxrelay", instance="b"}', values: "1000x90"}
       - {series: 'luxrelay_store_refused_total{job="luxrelay", instance="b"}', values: "0+1x90"}
@@ -188,7 +190,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 37}]
+        exp_samples: [{labels: "{}", value: 38}]
   - name: a hung job is one alert, which names the worker
     interval: 1m
     input_series:

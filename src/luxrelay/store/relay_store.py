@@ -749,6 +749,7 @@ class RelayStore(StoreReading):
             recovered=self._recovery.recovered,
             lanes=self.lanes,
             lanes_max=self.config.namespaces_max,
+            fullest_ratio=next((size / most for _, size, most in self.fullest()), 0.0),
             unlisted=self._ledger.forgotten,
         )
 

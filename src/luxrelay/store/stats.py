@@ -180,6 +180,10 @@ class StoreStats:
     """Times the database was opened again after its disk had refused a write."""
     lanes: int = gauge("luxrelay_store_lanes", "Lanes that have messages.")
     lanes_max: int = gauge("luxrelay_store_lanes_max", "The setting store.lanes_max.")
+    fullest_ratio: float = gauge(
+        "luxrelay_store_fullest_ratio",
+        "Used part of the fullest quota, or of the store, that will refuse; 0 up to 0.7.",
+    )
     unlisted: int = gauge(
         "luxrelay_store_unlisted_heads", "Heads of empty lanes that are kept on disk only."
     )

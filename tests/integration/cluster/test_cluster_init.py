@@ -152,7 +152,7 @@ def test_an_added_relay_is_like_the_others(run: Any) -> None:
     """Network, tokens, and the operator's settings, comments and files; nothing is dialled."""
     run("luxrelay cluster init --host 192.0.2.1 --host b.example.org --topic /a/1/b --data-dir /v")
     first = Path("cluster/relay-1/relay.toml")
-    text = first.read_text().replace("ttl_ms = 86400000", "ttl_ms = 7000  # short")
+    text = first.read_text().replace("ttl_ms = 604800000", "ttl_ms = 7000  # short")
     text = text.replace("[gateway]", '[gateway]\ngrpc_listen = "192.0.2.1:1"')
     signer = SigningKey.generate().public_field.hex()
     first.write_text(f'{text}[finality]\nfile = "finality.jsonl"\nsigners = ["{signer}"]\n')

@@ -137,7 +137,9 @@ def test_the_page(new_node: Any, capsys: Any, monkeypatch: Any, eventually: Any)
         return not done.returncode and done
 
     assert "went to no peer" in eventually(announced).stderr
-    printed = run_command(*follow.split()[1:], "--gateway", at.gateway).stdout
+    printed = run_command(
+        *follow.split()[1:-1], terminal.folder / "admin.token", "--gateway", at.gateway
+    ).stdout
     assert printed == f"finalized 7 0x{'ab' * 32} {at.peer_id}\n"
     events = map(json.loads, terminal.type(curl).splitlines())
     assert [each["type"] for each in events] == ["block", "live", "end"]

@@ -2,12 +2,14 @@
 
 import random
 from collections import Counter
+from functools import partial
 
 import pytest
 
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.store import IncomingMessage, PutOutcome, WhenFull
+from luxrelay.store._routes import Provenance
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 from luxrelay.store.messages import ClientMessage, OwnMessage
 
@@ -154,3 +156,16 @@ def test_short_lived_senders_leave_lanes_to_others(closed):
     assert sum(senders.put(TOPIC, number) for number in range(40)) == 31
     assert senders.put(OTHER)
     assert senders.put(TOPIC, 50, IncomingMessage)
+
+
+def test_a_key_that_publishes_at_two_firms_has_a_partners_share_and_loses_nothing(closed):
+    senders = closed(max_storage_bytes=100 * KIB)
+    store, own = senders.store, senders.fill(TOPIC, most=10)
+    lane, put_many = senders.last.header.namespace_id, store.put_many
+    store.put_many = partial(store._put_routed, provenance=Provenance({lane: ("carrier",)}, 1))
+    brought = senders.fill(TOPIC, kind=IncomingMessage)
+    assert 20 * KIB < senders.size(TOPIC) <= 60 * KIB
+    store.put_many = put_many
+    senders.fill(TOPIC, 1)
+    store.expire(senders.now)
+    assert store.head(lane).messages == own + brought
