@@ -154,8 +154,7 @@ class NodeProcess:
             usual = {"admin_listen": "127.0.0.1:0", "anonymous": "loopback"}
             sections["gateway"] = usual | sections["gateway"]
         # Tests make a relay lose messages by a small limit; one about refusals says so.
-        if sections.get("store", {}).keys() & {"namespace_quota_bytes", "max_storage_bytes"}:
-            sections["store"] = {"when_full": "evict"} | sections["store"]
+        sections["store"] = {"when_full": "evict"} | sections.get("store", {})
         for section, values in sections.items():
             lines.append(f"[{section}]")
             lines += [f"{name} = {json.dumps(value)}" for name, value in values.items()]

@@ -161,7 +161,7 @@ def test_what_the_store_has_no_room_for_is_told_with_its_bytes(
 
     told += [taken.reason, ran.stderr]
     for each in told:
-        assert "its namespace holds 1," in each
+        assert "the topic is full: it holds 1," in each
         assert "of 2,000 bytes, the message takes" in each
     assert ran.returncode == 1
 
