@@ -17,10 +17,11 @@ from typing import Final
 
 _BYTES_PER_FREE: Final = 19
 """A sender alone fills 95 %. That is above the low-water mark, to which a queue makes room."""
-_LANES_PER_FREE: Final = 3
-"""A topic alone, or the new topics of a family, take 75 % of the lanes."""
-_FAMILY_LANES_PER_FREE: Final = 9
-"""The family's topics that have messages can take new senders up to 90 %."""
+_LANES_PER_FREE: Final = 7
+"""A topic alone, or the new topics of a family, take seven eighths of the lanes. End users stop at
+three quarters, so they do not lock the operator out of a pattern."""
+_FAMILY_LANES_PER_FREE: Final = 19
+"""The family's topics that have messages can take new senders up to 95 %."""
 
 
 class Standing(Enum):

@@ -103,8 +103,8 @@ class RelayStoreConfig:
         100_000, key="store.lanes_max", unit="lanes", low=1, high=10_000_000
     )
     """Maximum lanes with messages, one for each sender in each topic; a message of a further one
-    is refused. Outside the open network, no topic and no pattern's new topics take more than three
-    quarters of what the others leave. End users open no lane of a pattern in the last quarter."""
+    is refused. Outside the open network, no topic and no pattern's new topics take more than seven
+    eighths of what the others leave. End users open no lane of a pattern in the last quarter."""
     forgotten_max: int = 1_000_000
     """The most heads of empty lanes that are cached on disk (about 200 bytes each) when their
     messages have expired everywhere; never more than ten times namespaces_max."""

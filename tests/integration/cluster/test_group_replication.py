@@ -141,12 +141,14 @@ def test_a_full_queue_refuses_until_jobs_are_finished(relays, eventually):
     relays.submit(1, range(18), 10_000, replicas=2)
     with pytest.raises(PublishError, match="the queue is full"):
         relays.submit(1, ["too much"], 30_000, config=PublisherConfig(wait_s=5))
+    eventually(lambda: "group-filling" in str(get(relays.at(1).http, "/healthz")[1]))
     relays.stop(2)
     relays.work(1, 18)
     relays.submit(1, range(18, 30), 10_000)
     relays.start(2)  # it has jobs that the other relay has finished and deleted meanwhile
     assert relays.work(2, 12) == [str(each) for each in range(18, 30)]
     eventually(lambda: relays.lags(1) == {GROUP: 0})
+    eventually(lambda: "group-filling" not in str(get(relays.at(1).http, "/healthz")[1]))
     assert get(relays.at(1).http, "/healthz")[1]["problems"] == []
 
 

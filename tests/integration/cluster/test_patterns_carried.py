@@ -321,7 +321,7 @@ def test_messages_that_came_without_a_name_travel_once_it_is_known(two):
     assert message.expires_at - message.header.timestamp == pytest.approx(
         3 * 86_400_000, abs=60_000
     )
-    for named, days in (("/fleet/new", 3), (ROOM, 1)):  # a sender dates a forgotten lane by this
+    for named, days in (("/fleet/new", 3), (ROOM, 7)):  # a sender dates a forgotten lane by this
         request = urllib.request.Request(
             f"http://{two.at(2).gateway}/v1/namespaces/0x{'ab' * 20}",
             headers={"Authorization": f"Bearer {two.token}", "Luxrelay-Topic": named},

@@ -145,15 +145,15 @@ def test_a_topic_that_refuses_never_loses_a_message(closed, when_full, seed):
 @pytest.mark.parametrize("pattern", ["/state/**", "**"])
 def test_a_topic_for_each_order_leaves_lanes_to_others(closed, pattern):
     senders = closed(namespaces_max=40, topic_rules=TopicRules((TopicRule(pattern),)))
-    assert sum(senders.put(f"/state/order-{number}") for number in range(40)) == 31
+    assert sum(senders.put(f"/state/order-{number}") for number in range(40)) == 36
     assert "the rest is for other topics" in senders.why()
-    assert sum(senders.put(f"/state/order-{number}", 1) for number in range(31)) == 6
+    assert sum(senders.put(f"/state/order-{number}", 1) for number in range(36)) == 3
     assert senders.put(TOPIC)
 
 
 def test_short_lived_senders_leave_lanes_to_others(closed):
     senders = closed(namespaces_max=40)
-    assert sum(senders.put(TOPIC, number) for number in range(40)) == 31
+    assert sum(senders.put(TOPIC, number) for number in range(40)) == 36
     assert senders.put(OTHER)
     assert senders.put(TOPIC, 50, IncomingMessage)
 

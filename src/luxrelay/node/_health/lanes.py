@@ -23,6 +23,6 @@ def lane_problems(store: RelayStore) -> list[Problem]:
         reserve = END_USER_LANES_PERCENT * most // 100
         effect = f"end users open none beyond {reserve:,} in the topics of patterns"
     else:
-        effect = "from 75 % on, the largest topics may be refused new senders"
+        effect = "near the limit, new senders and topics are refused"
     text = f"{lanes:,} of {most:,} lanes have messages; {effect}"
     return [Problem("lanes", text, _REMEDY, failing=False)]
