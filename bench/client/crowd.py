@@ -36,7 +36,7 @@ import psutil
 from bench.support.peers_nats import nats_server
 from bench.support.relays import RelayProcess, default_relay
 from bench.support.rounds import median_round, spread
-from luxrelay import LaneSigner, RelayClient, SigningKey, Subscriber, connect
+from luxrelay import Client, LaneSigner, RelayClient, SigningKey, connect
 from luxrelay.bus import topic_namespace
 
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
@@ -219,7 +219,10 @@ def subscriber_us(folder: Path, senders: int) -> float:
                 client.publish([signer.sign(b"hello", now_ms) for signer in batch])
         connection = connect(runtime.gateway, token)
         began = time.process_time()
-        with Subscriber(TOPIC, position=folder / "position", relay=connection) as subscriber:
+        with (
+            Client(connection) as bus,
+            bus.subscribe(TOPIC, position=folder / "position") as subscriber,
+        ):
             for count in range(READ_MESSAGES):
                 if subscriber.receive(WAIT_S) is None:
                     raise TimeoutError(f"{count} of {READ_MESSAGES} messages arrived")

@@ -27,7 +27,7 @@ import nats
 from bench.support.peers_nats import nats_server, publish_all, with_stream
 from bench.support.relays import default_relay
 from bench.support.rounds import median_round, spread
-from luxrelay import Client, Publisher, connect
+from luxrelay import Client, connect
 
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
 MESSAGES = int(os.environ.get("LUXRELAY_BENCH_MESSAGES", "30000"))
@@ -121,9 +121,9 @@ def measure(folder: Path, topic: str, count: int, payload: bytes) -> tuple[float
     """Return our rate and JetStream's."""
     os.environ["XDG_STATE_HOME"] = str(folder / "state")
     with default_relay(folder / "relay", (topic, f"{topic}/dead-letters")) as (runtime, token):
-        with Publisher(topic, relay=connect(runtime.gateway, token)) as publisher:
+        with Client(connect(runtime.gateway, token)) as publisher:
             for _ in range(count):
-                publisher.send(payload)
+                publisher.send(topic, payload)
         ours = rate(member, (runtime.gateway, token), topic, count)
     with nats_server(folder / "server", sync_always=True) as url:
         with_stream(url, lambda stream: publish_all(stream, [(topic, payload)] * count))

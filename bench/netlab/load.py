@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from typing import Final
 
+from tests.support.plain_stream import Subscribe, subscribe
+
 from bench.netlab.lab import PARENT, LabRelay, inside
 from bench.netlab.measures import Key, RunRecord, SentMessage
 from bench.netlab.scenario import LoadPlan
@@ -21,11 +23,9 @@ from luxrelay.client import (
     LaneSigner,
     Message,
     Outgoing,
-    Place,
     RelayClient,
-    Subscribe,
-    subscribe,
 )
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.errors import LuxRelayError
 
 PUBLISH_S: Final = 15.0

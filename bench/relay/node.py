@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from tests.support.plain_stream import PublishStream, Subscribe, subscribe
 
 from bench.support.relays import TOPIC, TTL_MS, Relay
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -32,10 +33,7 @@ from luxrelay.client import (
     Live,
     Message,
     Outgoing,
-    PublishStream,
     RelayClient,
-    Subscribe,
-    subscribe,
 )
 from luxrelay.node.folder import DataFolder
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig

@@ -33,6 +33,7 @@ from urllib.request import urlopen
 
 import psutil
 from deltalake import DeltaTable
+from tests.support.plain_stream import Subscribe, subscribe
 
 from bench.support.relays import TOPIC, Relay, configure
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -43,12 +44,10 @@ from luxrelay.client import (
     LaneSigner,
     Message,
     Outgoing,
-    Place,
     RelayClient,
-    Subscribe,
     Waiting,
-    subscribe,
 )
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 from luxrelay.node.folder import RuntimeInfo
 

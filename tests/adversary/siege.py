@@ -13,9 +13,11 @@ from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
-from luxrelay import Subscriber, connect
+from plain_stream import Subscribe, subscribe
+
+from luxrelay import Client, connect
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
-from luxrelay.client import LaneSigner, Message, Outgoing, RelayClient, Retry, Subscribe, subscribe
+from luxrelay.client import LaneSigner, Message, Outgoing, RelayClient, Retry
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 
@@ -115,7 +117,7 @@ class Honest:
 
     def _read_group(self) -> None:
         relay = connect(self._gateway, self._token, connect_s=PATIENCE_S)
-        with Subscriber(TOPIC, group="honest", relay=relay) as member:
+        with Client(relay) as client, client.subscribe(TOPIC, group="honest", ack="next") as member:
             for message in member:
                 self._note("group", message.header.namespace_id, message.header.seq)
                 if self._read_all.is_set():

@@ -103,7 +103,7 @@ DRAINING = """
 import random, shutil, subprocess, sys, threading, time
 from pathlib import Path
 
-from luxrelay import Client, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay.node.folder import read_runtime
 from luxrelay._relay.core.access.tokens import TokenFile
 
@@ -153,7 +153,7 @@ try:
     threading.Thread(target=produce, daemon=True).start()
     until(lambda: "disk-full" in log.read_text() and shutil.disk_usage(volume).free < 5 << 20)
     assert len(stored) < JOBS
-    with Subscriber(TOPIC, relay=relays, group="mailers") as jobs:
+    with Client(relays) as bus, bus.subscribe(TOPIC, group="mailers", ack="next") as jobs:
         for number in range(JOBS):
             assert int(jobs.receive(60).payload[:4]) == number, log.read_text()
             jobs.ack()

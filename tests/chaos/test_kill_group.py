@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from clusters import Cluster  # in tests/support
 
-from luxrelay import DeadLetter, Publisher, Subscriber, connect
+from luxrelay import Client, DeadLetter, connect
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 
@@ -22,12 +22,13 @@ ORDERS = [f"order-{number}" for number in range(3000)]
 PATIENCE_S = 300
 WORKER = """
 import os, signal, sys, time
-from luxrelay import Group, Subscriber, connect
+from luxrelay import Client, Group, connect
 
 journal, urls, token, failover_s = sys.argv[1:]
 journal = os.open(journal, os.O_WRONLY | os.O_APPEND)
 relays = connect(urls, token, connect_s=300, failover_s=float(failover_s))
-with Subscriber("/shop/1/orders", group=Group("billing", max_attempts=3), relay=relays) as orders:
+group = Group("billing", max_attempts=3)
+with Client(relays).subscribe("/shop/1/orders", group=group, ack="next") as orders:
     for order in orders:
         os.write(journal, b"took %b\\n" % order.payload)
         if order.text == "poison":
@@ -83,9 +84,9 @@ def shop(tmp_path, capsys, eventually):
             cluster.start(*range(1, count + 1))
             relays = connect(urls, token, connect_s=PATIENCE_S)
             config = PublisherConfig(wait_s=PATIENCE_S)
-            with Publisher(TOPIC, relay=relays, replicas=count, config=config) as publisher:
+            with Client(relays, replicas=count, config=config) as publisher:
                 for order in (*ORDERS[:2000], "poison", *ORDERS[2000:]):
-                    publisher.send(order)
+                    publisher.send(TOPIC, order)
             workers = stack.enter_context(closing(Workers(tmp_path / "journal", urls, token, 1)))
 
             def after(handled):
@@ -99,7 +100,7 @@ def shop(tmp_path, capsys, eventually):
 
 
 def dead_letter(relays, workers, eventually):
-    with Subscriber(DEAD, relay=relays) as letters:
+    with Client(relays).subscribe(DEAD) as letters:
         message = eventually(lambda: workers.entries() and letters.receive(0.2), PATIENCE_S)
     return DeadLetter.decode(message.payload)
 

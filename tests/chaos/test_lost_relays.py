@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from clusters import Cluster  # in tests/support
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig, Query
@@ -23,14 +23,14 @@ PATIENCE_S = 180
 def publish(relays, name, acknowledged, bursts, stop, *, burst, size):
     """Send the bursts that a semaphore grants, back to back; return the counts."""
     config = PublisherConfig(wait_s=PATIENCE_S)
-    with Publisher(TOPIC, relay=relays, replicas=2, config=config) as publisher:
+    with Client(relays, replicas=2, config=config) as publisher:
         while not stop.is_set():
             if not bursts.acquire(timeout=0.05):
                 continue
             numbers = range(len(acknowledged), len(acknowledged) + burst)
             payloads = [f"{name} {number} ".encode().ljust(size, b".") for number in numbers]
             for payload in payloads:
-                publisher.send(payload)
+                publisher.send(TOPIC, payload)
             publisher.flush()
             acknowledged += payloads
     return publisher.stats
@@ -38,7 +38,7 @@ def publish(relays, name, acknowledged, bursts, stop, *, burst, size):
 
 def read(relays, delivered, stop):
     """Collect payloads until told to stop."""
-    with Subscriber(TOPIC, relay=relays) as subscriber:
+    with Client(relays) as client, client.subscribe(TOPIC) as subscriber:
         while not stop.is_set():
             if message := subscriber.receive(0.1):
                 delivered.append(message.payload)

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 from ports import held_port
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Gap, Query, SubscriberConfig
@@ -72,11 +72,11 @@ class Sender:
         while not last:
             last = stop.is_set()
             relay = self._rng.choice(self._relays).relay
-            with Publisher(TOPIC, self._key, relay=relay) as publisher:
+            with Client(relay, key=self._key) as publisher:
                 for _ in range(self._rng.randint(1, 30)):
                     payload = f"{self._key.stem} {len(self.acknowledged)}".encode()
-                    publisher.publish(payload)
-                    self.acknowledged[payload] = publisher.lane, publisher.stats.last_seq
+                    publisher.publish(TOPIC, payload)
+                    self.acknowledged[payload] = publisher.lane(TOPIC), publisher.stats.last_seq
                     stop.wait(0.05)
 
 
@@ -90,9 +90,12 @@ class Reader:
     def run(self, stop):
         """Read until told to stop."""
         config = SubscriberConfig(save_every=100, refill_s=0.5)
-        with Subscriber(
-            TOPIC, relay=self._relay, position=self._position, on_event=self._note, config=config
-        ) as subscriber:
+        with (
+            Client(self._relay) as client,
+            client.subscribe(
+                TOPIC, position=self._position, on_event=self._note, config=config
+            ) as subscriber,
+        ):
             while not stop.is_set():
                 if (message := subscriber.receive(0.1)) is not None:
                     self.delivered.append(message.payload)

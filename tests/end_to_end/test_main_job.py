@@ -9,7 +9,7 @@ import pytest
 from forked import run_command
 from ports import held_port
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 
 TOPIC = "/chat/1/room"
@@ -41,13 +41,16 @@ class Mesh:
 
     def publish(self, number, key, texts):
         """Publish at a relay and wait for each receipt."""
-        with Publisher(TOPIC, key, relay=self.relay(number)) as publisher:
+        with Client(self.relay(number), key=key) as publisher:
             for text in texts:
-                publisher.publish(text)
+                publisher.publish(TOPIC, text)
 
     def read(self, number, position, count):
         """Return the next `count` texts that a relay delivers after a saved position."""
-        with Subscriber(TOPIC, position=position, relay=self.relay(number)) as subscriber:
+        with (
+            Client(self.relay(number)) as client,
+            client.subscribe(TOPIC, position=position) as subscriber,
+        ):
             found = [subscriber.receive(DEADLINE_S) for _ in range(count)]
             subscriber.ack()
         return [each.text for each in found]

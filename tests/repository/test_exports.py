@@ -13,7 +13,7 @@ PROMISED = {
     "luxrelay": {
         "AsyncRelayClient", "LaneSigner", "LuxRelayError", "MsgHeader",
         "NamespaceId", "RelayClient", "SigningKey",
-        "create_reliable_channel", "lane", "connect", "Publisher", "AsyncPublisher", "Subscriber",
+        "create_reliable_channel", "lane", "connect", "Subscriber",
         "AsyncSubscriber", "Channel", "AsyncChannel",
     },
     "luxrelay.bus": {
@@ -40,8 +40,8 @@ PROMISED = {
     },
     "luxrelay._relay.net": {"RelayHost", "GossipDriver", "NetConfig"},
     "luxrelay.client": {
-        "RelayClient", "AsyncRelayClient", "subscribe", "subscribe_async", "Subscribe", "Place",
-        "LaneSigner", "PublishStream", "Message", "Gap", "Live", "Receipt", "Query", "Checks",
+        "RelayClient", "AsyncRelayClient",
+        "LaneSigner", "Message", "Gap", "Live", "Receipt", "Query", "Checks",
     },
     "luxrelay.node": {"NodeConfig", "load_config"},
     "luxrelay.sim": {

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay.client import Place
+from luxrelay.client._core.subscriptions.place import Place
 
 SRC = Path(__file__).resolve().parents[2] / "src" / "luxrelay"
 EXCUSED = {

@@ -198,7 +198,7 @@ class Receipt(_Evidence):
     stored_by: tuple[str, ...] = ()
     """With ``replicas``: the peer ids of the relays whose storage receipts the client verified."""
     seq: int = 0
-    """From ``publish`` of a `Client` or `Publisher`: the message's sequence in its lane."""
+    """From ``publish`` of a `Client`: the message's sequence in its lane."""
     content_id: bytes = b""
     """From the same: the ``header.content_id`` that its readers see, 32 bytes."""
     budget: ExceededBudget | None = None
@@ -219,10 +219,10 @@ class Receipt(_Evidence):
 
         Raises:
             ProofError: it is another payload, or the receipt is not the one that ``publish`` of a
-                `Client` or `Publisher` returned.
+                `Client` returned.
         """
         if not hasattr(self, "_prove"):
-            hint = "use the receipt that publish() of a Client or Publisher returned, not a copy"
+            hint = "use the receipt that publish() of a Client returned, not a copy"
             raise ProofError("this receipt lacks its message", where="receipt", hint=hint)
         return self._prove(payload.encode() if isinstance(payload, str) else payload)
 

@@ -26,6 +26,7 @@ from luxrelay.cli.diagnosis import Finding, JsonObject
 from luxrelay.cli.gateway import chosen_relays, chosen_token
 from luxrelay.client import RelayClient
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
+from luxrelay.client._core.subscriptions.position_formats import load_position
 from luxrelay.client._state.position_log import parse_log
 from luxrelay.errors import (
     ClientRefusedError,
@@ -161,7 +162,7 @@ def _positions(path: Path) -> dict[NamespaceId, int]:
         saved, records = parse_log(read_bounded(path, _POSITIONS_BYTES_MAX))
         if records:
             position = SubscriberPosition()
-            position.restore(saved, records)
+            load_position(position, saved, records)
             return {name: each.seq for name, each in position.lanes.items()}
         named = saved.get("positions", saved).items()
         others = ("version", "timestamps")

@@ -37,7 +37,10 @@ from luxrelay.client.values import (
 
 if TYPE_CHECKING:
     from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
+    from luxrelay.client._config import PublisherConfig
+    from luxrelay.client._core.backoff import NO_RETRY, Retry
     from luxrelay.client._core.history import HistoryPage
+    from luxrelay.client._core.lanes.sender import PublisherStats
     from luxrelay.client._core.requests.envelopes import Reply, Request
     from luxrelay.client._core.status import ClientStatus
     from luxrelay.client._core.subscriptions.start import Last
@@ -45,11 +48,7 @@ if TYPE_CHECKING:
     from luxrelay.client.connection import Connection, connect
     from luxrelay.client.group import Group
     from luxrelay.client.log_handler import LogHandler
-    from luxrelay.client.publisher import AsyncPublisher, Publisher, PublisherConfig, PublisherStats
-    from luxrelay.client.requester import AsyncRequester, Requester, request, request_async
     from luxrelay.client.responder import AsyncResponder, Responder
-    from luxrelay.client.session import LATEST, Place, Subscribe
-    from luxrelay.client.stream import NO_RETRY, PublishStream, Retry, subscribe, subscribe_async
     from luxrelay.client.subscriber import (
         AsyncSubscriber,
         Subscriber,
@@ -58,12 +57,9 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "LATEST",
     "NO_RETRY",
     "AsyncClient",
-    "AsyncPublisher",
     "AsyncRelayClient",
-    "AsyncRequester",
     "AsyncResponder",
     "AsyncSubscriber",
     "Beyond",
@@ -94,10 +90,7 @@ __all__ = [
     "Missed",
     "Outgoing",
     "Page",
-    "Place",
     "PossibleLoss",
-    "PublishStream",
-    "Publisher",
     "PublisherConfig",
     "PublisherStats",
     "Query",
@@ -108,12 +101,10 @@ __all__ = [
     "RelayClient",
     "Reply",
     "Request",
-    "Requester",
     "Resolution",
     "Responder",
     "Retry",
     "Search",
-    "Subscribe",
     "Subscriber",
     "SubscriberConfig",
     "TopicInfo",
@@ -121,10 +112,6 @@ __all__ = [
     "Waiting",
     "Withheld",
     "connect",
-    "request",
-    "request_async",
-    "subscribe",
-    "subscribe_async",
     "subscribe_blocks",
     "subscribe_blocks_async",
 ]
@@ -135,10 +122,6 @@ _HOMES = {
     "BlockFilter": "_blocks",
     "subscribe_blocks": "_blocks",
     "subscribe_blocks_async": "_blocks",
-    "AsyncRequester": "requester",
-    "Requester": "requester",
-    "request": "requester",
-    "request_async": "requester",
     "AsyncResponder": "responder",
     "Responder": "responder",
     "HistoryPage": "_core.history",
@@ -149,18 +132,10 @@ _HOMES = {
     "connect": "connection",
     "Group": "group",
     "LogHandler": "log_handler",
-    "AsyncPublisher": "publisher",
-    "Publisher": "publisher",
-    "PublisherConfig": "publisher",
-    "PublisherStats": "publisher",
-    "LATEST": "session",
-    "Place": "session",
-    "Subscribe": "session",
-    "NO_RETRY": "stream",
-    "PublishStream": "stream",
-    "Retry": "stream",
-    "subscribe": "stream",
-    "subscribe_async": "stream",
+    "PublisherConfig": "_config",
+    "PublisherStats": "_core.lanes.sender",
+    "NO_RETRY": "_core.backoff",
+    "Retry": "_core.backoff",
     "ClientStatus": "_core.status",
     "AsyncSubscriber": "subscriber",
     "Subscriber": "subscriber",
@@ -170,7 +145,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    """Load streams, publishers and subscribers on first use; single calls need none of them."""
+    """Load `Client` and its parts on first use; single calls need none of them."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

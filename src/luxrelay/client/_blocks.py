@@ -19,7 +19,7 @@ from luxrelay.bus._storage_receipt import peer_key
 from luxrelay.client._core.backoff import Retry
 from luxrelay.client._core.ports import BasicRuntime
 from luxrelay.client._core.relay_choice import FAULTS
-from luxrelay.client._core.subscriptions.follow import Lost, Reconnection
+from luxrelay.client._core.subscriptions.reconnection import Lost, Reconnection
 from luxrelay.client._io.failover import Client, relays_of
 from luxrelay.client._io.no_loop import BlockingRuntime, iterate
 from luxrelay.client._io.runtime import AnyioRuntime
@@ -143,8 +143,18 @@ def subscribe_blocks(
     """Yield a relay's recent block announcements, then new ones, each verified and once.
 
     They come in the order of their arrival. Relays keep the last 1,024 in memory and do not catch
-    up on them, so heights may be skipped. The other arguments and the errors are those of
-    `subscribe`.
+    up on them, so heights may be skipped.
+
+    Args:
+        client: Supplies the relays, token and checks; it stays usable for other calls.
+        wanted: Which announcements; by default all finalized ones.
+        retry: How to reconnect.
+        lost: Called with each failure that will be retried, including the first connection.
+
+    Raises:
+        ClientUnreachableError: ``attempts_max`` consecutive attempts failed.
+        ClientRefusedError: the relay refuses the subscription.
+        ClientRemoteError: the relay sent something unusable.
     """
     runtime, wanted, retry = BlockingRuntime(), wanted or BlockFilter(), retry or Retry()
     yield from iterate(_follow(runtime, open_blocking_line, client, wanted, retry=retry, lost=lost))

@@ -247,11 +247,11 @@ def query(wanted: Query | Search, checks: Checks) -> Call[Page]:
     if isinstance(wanted, Query):
         path = f"/v1/namespaces/{_hex(wanted.namespace_id, c.NAMESPACE_BYTES)}/messages"
         fields = {"after_seq": wanted.after_seq, "to_seq": wanted.to_seq}
-        if wanted.offset:  # an older node knows no offset, and says so
+        if wanted.offset:
             fields["offset"] = wanted.offset
     fields |= {"from_ms": wanted.from_ms, "to_ms": wanted.to_ms}
     fields |= {"limit": wanted.limit, "cursor": wanted.cursor}
-    if wanted.descending:  # the same
+    if wanted.descending:
         fields["descending"] = "true"
     return _page(f"{path}?{urlencode(fields)}", checks, of_lane=isinstance(wanted, Query))
 

@@ -6,18 +6,18 @@ Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 from __future__ import annotations
 
 import threading
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 import anyio
 import anyio.lowlevel
 
-from luxrelay.bus import FeePayer, SigningKey, TFHECiphertext, sender_address
+from luxrelay.bus import FeePayer, NamespaceId, SigningKey, TFHECiphertext, lane, sender_address
 from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus._model.resolution import Resolution
@@ -32,10 +32,8 @@ from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
 from luxrelay.client._config import PublisherConfig
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.envelope import PayloadWrapper, with_attributes
-from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.history import HistoryPage, read_history
-from luxrelay.client._core.lanes.lane import PublishLane
-from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
+from luxrelay.client._core.lanes.sender import PublisherStats
 from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
@@ -46,19 +44,17 @@ from luxrelay.client._core.resolved import is_unknown, judged, resolved_call, un
 from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import name_or_id, namespace_of
-from luxrelay.client._io.connected_core import ConnectedCore
 from luxrelay.client._io.credentials import TokenCallback
 from luxrelay.client._io.failover import ask_first_firm
-from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
+from luxrelay.client._part import ClientPart, OpensOnUse
 from luxrelay.client._sender import make_sender
 from luxrelay.client._state.recorder import recorders
 from luxrelay.client._wire.directory import TopicPager
 from luxrelay.client.connection import Connection, Tokens, connect
 from luxrelay.client.group import Group
 from luxrelay.client.responder import AsyncResponder, Responder
-from luxrelay.client.running import AsyncForm
 from luxrelay.client.subscriber import (
     IN_FLIGHT,
     AsyncSubscriber,
@@ -83,71 +79,7 @@ def _connection(relays: Relays, token: str | TokenCallback | None) -> Connection
     return relays
 
 
-class _OpensOnUse(AsyncForm):
-    """Needs no ``async with``: awaiting it opens it, and so does the first `receive`."""
-
-    def __await__(self) -> Generator[Any, None, Self]:
-        return self.__aenter__().__await__()
-
-    async def __aenter__(self) -> Self:
-        if not self._entered:
-            return await super().__aenter__()
-        await self._before_receiving()
-        self._require_open()
-        return self
-
-    async def _before_receiving(self) -> None:
-        """Wait for the opening, which goes on if this call is cancelled."""
-        if not self._entered:
-            self._begin()
-        while not self._opened:
-            if self._ended:
-                return await self._end()
-            await self._changes.wait()
-        return None
-
-    async def aclose(self) -> None:
-        """Flush or save, then close. Call ``ack`` first to count the last message as handled."""
-        if self._entered and not self._ended:
-            self._require_own_loop()
-            await self._leave(None, by_receiver=False)
-
-
-class _ClientPart(_OpensOnUse):
-    """Runs on the core of an `AsyncClient`, and is closed with it at the latest."""
-
-    def __init__(self, owner: AsyncClient, topic: object, **options: Any) -> None:
-        self._owner = owner
-        super().__init__(topic, relay=owner._relay, **options)  # type: ignore[arg-type]  # noqa: SLF001
-
-    def _make_core(self, use: SocketUse) -> ConnectedCore:
-        del use
-        return self._owner._core  # noqa: SLF001
-
-    async def _open(self) -> None:
-        self._stack.enter_context(self._owner._owning(self))  # noqa: SLF001
-        await super()._open()  # type: ignore[safe-super]  # of the subscriber or the responder
-
-
-class AsyncSubscription(_ClientPart, AsyncSubscriber):
-    """An `AsyncSubscriber` on the connection of an `AsyncClient`."""
-
-    def _in_use(self) -> bool:
-        if isinstance(self._reader, GroupMember) or self._reader.acks:
-            return super()._in_use()
-        # Its receiver may yet leave the client's block, which saves the last message as handled.
-        return self._receiver() is not None and self._reader.has_unsaved_message
-
-
-class AsyncService(_ClientPart, AsyncResponder):
-    """An `AsyncResponder` on the connection of an `AsyncClient`."""
-
-    def _reply_lanes(self, *_: object) -> tuple[SenderContext, Callable[[str], PublishLane]]:
-        lanes = self._owner._lanes  # noqa: SLF001
-        return lanes.sender, lanes.lane
-
-
-class AsyncClient(_OpensOnUse):
+class AsyncClient(OpensOnUse):
     """Publishes, subscribes and makes requests on asyncio or trio, for any number of tasks.
 
     Open it with ``async with``, or await it and call ``aclose`` later. Closing ends its
@@ -162,11 +94,15 @@ class AsyncClient(_OpensOnUse):
         key: The sender's key, or the path of its file, which is created if missing. None generates
             a new key each time.
         config: Timeouts, and the limits of the queue that all topics share.
-        fee: Pays for each message.
-        replicas: A message counts as stored when so many relays have synced it; see
-            `AsyncPublisher`.
-        trusted_relays: The peer ids whose signatures count for that.
-        kzg: Commit to payloads with KZG instead of SHA3-256.
+        fee: Pays for each message. One that no prepaid quota covers is refused with code 1007.
+        replicas: A message counts as stored when so many relays, 16 at most, have synced it with
+            its blob and signed for that. One that has too few is sent again; after ``wait_s``,
+            `luxrelay.errors.ReplicationError` says how many have it. Above 1, a client with a key
+            file records its messages in the user's state folder, unless ``state`` names a file.
+        trusted_relays: The peer ids whose signatures count. By default the relay and those that it
+            names, which protects against lost disks but not against a dishonest relay.
+        kzg: Commit to payloads with KZG instead of SHA3-256. It needs ``luxrelay[kzg]`` here, on
+            the relays and at the subscribers, and takes about a second of CPU for each MiB.
         lazy: Connect at the first use, so that it opens at once while the relays are away. A wrong
             address or token then shows only in that call.
         pack: Have ``send`` put the records that are waiting into one signed message, for which
@@ -186,8 +122,6 @@ class AsyncClient(_OpensOnUse):
         KeyFileError: the key file cannot be used.
     """
 
-    _ends_unreferenced = True
-
     def __init__(
         self,
         relays: Relays = None,
@@ -205,7 +139,7 @@ class AsyncClient(_OpensOnUse):
         state: StateFiles | None = None,
     ) -> None:
         relay = _connection(relays, token)
-        super().__init__("client", relay, SocketUse.ALWAYS)
+        super().__init__("client", relay)
         self._core.name_owners(checked_owners(owners))
         self._state = state_paths(state)
         files = {namespace_of(name_or_id(topic)): path for topic, path in self._state.items()}
@@ -222,10 +156,10 @@ class AsyncClient(_OpensOnUse):
         self.address: bytes = sender_address(sender.key.public_field)
         """Of its key, 20 bytes."""
         self._lazy, self._left_block = lazy, False
-        self._parts: dict[_ClientPart, None] = {}
+        self._parts: dict[ClientPart, None] = {}
         """Its open subscribers and responders."""
         self._lanes = PublishLaneTable(self._core, sender)
-        self._wrapper = PayloadWrapper(self._core, pack=pack)
+        self._wrapper = PayloadWrapper(pack=pack)
         self._callers = Callers(self._core, self._lanes.lane, self.address)
 
     @property
@@ -237,6 +171,10 @@ class AsyncClient(_OpensOnUse):
     def stats(self) -> PublisherStats:
         """Counts of the messages of all topics by outcome."""
         return self._lanes.stats
+
+    def lane(self, topic: str | bytes) -> NamespaceId:
+        """Return the id of the lane that its messages to a topic go into, 20 bytes."""
+        return lane(namespace_of(name_or_id(topic)), self._lanes.sender.key.public_field)
 
     async def publish(
         self,
@@ -275,8 +213,8 @@ class AsyncClient(_OpensOnUse):
         await anyio.lowlevel.checkpoint_if_cancelled()
         self._require_open()
         blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
-        lane, timeout_s = self._lanes.lane(topic), optional_timeout(timeout_s)
-        return await lane.publish(blob, ciphertext, timeout_s=timeout_s)
+        timeout_s = optional_timeout(timeout_s)
+        return await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
     async def send(
         self,
@@ -334,7 +272,7 @@ class AsyncClient(_OpensOnUse):
                 most, so a page may be short and still have a cursor.
 
         Raises:
-            ClientRefusedError: no relay carries the topic, takes the token, or is new enough.
+            ClientRefusedError: no relay carries the topic, or takes the token.
             ClientUnreachableError: no relay can be reached.
             ClientRemoteError: a message fails verification, or the page is out of order.
         """
@@ -352,7 +290,18 @@ class AsyncClient(_OpensOnUse):
         ciphertext: TFHECiphertext | None = None,
         attributes: Mapping[str, str] | None = None,
     ) -> Reply:
-        """Publish a request and return the first reply; see `AsyncRequester`.
+        """Publish a request and return the first reply to it.
+
+        Args:
+            topic: Content topic of the service, such as ``/prices/1/quote``.
+            payload: Up to 2 MiB less 64 bytes; text is encoded as UTF-8.
+            timeout_s: Seconds to wait. A responder drops a request that reaches it later.
+            responders: The addresses whose replies count, as bytes or hex digits. By default anyone
+                who may publish to the reply topic can answer.
+            reply_topic: Where the responders answer; by default ``TOPIC/replies``.
+            ciphertext: Content for a TFHE sidecar of the request.
+            attributes: As for `publish`. The reply can have attributes only if they are given
+                here, even empty.
 
         Raises:
             RequestTimeoutError: no reply came in time; the request may have been handled.
@@ -385,14 +334,47 @@ class AsyncClient(_OpensOnUse):
         senders: Iterable[bytes | str] | None = None,
         ack: Literal["next", "explicit"] | None = None,
         ordered: bool = False,
-    ) -> AsyncSubscription:
-        """Return a subscriber of topics or of a pattern; see `AsyncSubscriber` for the arguments.
+    ) -> AsyncSubscriber:
+        """Return a subscriber of topics or of a pattern.
 
         It begins when it is awaited, entered with ``async with`` or iterated over, and ends with
-        its block, with the client, or when nothing refers to it or to its jobs. In a ``group``,
-        ``ack`` is ``"explicit"`` by default, so only `TopicMessage.ack` finishes a message.
+        its block, with the client, or when nothing refers to it or to its jobs.
+
+        Args:
+            topics: Content topic, such as ``/chat/1/room``, or a list of them; or namespace ids of
+                20 bytes. `TopicMessage.topic` tells their messages apart.
+            pattern: In place of ``topics``: all topics that match, such as ``/fleet/1/*`` or
+                ``/fleet/**``, or a list of up to 16. One that appears later is read from its oldest
+                stored message.
+            position: File in which the position is saved; a later run resumes from it, and may add
+                topics or leave some out.
+            start: Where to start in a topic without a saved position: ``"earliest"`` for all stored
+                messages, ``"latest"`` for those published after opening, ``Last(50)`` for the
+                newest 50 of each topic, or a `datetime` with a time zone. After the last two, the
+                stored messages come in the order of `history`.
+            on_event: Called in order with each event that is not a message: `Gap`, `Missed`,
+                `Withheld`, `Live`, `Beyond`, `Waiting`, `Displaced`, `Dropped`, `Reconnected`,
+                `Refused`. It must not call the subscriber.
+            config: Limits.
+            group: A consumer group, or its name: each message then goes to one of its members. The
+                relay keeps the position, and ``start`` counts only for a new group. It needs a
+                token.
+            max_in_flight: In a group with explicit acknowledgements, how many messages the
+                application may hold unsettled, 256 at most. Closing gives them back to the group.
+            senders: Deliver only the messages of these addresses, as bytes or hex digits; not in a
+                group. Those of others are still read, and count as handled.
+            ack: What finishes a message: ``"next"``, asking for the next one, or ``"explicit"``,
+                only `TopicMessage.ack` or the subscriber's ``ack``. Use that to commit a batch. It
+                is the default in a group.
+            ordered: Read as a validator does: a lane goes on only with its next sequence, dated no
+                earlier and allowed by the policy. The relay reports any other message as
+                `Refused`, and a hole as `Waiting`. Not with a pattern or a group.
+
+        Raises:
+            ClientRefusedError: the relay does not carry a topic, or refuses the token.
+            ClientFileError: the position file is damaged, in use, or has none of the topics.
         """
-        return AsyncSubscription(
+        return AsyncSubscriber(
             self,
             topics,
             pattern=pattern,
@@ -453,7 +435,7 @@ class AsyncClient(_OpensOnUse):
 
         Raises:
             ClientArgumentError: the pattern is invalid.
-            ClientRefusedError: the token allows none of them, or the relay has no patterns.
+            ClientRefusedError: the token allows none of them.
             ClientUnreachableError: no relay answers.
         """
         self._require_open()
@@ -471,9 +453,21 @@ class AsyncClient(_OpensOnUse):
         group: Group | str | None = None,
         reply_topic: str | None = None,
         max_in_flight: int = WINDOW_MAX,
-    ) -> AsyncService:
-        """Return a responder, which begins and ends as a subscriber does; see `AsyncResponder`."""
-        return AsyncService(
+    ) -> AsyncResponder:
+        """Return a responder, which begins and ends as a subscriber does.
+
+        Args:
+            topic: Content topic of the service, such as ``/prices/1/quote``.
+            group: A consumer group, or its name: each request then goes to one member, and to
+                another if that one ends before its reply is stored. Without one, every responder
+                gets every request that is published while it is open.
+            reply_topic: Where the callers listen; by default ``TOPIC/replies``.
+            max_in_flight: In a group, how many requests may be without a reply, 256 at most.
+
+        Raises:
+            ClientRefusedError: the relay does not carry the reply topic, or refuses the token.
+        """
+        return AsyncResponder(
             self, topic, group=group, reply_topic=reply_topic, max_in_flight=max_in_flight
         )
 
@@ -530,7 +524,7 @@ class AsyncClient(_OpensOnUse):
 
         If the handler raises `RequestFailedError`, so does the caller, with that text as its
         ``reason``. Any other exception is logged, and the caller learns only its type. Errors and
-        the other arguments are those of `work` and `AsyncResponder`.
+        the other arguments are those of `work` and `respond`.
         """
         run = _workers.WorkerRun(handler, concurrency, stop, blocking=False)
         service = self.respond(topic, group=group, reply_topic=reply_topic)
@@ -546,13 +540,14 @@ class AsyncClient(_OpensOnUse):
         await super().__aexit__(kind, error, trace)
 
     @contextmanager
-    def _owning(self, part: _ClientPart) -> Iterator[None]:
+    def _owning(self, part: ClientPart) -> Iterator[None]:
         self._require_open()
         self._parts[part] = None
         try:
             yield
         finally:
             del self._parts[part]
+            self._changes.notify()  # a client that was dropped ends with its last part
 
     async def _publish_blob(
         self,
@@ -687,6 +682,10 @@ class Client(BlockingForm[AsyncClient]):
             return self._call(read)
         return inner.stats
 
+    def lane(self, topic: str | bytes) -> NamespaceId:
+        """Return the id of the lane that its messages to a topic go into, 20 bytes."""
+        return self._inner.lane(topic)
+
     def publish(
         self,
         topic: str | bytes,
@@ -796,7 +795,7 @@ class Client(BlockingForm[AsyncClient]):
         ack: Literal["next", "explicit"] | None = None,
         ordered: bool = False,
     ) -> Subscriber:
-        """Return an open subscriber of topics or of a pattern; see `AsyncSubscriber`.
+        """Return an open subscriber of topics or of a pattern; see `AsyncClient.subscribe`.
 
         It ends with its ``with`` block, its ``close`` or the client, or when nothing refers to it
         or to its jobs. In a ``group``, only `TopicMessage.ack` finishes a message. ``on_event``
@@ -842,7 +841,7 @@ class Client(BlockingForm[AsyncClient]):
         reply_topic: str | None = None,
         max_in_flight: int = WINDOW_MAX,
     ) -> Responder:
-        """Return an open responder, which ends as a subscriber does; see `AsyncResponder`."""
+        """Return an open responder, which ends as a subscriber does; see `AsyncClient.respond`."""
         inner = self._open_inner().respond(
             topic, group=group, reply_topic=reply_topic, max_in_flight=max_in_flight
         )
@@ -892,10 +891,9 @@ class Client(BlockingForm[AsyncClient]):
         self._call(anyio.lowlevel.checkpoint)  # raises if it is closed, or this is its own thread
         return inner
 
-    def _adopt(self, kind: type[_Blocking], inner: _ClientPart) -> _Blocking:
+    def _adopt(self, kind: type[_Blocking], inner: ClientPart) -> _Blocking:
         """Open a part on this client's thread, and return its blocking form."""
-        part = kind.__new__(kind)  # its own constructor would make a standalone one
-        BlockingForm.__init__(part, inner, self._thread)
+        part = kind(inner, self._thread)
         for closed in [each for each in list(self._parts) if not each._open]:  # noqa: SLF001
             self._parts.pop(closed, None)
         self._parts[alias(part)] = None

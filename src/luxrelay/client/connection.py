@@ -339,14 +339,13 @@ class RelayContext:
     token: str = field(default="", repr=False)
     token_in_clear: bool = False
     fallbacks: tuple[str, ...] = ()
-    """Apart from ``url``, so that an earlier release reads the file and uses the first relay."""
+    """The relays after the first."""
     admin: str = ""
     """The admin listener of the first relay, for commands; empty if it is not known."""
     sync: str = ""
     """Its sync port, likewise."""
     tokens: tuple[str, ...] = field(default=(), repr=False)
-    """One for each relay, if they share none. ``token`` is then empty, since an earlier release
-    would send it to all."""
+    """One for each relay, if they share none; ``token`` is then empty."""
 
     @classmethod
     def of(

@@ -173,7 +173,7 @@ class RelayClient:
 
         Args:
             messages: The signed messages.
-            replicas: Relays that must have synced each message, as `Publisher` takes it.
+            replicas: Relays that must have synced each message, as `Client` takes it.
             trusted_relays: The peer ids whose storage receipts count; by default those that the
                 relay names.
             wait_s: How long the relay waits for the replicas: 30 s and half of the client's

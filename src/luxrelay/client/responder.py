@@ -5,89 +5,54 @@ Source: docs/how-to/request-and-reply.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
-from pathlib import Path
 from typing import Self
 
-from luxrelay.bus import FeePayer, SigningKey, sender_address
-from luxrelay.bus._model.groups import WINDOW_MAX
-from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._arguments import as_bytes, expect
 from luxrelay.client._blocking.form import BlockingForm
+from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._core.activity import Receiving
 from luxrelay.client._core.envelope import with_attributes
-from luxrelay.client._core.lanes.lane import PublishLane, close_lanes
-from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.requests.envelopes import Request
 from luxrelay.client._core.requests.reply_topic import ReplyTopic
 from luxrelay.client._core.requests.service import RequestService
-from luxrelay.client._core.topics import Topics, checked_topic, namespace_of
-from luxrelay.client.connection import Connection
+from luxrelay.client._core.topics import Topics, checked_topic
+from luxrelay.client._part import ClientPart, Owner
 from luxrelay.client.group import Group
-from luxrelay.client.publisher import _sender
-from luxrelay.client.running import AsyncForm, stop_async_iteration, stop_iteration
+from luxrelay.client.running import stop_async_iteration, stop_iteration
 from luxrelay.client.subscriber import _reader
 
 
-class AsyncResponder(AsyncForm):
-    """Answers the requests of a topic on asyncio or trio; open it with ``async with``.
+class AsyncResponder(ClientPart):
+    """Answers the requests of a topic on asyncio or trio; `AsyncClient.respond` returns one.
 
     One task at a time may iterate over it, and any task may reply. It skips messages that are not
     requests, and requests whose caller has stopped waiting.
-
-    Args:
-        topic: Content topic of the service, such as ``/prices/1/quote``.
-        key: Signs the replies: a key, or the path of its file, which is created if missing. None
-            generates a new key. Give each process its own.
-        relay: The result of `connect`; by default ``connect()``.
-        group: A consumer group, or its name: each request then goes to one member, and to another
-            if that one ends before its reply is stored. Without one, every responder gets every
-            request that is published while it is open.
-        reply_topic: Where the callers listen; by default ``TOPIC/replies``.
-        max_in_flight: In a group, how many requests may be without a reply, 256 at most.
-        fee: Pays for each reply.
-
-    Raises:
-        ClientUnreachableError: the relay cannot be reached on opening.
-        ClientRefusedError: the relay does not carry the reply topic, or refuses the token.
     """
-
-    _ends_unreferenced = True
 
     def __init__(
         self,
+        owner: Owner,
         topic: str,
-        key: SigningKey | Path | str | None = None,
         *,
-        relay: Connection | None = None,
-        group: Group | str | None = None,
-        reply_topic: str | None = None,
-        max_in_flight: int = WINDOW_MAX,
-        fee: PrepaidPayer | FeePayer | None = None,
+        group: Group | str | None,
+        reply_topic: str | None,
+        max_in_flight: int,
     ) -> None:
         topics = Topics(checked_topic(topic))
-        super().__init__(topic, relay)
+        super().__init__(owner, topic)
         self.topic = topic
         """The content topic."""
-        core, replies = self._core, ReplyTopic(self._core, topic, reply_topic)
+        core = self._core
+        replies = ReplyTopic(core, topic, reply_topic)
         # A new group begins with the stored requests, since their callers may still wait.
         reader = _reader(
             core, topics, latest=group is None, group=group, in_flight_max=max_in_flight
         )
-        self._own_lanes: list[PublishLane] = []
-        sender, lane = self._reply_lanes(replies.name, key, fee)
-        self._service = RequestService(core, topic, reader, replies, lane)
-        self.address: bytes = sender_address(sender.key.public_field)
-        """Of its key, 20 bytes; a caller may list it in ``responders``."""
-
-    def _reply_lanes(
-        self, topic: str, key: SigningKey | Path | str | None, fee: PrepaidPayer | FeePayer | None
-    ) -> tuple[SenderContext, Callable[[str], PublishLane]]:
-        """Return who signs the replies, and what returns the lane of their topic."""
-        sender = _sender(key, fee=fee)
-        self._own_lanes.append(lane := PublishLane(self._core, sender, topic, namespace_of(topic)))
-        return sender, lambda _: lane
+        self._service = RequestService(core, topic, reader, replies, owner._lanes.lane)  # noqa: SLF001
+        self.address: bytes = owner.address
+        """Of the client's key, 20 bytes; a caller may list it in ``responders``."""
 
     def __aiter__(self) -> Self:
         return self
@@ -144,56 +109,28 @@ class AsyncResponder(AsyncForm):
         return await self._service.take(timeout_s, receiving)
 
     async def _open(self) -> None:
+        await super()._open()
         await self._core.open([self.topic])
         await self._service.check_reply_topic(self.address)
-        for lane in self._own_lanes:
-            self._stack.push_async_callback(lane.stop)
-            await lane.open()
         self._stack.push_async_callback(self._service.stop)
         await self._service.open()
 
     async def _close(self, error: BaseException | None) -> None:
-        try:  # the replies first: one that is stored finishes its request
-            await close_lanes(self._own_lanes, error)
-        finally:
-            await self._service.close(error)
-
-    def _warn_of_unsent(self) -> None:
-        for lane in self._own_lanes:
-            lane.warn_of_unsent()
+        await self._service.close(error)
 
 
 class Responder(BlockingForm[AsyncResponder]):
-    """The blocking form of `AsyncResponder`, with the same arguments, methods and errors.
+    """The blocking form of `AsyncResponder`; `Client.respond` returns one that is open.
 
-    The constructor opens it. One thread at a time may iterate over it, and any thread may reply.
+    One thread at a time may iterate over it, and any thread may reply.
     """
 
-    def __init__(
-        self,
-        topic: str,
-        key: SigningKey | Path | str | None = None,
-        *,
-        relay: Connection | None = None,
-        group: Group | str | None = None,
-        reply_topic: str | None = None,
-        max_in_flight: int = WINDOW_MAX,
-        fee: PrepaidPayer | FeePayer | None = None,
-    ) -> None:
-        inner = AsyncResponder(
-            topic,
-            key,
-            relay=relay,
-            group=group,
-            reply_topic=reply_topic,
-            max_in_flight=max_in_flight,
-            fee=fee,
-        )
-        super().__init__(inner)
+    def __init__(self, inner: AsyncResponder, thread: LoopThread) -> None:
+        super().__init__(inner, thread)
 
     @property
     def address(self) -> bytes:
-        """The address of its key, 20 bytes; a caller may list it in ``responders``."""
+        """The address of the client's key, 20 bytes; a caller may list it in ``responders``."""
         return self._running.address
 
     def __iter__(self) -> Self:

@@ -27,7 +27,6 @@ from luxrelay.client._arguments import expect, optional_timeout
 from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving, Signal, not_open
 from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, read_status, status_of
 from luxrelay.client._io.connected_core import ConnectedCore
-from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._io.references import alias, when_unreferenced
 from luxrelay.client._io.tasks import running_loop, running_task, spawn
 from luxrelay.client.connection import Connection, connect
@@ -75,25 +74,19 @@ class AsyncForm(ABC):
     Args:
         name: Stands for it in errors.
         relay: Its relays; by default ``connect()``.
-        use: When it keeps a WebSocket to one of them.
     """
 
     _ends_unreferenced: ClassVar[bool] = False
     """It serves only the application, so it closes once that has dropped it."""
 
-    def __init__(
-        self,
-        name: str,
-        relay: Connection | None,
-        use: SocketUse = SocketUse.WHILE_BUSY,
-    ) -> None:
+    def __init__(self, name: str, relay: Connection | None) -> None:
         if relay is not None:
             expect(relay, Connection, "relay", "give relay=connect(url, token)")
         self._name = name
         self._relay = relay or connect()
         self._stack = AsyncExitStack()
         """What its task releases."""
-        self._core = self._make_core(use)
+        self._core = self._make_core()
         self._entered = self._opened = False
         self._stage = Stage.RUNNING
         self._unreferenced = False
@@ -109,8 +102,8 @@ class AsyncForm(ABC):
         self._changed_ms = self._core.runtime.wall_ms()
         """When it was made, or closed."""
 
-    def _make_core(self, use: SocketUse) -> ConnectedCore:
-        core = ConnectedCore(self._relay, use)
+    def _make_core(self) -> ConnectedCore:
+        core = ConnectedCore(self._relay)
         self._stack.push_async_callback(core.aclose)
         return core
 
@@ -282,7 +275,7 @@ class AsyncForm(ABC):
     async def _before_receiving(self) -> None:  # noqa: B027  most are open by then
         """Do what the first `receive` needs."""
 
-    def _handled(self) -> None:  # noqa: B027  a publisher has none
+    def _handled(self) -> None:  # noqa: B027  a client has none
         """Count the last message that was given out as handled."""
 
     def _warn_of_unsent(self) -> None:  # noqa: B027  a subscriber has none

@@ -1,7 +1,6 @@
 """`Subscriber` and `AsyncSubscriber`: the messages of topics, over restarts of either side.
 
-Each is a `ClientSubscription` or a group's `GroupMember`, on a core of its own or on that of a
-`Client`.
+Each is a `ClientSubscription` or a group's `GroupMember` on the core of a client.
 
 Source: docs/reference/subscribing.md.
 """
@@ -10,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
@@ -20,6 +19,7 @@ import anyio.from_thread
 from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.bus._topic_warning import topic_warning
 from luxrelay.client._blocking.form import BlockingForm
+from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._config import SubscriberConfig as SubscriberConfig  # noqa: PLC0414
 from luxrelay.client._core.activity import LOG, Activity, Receiving, not_open
 from luxrelay.client._core.client import ClientCore
@@ -27,7 +27,6 @@ from luxrelay.client._core.event_log import EventLog, describe
 from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.message import TopicMessage as TopicMessage  # noqa: PLC0414  its public path
 from luxrelay.client._core.owners.check import OwnerCheck
-from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.senders import KnownSenders, addresses
@@ -38,12 +37,11 @@ from luxrelay.client._core.topics import Topics
 from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
+from luxrelay.client._part import ClientPart, Owner
 from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.client._state.position_log import PositionLog
-from luxrelay.client.connection import Connection
 from luxrelay.client.group import Group
-from luxrelay.client.running import AsyncForm, Stage, stop_async_iteration, stop_iteration
-from luxrelay.client.session import LATEST
+from luxrelay.client.running import Stage, stop_async_iteration, stop_iteration
 from luxrelay.client.values import Event
 from luxrelay.errors import ClientArgumentError
 
@@ -143,63 +141,28 @@ def _own_job(job: TopicMessage | None, call: str) -> TopicMessage:
     return job
 
 
-class AsyncSubscriber(AsyncForm):
-    """Follows all lanes of its topics on asyncio or trio; open it with ``async with``.
+class AsyncSubscriber(ClientPart):
+    """Follows all lanes of its topics on asyncio or trio; `AsyncClient.subscribe` returns one.
 
     Only one task at a time may iterate over it, except in a group with explicit acknowledgements.
     Once open, it reconnects after any outage.
-
-    Args:
-        topic: Content topic, such as ``/chat/1/room``, or a list of them. Up to 64 share a
-            connection, by default. `TopicMessage.topic` tells their messages apart.
-        pattern: In place of ``topic``: all topics that match, such as ``/fleet/1/*`` or
-            ``/fleet/**``, or a list of up to 16. One that appears later is read from its oldest
-            stored message.
-        relay: The result of `connect`; by default ``connect()``.
-        position: File in which the position is saved; a later run resumes from it, and may add
-            topics or leave some out.
-        start: Where to start in a topic without a saved position: ``"earliest"`` for all stored
-            messages, ``"latest"`` for those published after opening, ``Last(50)`` for the newest 50
-            of each topic, or a `datetime` with a time zone. After the last two, the stored messages
-            come in the order of `AsyncClient.history`.
-        on_event: Called in order with each event that is not a message: `Gap`, `Missed`,
-            `Withheld`, `Live`, `Beyond`, `Waiting`, `Displaced`, `Dropped`, `Reconnected`,
-            `Refused`. It must not call the subscriber.
-        config: Limits.
-        group: A consumer group, or its name: each message then goes to one of its members. The
-            relay keeps the position, and ``start`` counts only for a new group. It needs a token.
-        ack: What finishes a message: ``"next"``, asking for the next one, or ``"explicit"``, only
-            `TopicMessage.ack` or the subscriber's `ack`. Use that to commit a batch.
-        max_in_flight: In a group with explicit acknowledgements, how many messages the application
-            may hold unsettled, 256 at most. Closing gives them back to the group.
-        senders: Deliver only the messages of these addresses, as bytes or hex digits; not in a
-            group. Those of others are still read, and count as handled.
-        owners: The owner of each of some topics, as for `AsyncClient`.
-
-    Raises:
-        ClientUnreachableError: the relay cannot be reached on opening.
-        ClientRefusedError: the relay refuses the token.
-        ClientFileError: the position file is damaged, in use, or has none of the topics.
     """
-
-    _ends_unreferenced = True
 
     def __init__(
         self,
-        topic: str | Iterable[str] | None = None,
+        owner: Owner,
+        topic: str | bytes | Iterable[str] | Iterable[bytes] | None,
         *,
-        pattern: str | Iterable[str] | None = None,
-        relay: Connection | None = None,
-        position: Path | str | None = None,
-        start: Start = "earliest",
-        on_event: Callable[[Event], None] = log_event,
-        config: SubscriberConfig | None = None,
-        group: Group | str | None = None,
-        ack: Literal["next", "explicit"] = "next",
-        max_in_flight: int = IN_FLIGHT,
-        senders: Iterable[bytes | str] | None = None,
-        owners: Mapping[str, bytes | str] | None = None,
-        ordered: bool = False,
+        pattern: str | Iterable[str] | None,
+        position: Path | str | None,
+        start: Start,
+        on_event: Callable[[Event], None],
+        config: SubscriberConfig | None,
+        group: Group | str | None,
+        ack: Literal["next", "explicit"],
+        max_in_flight: int,
+        senders: Iterable[bytes | str] | None,
+        ordered: bool,
     ) -> None:
         stored = stored_start(start)
         if ack not in ("next", "explicit"):
@@ -213,12 +176,11 @@ class AsyncSubscriber(AsyncForm):
         """The content topic."""
         self.topics = names
         """The content topics, or the patterns; ``topic`` is the first."""
-        super().__init__(self.topic, relay)
-        self._core.name_owners(checked_owners(owners))
+        super().__init__(owner, self.topic)
         self._reader = _reader(
             self._core,
             topics,
-            latest=start == LATEST,
+            latest=start == "latest",
             start=stored,
             position=position,
             on_event=on_event,
@@ -345,9 +307,13 @@ class AsyncSubscriber(AsyncForm):
         super()._dropped()
 
     def _in_use(self) -> bool:
-        return bool(self._reader.jobs)
+        if isinstance(self._reader, GroupMember) or self._reader.acks:
+            return bool(self._reader.jobs)
+        # Its receiver may yet leave the client's block, which saves the last message as handled.
+        return self._receiver() is not None and self._reader.has_unsaved_message
 
     async def _open(self) -> None:
+        await super()._open()
         self._stack.push_async_callback(self._reader.stop)
         if settler := _settler(self._reader):
             settler.block_on = partial(self._block_on, threading.get_ident())
@@ -372,46 +338,10 @@ class AsyncSubscriber(AsyncForm):
 
 
 class Subscriber(BlockingForm[AsyncSubscriber]):
-    """The blocking form of `AsyncSubscriber`, with the same arguments, methods and errors.
+    """The blocking form of `AsyncSubscriber`; `Client.subscribe` returns one that is open."""
 
-    The constructor opens it. ``on_event`` is called in the subscriber's background thread.
-    """
-
-    def __init__(
-        self,
-        topic: str | Iterable[str] | None = None,
-        *,
-        pattern: str | Iterable[str] | None = None,
-        relay: Connection | None = None,
-        position: Path | str | None = None,
-        start: Start = "earliest",
-        on_event: Callable[[Event], None] = log_event,
-        config: SubscriberConfig | None = None,
-        group: Group | str | None = None,
-        ack: Literal["next", "explicit"] = "next",
-        max_in_flight: int = IN_FLIGHT,
-        senders: Iterable[bytes | str] | None = None,
-        owners: Mapping[str, bytes | str] | None = None,
-    ) -> None:
-        super().__init__(
-            AsyncSubscriber(
-                topic,
-                pattern=pattern,
-                relay=relay,
-                position=position,
-                start=start,
-                on_event=on_event,
-                config=config,
-                group=group,
-                ack=ack,
-                max_in_flight=max_in_flight,
-                senders=senders,
-                owners=owners,
-            )
-        )
-
-    def _run(self, inner: AsyncSubscriber, *, forked: bool) -> None:
-        super()._run(inner, forked=forked)
+    def __init__(self, inner: AsyncSubscriber, thread: LoopThread) -> None:
+        super().__init__(inner, thread)
         reader, self._explicit = inner._reader, inner._explicit  # noqa: SLF001
         self._last = threading.local()
         if settler := _settler(reader):

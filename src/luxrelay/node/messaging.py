@@ -37,12 +37,12 @@ from luxrelay.channel._proof_frame import OVERHEAD_BYTES_MAX, attach_proof
 from luxrelay.channel.runtime.lanes import ChannelLanes
 from luxrelay.channel.runtime.messaging import PAYLOAD_BYTES_MAX, envelope_of
 from luxrelay.client import Outgoing, Receipt
+from luxrelay.client._config import PublisherConfig
 from luxrelay.client._core.lanes.inline import PlainRelay
 from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.ports import LaneStatus, Limits, ReplicaRequirement
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._state.recorder import Recorder
-from luxrelay.client.publisher import PublisherConfig
 from luxrelay.errors import GatewayError, LuxRelayError, MessagingError
 from luxrelay.store import RelayStore, StoredMessage, layout
 from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse

@@ -14,7 +14,7 @@ from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay._relay.net.bans import BanList
 from luxrelay.archive.source.segment_files import read_segment
 from luxrelay.channel import ChannelScope, SqlitePersistence
-from luxrelay.client import Publisher, Subscriber, connect
+from luxrelay.client import Client, connect
 from luxrelay.errors import ArchiveError, ChannelError, ClientFileError, LuxRelayError
 
 pytestmark = [
@@ -113,9 +113,9 @@ def test_clients_refuse(stored, eventually):
     with stored.running_relay(eventually) as runtime:
         relay = connect(runtime.gateway)
         with pytest.raises(ClientFileError, match="the file of positions has format version 9"):
-            Subscriber(TOPIC, relay=relay, position="position.json")
+            Client(relay).subscribe(TOPIC, position="position.json")
         with pytest.raises(ClientFileError, match="publisher state has format version 9"):
-            Publisher(TOPIC, "keys/secp256k1.pem", relay=relay, state="publisher.json")
+            Client(relay, key="keys/secp256k1.pem", state={TOPIC: "publisher.json"})
 
 
 @pytest.mark.parametrize("kind", ["arrow", "parquet"])

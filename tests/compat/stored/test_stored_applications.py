@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay.client import Publisher, Subscriber, connect
+from luxrelay.client import Client, connect
 from luxrelay.errors import ClientRefusedError, PublishError
 
 pytestmark = [
@@ -26,8 +26,8 @@ def relays(stored, eventually, monkeypatch):
         yield {name: connect(runtime.gateway, token) for name, token in tokens.items()}
 
 
-def texts(count, topic, **options):
-    with Subscriber(topic, **options) as subscriber:
+def texts(count, topic, relay, **options):
+    with Client(relay) as client, client.subscribe(topic, ack="next", **options) as subscriber:
         return [subscriber.receive(120).text for _ in range(count)]
 
 
@@ -37,10 +37,10 @@ def test_the_relay_keeps_groups_policies_and_limits(relays):
 
     assert sorted(texts(4, JOBS, group="packers", relay=app)) == [f"job {n}" for n in (3, 4, 5, 6)]
     assert texts(3, JOBS, group="ordered", relay=app) == ["job 4", "job 5", "job 6"]
-    with Publisher(CLUB, "owner.pem", relay=app) as owner:
-        assert owner.publish("still a writer").stored
-    with pytest.raises(PublishError, match="1003"), Publisher(CLUB, "bob.pem", relay=app) as bob:
-        bob.publish("the received version has removed me")
+    with Client(app, key="owner.pem") as owner:
+        assert owner.publish(CLUB, "still a writer").stored
+    with pytest.raises(PublishError, match="1003"), Client(app, key="bob.pem") as bob:
+        bob.publish(CLUB, "the received version has removed me")
     assert texts(1, JOBS, relay=limited) == ["job 1"]
     with pytest.raises(ClientRefusedError, match=r"gateway\.scope"):
         texts(1, CLUB, relay=limited)
@@ -51,12 +51,12 @@ def test_clients_go_on_from_their_files(relays):
     app = relays["app"]
 
     assert texts(3, JOBS, position="killed.position", relay=app) == ["job 4", "job 5", "job 6"]
-    with Publisher(ROOM, "pending.pem", state="pending.json", relay=app) as resumed:
-        resumed.publish("next")
-    with Subscriber(ROOM, relay=app) as subscriber:
+    with Client(app, key="pending.pem", state={ROOM: "pending.json"}) as resumed:
+        resumed.publish(ROOM, "next")
+    with Client(app) as client, client.subscribe(ROOM) as subscriber:
         messages = [subscriber.receive(120) for _ in range(4)]
-    own = [(x.header.seq, x.text) for x in messages if x.header.namespace_id == resumed.lane]
+    own = [(x.header.seq, x.text) for x in messages if x.header.namespace_id == resumed.lane(ROOM)]
     assert own == [(1, "stored"), (2, "pending"), (3, "next")]
-    with Publisher(ROOM, "remembered.pem", relay=app) as remembered:
-        remembered.publish("after three that the relay has lost")
+    with Client(app, key="remembered.pem") as remembered:
+        remembered.publish(ROOM, "after three that the relay has lost")
     assert remembered.stats.last_seq == 4

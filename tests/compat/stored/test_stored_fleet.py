@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.client import Client, Displaced, Group, Live, Publisher, RelayClient, connect
+from luxrelay.client import Client, Displaced, Group, Live, RelayClient, connect
 from luxrelay.errors import ClientRefusedError
 from luxrelay.node.folder import DataFolder
 
@@ -112,7 +112,7 @@ def test_a_recorded_message_is_completed(stored, relay, eventually):
 
     with stored.running_relay(eventually, "second") as second:
         connection = connect(second.gateway)
-        with Publisher(ROOM, "recorded.pem", relay=connection, replicas=2) as publisher:
-            publisher.publish("next")
+        with Client(connection, key="recorded.pem", replicas=2) as publisher:
+            publisher.publish(ROOM, "next")
         with Client(second.gateway) as client:
             assert [each.text for each in client.history(ROOM)] == ["recorded", "next"]

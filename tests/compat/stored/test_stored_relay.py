@@ -14,8 +14,9 @@ from luxrelay import channel
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._model.events import Progress
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.client import AsyncRelayClient, Client, Publisher, Subscriber, connect
+from luxrelay.client import AsyncRelayClient, Client, connect
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
+from luxrelay.client._core.subscriptions.position_formats import load_position
 from luxrelay.client._state.position_log import parse_log
 from luxrelay.keyfile import read_key_file
 from luxrelay.sync import RelaySyncClient
@@ -131,12 +132,15 @@ def test_subscriber_and_publisher_go_on(stored, relay):
     """The relay lacks the publisher's sequence 4, which must not be signed a second time."""
     connection, read = connect(relay.gateway), list(stored.expected["read"]["position.json"])
     for count in (5, 5):
-        with Subscriber(TOPIC, relay=connection, position="position.json") as subscriber:
+        with (
+            Client(connection) as client,
+            client.subscribe(TOPIC, position="position.json") as subscriber,
+        ):
             headers = [subscriber.receive(120).header for _ in range(count)]
             subscriber.ack()
         read += [["0x" + each.namespace_id.hex(), each.seq] for each in headers]
-    with Publisher(TOPIC, "keys/secp256k1.pem", relay=connection, state="publisher.json") as sender:
-        sender.publish(b"next")
+    with Client(connection, key="keys/secp256k1.pem", state={TOPIC: "publisher.json"}) as sender:
+        sender.publish(TOPIC, b"next")
 
     assert sorted(read) == stored.slots
     assert sender.stats.last_seq == 5
@@ -150,7 +154,7 @@ def test_a_position_shrinks_once_the_horizon_has_passed_it():
     """Lanes without a timestamp are dated by the first notice."""
     topics = [topic_namespace(TOPIC)]
     position = SubscriberPosition(topics)
-    position.restore(*parse_log(Path("position.json").read_bytes()))
+    load_position(position, *parse_log(Path("position.json").read_bytes()))
     lanes = []
     for horizon_ms in (1, 2**62):
         position.advance_to(Progress(2**62, horizon_ms), topics)

@@ -7,7 +7,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from luxrelay import Client, Publisher
+from luxrelay import Client
 from luxrelay.client._core.lanes import backlog, sender
 from luxrelay.errors import PublishError
 
@@ -19,7 +19,7 @@ SIZES = {20: 80, 6_000: 12, 70_000: 6, 600_000: 1}
 
 @contextmanager
 def opened():
-    """Yield `send`, `publish` and `flush`: of a `Publisher`, a `Client`, or one per message."""
+    """Yield `send`, `publish` and `flush`: of one client, or of one per message."""
     topic, key = SETTINGS["topic"], Path(SETTINGS["home"], "key.pem")
     if SETTINGS.get("one_shot"):
 
@@ -30,9 +30,9 @@ def opened():
         yield publish_alone, publish_alone, lambda: None
         return
     if not SETTINGS.get("beside"):
-        state = Path(SETTINGS["files"], "state") if SETTINGS["state"] else None
-        with Publisher(topic, key, relay=relays(), replicas=2, state=state) as publisher:
-            yield publisher.send, publisher.publish, publisher.flush
+        state = {topic: Path(SETTINGS["files"], "state")} if SETTINGS["state"] else None
+        with Client(relays(), key=key, replicas=2, state=state) as client:
+            yield partial(client.send, topic), partial(client.publish, topic), client.flush
         return
     with Client(relays(), key=key, replicas=2) as client:
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import anyio
 
-from luxrelay import Client, Last, Subscriber
+from luxrelay import Client, Last
 from luxrelay.client import Beyond, Dropped, Gap, Withheld
 from luxrelay.client._core.reader.machine import Reader
 from luxrelay.client._core.reader.search import Fetched
@@ -51,10 +51,8 @@ def main():
         options["start"] = Last(SETTINGS["last"])
     if SETTINGS.get("pattern"):
         reader = Client(relays()).subscribe(pattern=SETTINGS["pattern"], **options)
-    elif SETTINGS.get("beside"):
-        reader = Client(relays()).subscribe(SETTINGS["topic"], **options)
     else:
-        reader = Subscriber(SETTINGS["topic"], relay=relays(), **options)
+        reader = Client(relays()).subscribe(SETTINGS["topic"], **options)
     with reader:
         tell("opened")
         for message in reader:

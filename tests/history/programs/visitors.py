@@ -6,11 +6,10 @@ Keys and topics follow from the round, so a round that a kill has repeated needs
 import hashlib
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from itertools import count
 from pathlib import Path
 
-from luxrelay import Client, Publisher
+from luxrelay import Client
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.client._state import lane_mark
 from luxrelay.errors import PublishError
@@ -29,16 +28,14 @@ def key_of(*names):
 def publish(what, topics, key, state=None):
     """Send one message to each topic; a sender with a state has only one."""
     sent = []
-    make = (
-        partial(Publisher, *topics, state=state, relay=RELAY) if state else partial(Client, RELAY)
-    )
+    files = {topics[0]: state} if state else None
     try:
-        with make(key=key, replicas=2) as sender:
+        with Client(RELAY, key=key, replicas=2, state=files) as sender:
             for topic in topics:
                 payload = f"{SETTINGS['name']}.{SETTINGS['run']}.{next(NUMBERS)} ".encode()
                 sent.append(described(payload) | {"topic": topic})
                 tell("sent", **sent[-1], by=what)
-                sender.send(payload) if state else sender.send(topic, payload)
+                sender.send(topic, payload)
     except PublishError as error:
         tell("error", text=f"{what}: {error}"[:300])
     else:

@@ -23,17 +23,10 @@ import pytest
 from forked import run_command
 from hanging_ports import GATEWAYS, RELAYS, Encrypted, Listener, opened
 
+from luxrelay import AsyncClient, connect
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import build_parser
-from luxrelay.client import (
-    AsyncRelayClient,
-    PublishStream,
-    RelayClient,
-    Retry,
-    Subscribe,
-    subscribe,
-    subscribe_async,
-)
+from luxrelay.client import NO_RETRY, AsyncRelayClient, RelayClient, subscribe_blocks
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError, LuxRelayError
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import SubscribeWanted
@@ -266,22 +259,12 @@ def test_a_signal_ends_a_waiting_command_at_once(
     assert "Traceback" not in said
 
 
-def publish_nothing(client: RelayClient) -> None:
-    """Wait for the receipts of no message."""
-    with PublishStream(client) as stream:
-        stream.publish([])
-
-
 GATEWAY_CALLS: dict[str, Callable[[RelayClient], object]] = {
     "head": lambda client: client.head(topic_namespace(TOPIC)),
     "peers": lambda client: client.described("/v1/peers"),
     "blob": lambda client: client.blob(bytes(32)),
-    "subscribe": lambda client: list(
-        subscribe(client, WANTED, retry=Retry(first_contact_s=0.5, first_s=0.01))
-    ),
-    "publish stream": publish_nothing,
+    "blocks": lambda client: list(subscribe_blocks(client, retry=NO_RETRY)),
 }
-WANTED = Subscribe(namespaces=[topic_namespace(TOPIC)])
 
 
 @pytest.mark.regression
@@ -308,13 +291,13 @@ def test_a_call_of_the_asynchronous_client_ends(kind: str, backend: str) -> None
     """As a blocking one does."""
 
     async def ask(address: str) -> None:
-        async with AsyncRelayClient(address, timeout_s=0.5) as client:
+        async with AsyncRelayClient(address, timeout_s=0.5) as single:
             with anyio.fail_after(END_S):
                 with pytest.raises((ClientUnreachableError, ClientRemoteError)):
-                    await client.head(topic_namespace(TOPIC))
-                retry = Retry(first_contact_s=0.5, first_s=0.01)
+                    await single.head(topic_namespace(TOPIC))
+                client = AsyncClient(connect(address, timeout_s=0.5, connect_s=0.5), lazy=True)
                 with pytest.raises((ClientUnreachableError, ClientRemoteError)):
-                    async for _ in subscribe_async(client, WANTED, retry=retry):
+                    async with client, client.subscribe(TOPIC):
                         pass
 
     with opened(GATEWAYS[kind]) as port:

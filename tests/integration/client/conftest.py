@@ -13,6 +13,9 @@ from ports import held_port  # in tests/support
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.client import Connection, LaneSigner, Query, connect
+from luxrelay.client._core.lanes.courier import Courier
+from luxrelay.client._io.http_relay import HttpRelay
+from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
 from luxrelay.node.folder import DataFolder
 
 ROOM = "/chat/1/room"
@@ -85,6 +88,17 @@ def uncorrected_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def reviewed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each lane asks for its head first, so that every batch goes through ``submit``."""
+    monkeypatch.setattr(Courier, "assume_new_lane", lambda _: False)
+
+
+@pytest.fixture
 def by_http(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Publishers post their messages, as at a relay that takes few WebSockets."""
-    monkeypatch.setattr("luxrelay.client._io.multiplexed_relay._SOCKETS_MIN", math.inf)
+    """Publishers post their messages, as behind a proxy that passes no WebSocket."""
+
+    async def no_condition(*_: object) -> None:
+        return None
+
+    monkeypatch.setattr(MultiplexedRelay, "submit", HttpRelay.submit)
+    monkeypatch.setattr(MultiplexedRelay, "submit_if_empty", no_condition)

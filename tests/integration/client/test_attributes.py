@@ -16,14 +16,12 @@ import anyio
 import pytest
 
 from luxrelay import (
-    AsyncPublisher,
+    AsyncClient,
     Channel,
     Client,
     DeadLetter,
     LaneSigner,
-    Publisher,
     SigningKey,
-    request,
 )
 from luxrelay.bus import Code, topic_namespace
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap, wrap
@@ -84,13 +82,13 @@ def test_a_group_runs_a_job_once_and_not_early_while_subscribers_see_all(relay, 
 
 def test_a_blob_has_an_envelope_only_if_the_call_asks_for_one(relay, topic):
     attributes = dict(JSON)
-    with Publisher(topic, relay=relay) as publisher:
-        publisher.send(b"a")
-        publisher.send(b"b", attributes={}, id=None, delay_s=0)
-        publisher.send(b"c", attributes=attributes, id="17", delay_s=1.1)
+    with Client(relay) as publisher:
+        publisher.send(topic, b"a")
+        publisher.send(topic, b"b", attributes={}, id=None, delay_s=0)
+        publisher.send(topic, b"c", attributes=attributes, id="17", delay_s=1.1)
         attributes.clear()
-        publisher.send(LOOKALIKE)
-    assert held(relay, publisher.lane) == [
+        publisher.send(topic, LOOKALIKE)
+    assert held(relay, publisher.lane(topic)) == [
         b"a",
         b"b",
         wrap(b"c", MessageEnvelope(JSON, "17", 1100)),
@@ -124,15 +122,15 @@ def test_a_mistake_is_named_and_queues_nothing(relay, topic):
 
 
 def test_a_delay_above_half_the_time_to_live_is_refused_and_leaves_no_hole(relay, topic):
-    with Publisher(topic, relay=relay) as publisher:
-        publisher.publish(b"half", delay_s=1800)
+    with Client(relay) as publisher:
+        publisher.publish(topic, b"half", delay_s=1800)
         with pytest.raises(PublishError, match="set the topic's ttl_ms to 3600002 or more") as info:
-            publisher.publish(b"late", attributes=JSON, delay_s=1800.001)
+            publisher.publish(topic, b"late", attributes=JSON, delay_s=1800.001)
         error = info.value
         assert (error.withdrawn, error.verdict_code) == (True, Code.POLICY_VIOLATION)
         assert error.payloads == (b"late",)
         assert error.options == ({"attributes": JSON, "delay_s": 1800.001},)
-        assert publisher.publish(b"next").seq == 2
+        assert publisher.publish(topic, b"next").seq == 2
 
 
 def test_the_rest_of_its_batch_is_signed_again(relay, topic):
@@ -143,13 +141,13 @@ def test_the_rest_of_its_batch_is_signed_again(relay, topic):
     assert [each.code for each in receipts] == [0, Code.POLICY_VIOLATION, Code.SEQUENCE_GAP]
 
     async def send():
-        async with AsyncPublisher(topic, relay=relay) as publisher:
-            await publisher.publish(b"the largest so far".ljust(100))
+        async with AsyncClient(relay) as publisher:
+            await publisher.publish(topic, b"the largest so far".ljust(100))
             for payload, delay_s in ((b"a", 0), (b"late", 1801), (b"b", 0), (b"c", 0)):
-                await publisher.send(payload, delay_s=delay_s)
+                await publisher.send(topic, payload, delay_s=delay_s)
             with pytest.raises(PublishError, match="more than half") as info:
                 await publisher.flush()
-        return publisher.lane, info.value.payloads
+        return publisher.lane(topic), info.value.payloads
 
     lane, refused = anyio.run(send)
     assert (held(relay, lane)[1:], refused) == ([b"a", b"b", b"c"], (b"late",))
@@ -168,14 +166,14 @@ def test_a_peer_with_a_shorter_time_to_live_takes_the_job(new_node, eventually):
 
 def test_a_state_file_keeps_them_for_the_next_run(node, tmp_path):
     relay, key, state = started(node), SigningKey.generate(), tmp_path / "state"
-    publisher = Publisher(ROOM, key, relay=relay, state=state, config=PublisherConfig(wait_s=0.3))
+    publisher = Client(relay, key=key, state={ROOM: state}, config=PublisherConfig(wait_s=0.3))
     node.stop()
-    publisher.send(b"{}", attributes=JSON, id="17", delay_s=2)
+    publisher.send(ROOM, b"{}", attributes=JSON, id="17", delay_s=2)
     with pytest.raises(PublishError):
         publisher.close()
     node.start()
-    with Publisher(ROOM, key, relay=relay, state=state) as publisher:
-        assert held(relay, publisher.lane) == [wrap(b"{}", MessageEnvelope(JSON, "17", 2000))]
+    with Client(relay, key=key, state={ROOM: state}) as publisher:
+        assert held(relay, publisher.lane(ROOM)) == [wrap(b"{}", MessageEnvelope(JSON, "17", 2000))]
 
 
 @pytest.fixture
@@ -206,7 +204,8 @@ def test_a_reply_has_attributes_only_if_its_request_had(relay, topic):
             assert (reply.payload, reply.attributes) == (payload, expected)
         for name in (topic, f"{topic}/replies"):  # as clients of earlier releases read them
             assert client.history(name).messages[-1].payload.partition(b"\n")[2] == b"c"
-    reply = request(topic, "d", PATIENCE_S, relay=relay, attributes=JSON)
+    with Client(relay) as other:
+        reply = other.request(topic, "d", PATIENCE_S, attributes=JSON)
     assert json.loads(reply.attributes["got"]) == JSON
 
 

@@ -7,14 +7,12 @@ import os
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
 import anyio
 import pytest
 
-from luxrelay import AsyncClient, Client, Group, Publisher, Subscriber, connect
+from luxrelay import AsyncClient, Client, Group, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import (
     CiphertextType,
@@ -203,22 +201,10 @@ def test_a_forked_child_gets_a_connection_and_a_key_of_its_own(relay, topic):
     assert [(each.text, each.header.seq) for each in messages] == [("parent", 1), ("child", 1)]
 
 
-@contextmanager
-def publishing(kind, topic, relay, **options):
-    """Yield the `publish` of a `Client` or of a `Publisher`, for one topic."""
-    if kind is Client:
-        with Client(relay, **options) as client:
-            yield partial(client.publish, topic)
-    else:
-        with Publisher(topic, relay=relay, **options) as publisher:
-            yield publisher.publish
-
-
-@pytest.mark.parametrize("kind", [Client, Publisher])
-def test_a_wrong_clock_is_corrected_by_the_relays(relay, topic, kind, caplog):
+def test_a_wrong_clock_is_corrected_by_the_relays(relay, topic, caplog):
     config = PublisherConfig(clock_ms=lambda: now_ms() - 3_600_000)
-    with publishing(kind, topic, relay, config=config) as publish:
-        assert all(publish(each).stored for each in "ab")
+    with Client(relay, config=config) as client:
+        assert all(client.publish(topic, each).stored for each in "ab")
     assert caplog.text.count("s behind that of relay") == 1
 
 
@@ -229,9 +215,9 @@ def test_a_sidecar_is_made_again_for_another_sequence(node, topic):
         SigningKey.generate(),
         TFHECiphertext(type=min(CiphertextType), data=b"secret"),
     )
-    with Client(relay, key=key) as client, Publisher(topic, key, relay=relay) as other:
+    with Client(relay, key=key) as client, Client(relay, key=key) as other:
         client.publish(topic, "first")
-        other.publish("second", ciphertext=ciphertext)
+        other.publish(topic, "second", ciphertext=ciphertext)
         client.publish(topic, "third", ciphertext=ciphertext)
         _, *messages = taken(client.subscribe(topic), 3)
         with pytest.raises(ClientArgumentError, match="ciphertext"):
@@ -280,9 +266,10 @@ def test_a_subscriber_asks_the_token_callback_for_a_refused_topic(module_node, r
     logins = Logins(module_node)
     logins.allow("/halls/1/a")
     user = connect(relay.url, logins)
-    with Publisher("/halls/1/a", relay=user):
-        logins.allow("/halls/1/b")
-    with Subscriber("/halls/1/b", relay=user):
+    with Client(user) as client:
+        client.publish("/halls/1/a", "x")
+    logins.allow("/halls/1/b")
+    with Client(user) as client, client.subscribe("/halls/1/b"):
         assert logins.calls == 2
 
 

@@ -12,12 +12,9 @@ import pytest
 
 from luxrelay import (
     AsyncClient,
-    AsyncPublisher,
     Client,
     LaneSigner,
-    Publisher,
     SigningKey,
-    Subscriber,
     connect,
 )
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -25,7 +22,7 @@ from luxrelay.bus import lane, topic_namespace
 from luxrelay.client import AsyncRelayClient, Query
 from luxrelay.client._io import multiplexed_relay
 from luxrelay.client._io.asyncio_stream import AsyncioStream
-from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
+from luxrelay.client._io.dialler import Dialler
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client._io.waiting import LateError
 from luxrelay.client._wire.multiplexing import Multiplexer
@@ -140,13 +137,12 @@ def test_what_a_publish_a_delivery_and_a_request_cost_a_task(relay, topic, count
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("kind", [Client, Publisher])
-def test_a_blocking_publish_adds_one_call_to_the_loop(relay, topic, counts, kind):
+def test_a_blocking_publish_adds_one_call_to_the_loop(relay, topic, counts):
     samples = []
-    with Client(relay) if kind is Client else Publisher(topic, relay=relay) as sender:
+    with Client(relay) as sender:
         for _ in range(21):
             counts.clear()
-            sender.publish(*[topic] * (kind is Client), "x")
+            sender.publish(topic, "x")
             samples.append(counts.copy())
     found = usual(samples)
     assert found.pop("switches") <= 6
@@ -199,9 +195,9 @@ def test_a_conditional_publish_whose_answer_is_lost_is_stored_once(
     relay, topic, monkeypatch, frames, before
 ):
     key, real = SigningKey.generate(), multiplexed_relay.MultiplexedRelay.submit_if_empty
-    with Publisher(topic, key, relay=relay) as publisher:
+    with Client(relay, key=key) as publisher:
         for payload in before:
-            publisher.publish(payload)
+            publisher.publish(topic, payload)
 
     async def lost(*values):
         await real(*values)
@@ -213,7 +209,7 @@ def test_a_conditional_publish_whose_answer_is_lost_is_stored_once(
         client.publish(topic, "once")
         assert kinds(frames).count("publish") == 2
         assert client.stats.retries == 1
-    assert held(relay, publisher.lane) == [*before, b"once"]
+    assert held(relay, publisher.lane(topic)) == [*before, b"once"]
 
 
 @pytest.mark.parametrize("ours_was_stored", [False, True])
@@ -255,12 +251,12 @@ def test_a_publisher_tries_a_hanging_handshake_ever_less_often(monkeypatch):
         runtime = AnyioRuntime()
         runtime.now = lambda: now[0]
         client = connect("http://127.0.0.1:1", "token").async_client()
-        dialler = multiplexed_relay._Dialler(client, runtime, multiplexed_relay.SocketUse.IF_PLENTY)
+        dialler = Dialler(client, runtime)
         for now[0] in range(1000):
             with suppress(ClientUnreachableError):
                 await dialler.socket()
 
-    monkeypatch.setattr(multiplexed_relay, "upgrade", hanging)
+    monkeypatch.setattr("luxrelay.client._io.dialler.upgrade", hanging)
     asyncio.run(main())
     assert attempts == [0, 5, 15, 35, 75, 155, 315, 615, 915]
 
@@ -274,42 +270,6 @@ def test_a_forbidden_topic_fails_no_other_in_its_frame(module_node, relay, frame
     first, refused, last = asyncio.run(main())
     assert len(frames[0]["topics"]) == 3
     assert (first.stored, type(refused), last.stored) == (True, PublishError, True)
-
-
-def test_a_publisher_opens_with_one_request_and_uses_the_socket(relay, topic, frames):
-    with Publisher(topic, relay=relay) as publisher:
-        publisher.publish("x")
-    assert kinds(frames) == ["lanes", "publish"]
-
-
-def test_the_publishers_of_an_end_user_leave_the_sockets_to_its_subscribers(node, frames):
-    relay = started(node, gossip={"carry": "open"}, gateway={"user_subscribers_max": 2})
-    user = limited(node, relay, "/mine/")
-    with Publisher("/mine/1/a", relay=user) as one, Publisher("/mine/1/a", relay=user) as other:
-        one.publish("x"), other.publish("y")
-        assert set(kinds(frames)) == {"GET", "POST"}
-        with Subscriber("/mine/1/a", relay=user) as subscriber:
-            assert {subscriber.receive(PATIENCE_S).text for _ in "xy"} == {"x", "y"}
-
-
-def test_an_idle_publisher_gives_up_its_socket_and_opens_another(node, monkeypatch, caplog):
-    relay = started(node, gossip={"carry": "open"}, gateway={"ping_ms": 1000})
-    monkeypatch.setattr(multiplexed_relay, "_IDLE_S", 0.0)
-    ended, end = [], MultiplexedSocket.end
-    monkeypatch.setattr(MultiplexedSocket, "end", lambda x, why: (end(x, why), ended.append(why)))
-
-    async def main():
-        async with AsyncPublisher("/idle/1/a", relay=relay) as publisher:
-            await publisher.publish("one")
-            with anyio.fail_after(PATIENCE_S):
-                while "the connection was idle" not in ended:  # noqa: ASYNC110  no event to wait for
-                    await anyio.sleep(0.05)
-            await publisher.publish("two")
-        return publisher
-
-    publisher = asyncio.run(main())
-    assert held(relay, publisher.lane) == [b"one", b"two"]
-    assert (publisher.stats.retries, caplog.text) == (0, "")
 
 
 def test_a_large_payload_is_hashed_once_at_each_end(relay, topic, monkeypatch):

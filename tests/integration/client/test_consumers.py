@@ -10,7 +10,7 @@ import anyio
 import pytest
 from ports import held_port
 
-from luxrelay import AsyncClient, Client, Subscriber, connect
+from luxrelay import AsyncClient, Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.client import PublisherConfig
 from luxrelay.client._core.subscriptions import acks
@@ -31,7 +31,7 @@ def fill(relay, topic, count, **options):
 def after_a_kill(relay, file, **scope):
     """Return the number of the first message that a run gets with the file as it is now."""
     (copy := file.with_name("copy")).write_bytes(file.read_bytes())
-    with Subscriber(relay=relay, position=copy, **scope) as again:
+    with Client(relay) as client, client.subscribe(position=copy, **scope) as again:
         return int(again.receive(PATIENCE_S).payload[1:])
 
 
@@ -39,7 +39,10 @@ def after_a_kill(relay, file, **scope):
 def test_only_a_committed_batch_is_not_repeated(relay, topic, tmp_path, kind):
     fill(relay, f"{topic}/a", 200)
     file, scope = tmp_path / "position", {kind: f"{topic}/{'a' if kind == 'topic' else '*'}"}
-    with Subscriber(relay=relay, position=file, ack="explicit", **scope) as reader:
+    with (
+        Client(relay) as client,
+        client.subscribe(position=file, ack="explicit", **scope) as reader,
+    ):
         taken(reader, 100)
         assert after_a_kill(relay, file, **scope) == 0
         reader.ack()
@@ -117,7 +120,7 @@ def test_the_lag_is_the_age_of_the_oldest_unhandled_message(relay, topic, eventu
 @pytest.mark.usefixtures("uncorrected_clock")
 def test_the_lag_counts_a_message_until_it_is_acknowledged(relay, topic, eventually):
     fill(relay, topic, 2, config=PublisherConfig(clock_ms=lambda: now_ms() - 10_000))
-    with Subscriber(topic, relay=relay, ack="explicit") as reader:
+    with Client(relay) as client, client.subscribe(topic, ack="explicit") as reader:
         hung, finished = taken(reader, 2)
         finished.ack()
         assert reader.receive(0.1) is None

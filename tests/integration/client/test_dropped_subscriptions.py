@@ -7,7 +7,7 @@ import threading
 import anyio
 import pytest
 
-from luxrelay import AsyncClient, Client, Subscriber
+from luxrelay import AsyncClient, Client
 from luxrelay.client._io.multiplexed_socket import _Stream
 
 from .conftest import PATIENCE_S
@@ -77,7 +77,7 @@ def test_blocking_readers_release_their_streams_threads_and_files(
         assert next(client.subscribe(topic)).text == "tick"
         client.respond(topic)
         for _ in range(2):  # the message was not handled, and the file is free again
-            assert next(Subscriber(topic, relay=relay, position=tmp_path / "p")).text == "tick"
+            assert next(Client(relay).subscribe(topic, position=tmp_path / "p")).text == "tick"
             eventually(lambda: not streams and set(threading.enumerate()) <= threads)
 
 

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from luxrelay import Channel, LaneSigner, Publisher, SigningKey
+from luxrelay import Channel, Client, LaneSigner, SigningKey
 from luxrelay.bus import topic_namespace
 from luxrelay.client import AsyncRelayClient, PublisherConfig
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
@@ -25,12 +25,13 @@ def stopped():
 def test_another_process_has_signed_the_same_bytes(relay, topic, stopped):
     key = SigningKey.generate()
     theirs = LaneSigner(key, topic_namespace(topic)).sign(b"same", stopped.clock_ms())
-    with Publisher(topic, key, relay=relay, config=stopped) as publisher, relay.client() as client:
+    with Client(relay, key=key, config=stopped) as publisher, relay.client() as client:
         (receipt,) = client.publish([theirs])
-        assert publisher.publish(b"same").digest != receipt.digest
-    assert held(relay, publisher.lane) == [b"same"] * 2
+        assert publisher.publish(topic, b"same").digest != receipt.digest
+    assert held(relay, publisher.lane(topic)) == [b"same"] * 2
 
 
+@pytest.mark.usefixtures("reviewed")
 def test_publishers_of_one_process_lose_their_answers(relay, topic, stopped, monkeypatch):
     real, cut = MultiplexedRelay.submit, set()
 
@@ -44,13 +45,10 @@ def test_publishers_of_one_process_lose_their_answers(relay, topic, stopped, mon
     monkeypatch.setattr(MultiplexedRelay, "submit", publish)
     key = SigningKey.generate()
     with ExitStack() as stack:
-        publishers = [
-            stack.enter_context(Publisher(topic, key, relay=relay, config=stopped))
-            for _ in range(3)
-        ]
-        digests = {each.publish(b"same").digest for each in publishers}
+        publishers = [stack.enter_context(Client(relay, key=key, config=stopped)) for _ in range(3)]
+        digests = {each.publish(topic, b"same").digest for each in publishers}
     assert len(digests) == 3
-    assert held(relay, publishers[0].lane) == [b"same"] * 3
+    assert held(relay, publishers[0].lane(topic)) == [b"same"] * 3
 
 
 @pytest.mark.usefixtures("by_http")
@@ -62,10 +60,10 @@ def test_a_proxy_that_repeats_every_request_stores_each_message_once(relay, topi
         return await real(client, messages)
 
     monkeypatch.setattr(AsyncRelayClient, "publish", publish)
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         for _ in range(5):
-            publisher.send("x")
-    assert held(relay, publisher.lane) == [b"x"] * 5
+            publisher.send(topic, "x")
+    assert held(relay, publisher.lane(topic)) == [b"x"] * 5
 
 
 @pytest.mark.usefixtures("by_http")
@@ -79,10 +77,10 @@ def test_repeats_that_the_relay_cannot_recognise_end_in_an_error(relay, topic, m
 
     monkeypatch.setattr(AsyncRelayClient, "publish", publish)
     with (
-        Publisher(topic, SigningKey.generate(), relay=relay) as publisher,
+        Client(relay, key=SigningKey.generate()) as publisher,
         pytest.raises(PublishError, match=r"may have been stored.*proxy"),
     ):
-        publisher.publish("x")
+        publisher.publish(topic, "x")
 
 
 def test_a_channel_delivers_equal_payloads_each(relay, topic):

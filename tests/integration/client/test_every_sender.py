@@ -6,6 +6,7 @@ import io
 import json
 import threading
 from contextlib import redirect_stdout
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +19,7 @@ from luxrelay.bus.sidecar import CiphertextType, TFHESidecar
 from luxrelay.channel import create_reliable_channel
 from luxrelay.channel.runtime.application import Channel
 from luxrelay.cli.main import main
-from luxrelay.client import Client, Publisher, Query, Requester, Responder, connect
+from luxrelay.client import Client, Query, connect
 from luxrelay.client._fee_file import read_quotas
 from luxrelay.client.values import Checks
 from luxrelay.errors import MessagingError
@@ -128,17 +129,12 @@ def client(place, topic, text):
         sender.publish(topic, text, ciphertext=attached(topic))
 
 
-def publisher(place, topic, text):
-    with Publisher(topic, relay=place.relay, fee=place.payer()) as sender:
-        sender.publish(text, ciphertext=attached(topic))
-
-
 def pub(place, topic, text):
     place.command("pub", topic, text)
 
 
 def answered(place, topic, ask):
-    with Responder(topic, relay=place.relay, fee=place.payer()) as responder:
+    with Client(place.relay, fee=place.payer()) as client, client.respond(topic) as responder:
         thread = threading.Thread(target=lambda: responder.reply(responder.receive(30), "answer"))
         thread.start()
         assert ask() == "answer"
@@ -151,8 +147,9 @@ def request(place, topic, text):
 
 
 def requester(place, topic, text):
-    with Requester(topic, relay=place.relay, fee=place.payer()) as sender:
-        answered(place, topic, lambda: sender.request(text, 30, ciphertext=attached(topic)).text)
+    with Client(place.relay, fee=place.payer()) as sender:
+        ask = partial(sender.request, topic, text, 30, ciphertext=attached(topic))
+        answered(place, topic, lambda: ask().text)
 
 
 def sink(place, topic, text):
@@ -186,7 +183,7 @@ def node(place, topic, text):
     trio.from_thread.run(send, trio_token=place.loop)
 
 
-ATTACHING = [client, publisher, pub, request, requester, sink]
+ATTACHING = [client, pub, request, requester, sink]
 
 
 @pytest.mark.parametrize(

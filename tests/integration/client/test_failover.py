@@ -18,7 +18,7 @@ import anyio
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber, connect
+from luxrelay import Client, LaneSigner, SigningKey, Subscriber, connect
 from luxrelay.bus import Code, NamespaceId, VerdictKind, topic_namespace
 from luxrelay.channel import Channel
 from luxrelay.cli.main import main
@@ -32,10 +32,8 @@ from luxrelay.client import (
     Query,
     Receipt,
     Search,
-    Subscribe,
     SubscriberConfig,
     calls,
-    subscribe,
 )
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.queued import QueuedMessage
@@ -189,14 +187,14 @@ def received(subscriber: Subscriber, count: int) -> list[bytes]:
 @pytest.mark.parametrize("fault", ["down", "stalled"])
 def test_a_publisher_sends_the_same_bytes_to_the_next_relay(pair: Pair, fault: str, caplog: Any):
     """It goes on after what the first acknowledged, of which the second has nothing."""
-    with Publisher(pair.topic, relay=pair.connect()) as publisher:
-        publisher.publish("first")
+    with Client(pair.connect()) as publisher:
+        publisher.publish(pair.topic, "first")
         pair.a.at_post = fault
         if fault == "stalled":  # only now, so that a slow machine does not move it earlier
             publisher._inner._core.client.relays.current._stall.__init__(0.2)
-        publisher.publish("second")
-        publisher.publish("third")
-    moved = pair.b.lane(publisher.lane)
+        publisher.publish(pair.topic, "second")
+        publisher.publish(pair.topic, "third")
+    moved = pair.b.lane(publisher.lane(pair.topic))
     assert {seq: each.blob for seq, each in moved.items()} == {2: b"second", 3: b"third"}
     assert moved[2].header.encode() in pair.a.swallowed
     assert f"continuing at {pair.b.url}" in caplog.text
@@ -211,12 +209,14 @@ def test_what_a_lost_relay_may_have_is_not_signed_again(pair: Pair) -> None:
         return now_ms() - (max(0, 60_000 - 4_000 * next(ticks)) if pair.a.swallowed else 60_000)
 
     config = PublisherConfig(clock_ms=clock_ms)
-    with Publisher(pair.topic, relay=pair.connect(), config=config) as publisher:
+    with Client(pair.connect(), config=config) as publisher:
         with pytest.raises(PublishError, match=r"may have been stored.*1 is not reused.*1 unknown"):
-            publisher.publish("in doubt")
+            publisher.publish(pair.topic, "in doubt")
         ticks = itertools.count(100)
-        publisher.publish("next")
-    assert {seq: each.blob for seq, each in pair.b.lane(publisher.lane).items()} == {2: b"next"}
+        publisher.publish(pair.topic, "next")
+    assert {seq: each.blob for seq, each in pair.b.lane(publisher.lane(pair.topic)).items()} == {
+        2: b"next"
+    }
 
 
 @pytest.mark.usefixtures("uncorrected_clock")
@@ -227,19 +227,17 @@ def test_it_is_signed_again_once_that_relay_says_that_it_has_nothing(pair: Pair)
     def clock_ms() -> int:  # it stands still after the jump, so the wait for the relay has no end
         if not pair.a.swallowed:
             return began_ms - 60_000
-        if (
-            publisher._inner._lane._backlog.signed
-            and publisher._inner._lane._backlog.signed[0].refusals
-        ):
+        signed = publisher._inner._lanes.lane(pair.topic)._backlog.signed
+        if signed and signed[0].refusals:
             pair.a.state = "open"
         return began_ms
 
     config = PublisherConfig(clock_ms=clock_ms)
-    publisher = Publisher(pair.topic, relay=pair.connect(), config=config)
+    publisher = Client(pair.connect(), config=config)
     with publisher:
-        publisher.publish("old")
-    assert [each.blob for each in pair.a.lane(publisher.lane).values()] == [b"old"]
-    assert (publisher.stats.last_seq, pair.b.lane(publisher.lane)) == (1, {})
+        publisher.publish(pair.topic, "old")
+    assert [each.blob for each in pair.a.lane(publisher.lane(pair.topic)).values()] == [b"old"]
+    assert (publisher.stats.last_seq, pair.b.lane(publisher.lane(pair.topic))) == (1, {})
 
 
 @pytest.mark.usefixtures("uncorrected_clock")
@@ -247,11 +245,11 @@ def test_a_wrong_clock_is_refused_after_every_relay_was_asked(pair: Pair) -> Non
     """No relay has the message, so its sequence goes to the next."""
     ahead = [3_600_000]
     config = PublisherConfig(clock_ms=lambda: now_ms() + ahead[0])
-    with Publisher(pair.topic, relay=pair.connect(), config=config) as publisher:
+    with Client(pair.connect(), config=config) as publisher:
         with pytest.raises(PublishError, match="was refused"):
-            publisher.publish("early")
+            publisher.publish(pair.topic, "early")
         ahead[0] = 0
-        publisher.publish("right")
+        publisher.publish(pair.topic, "right")
     assert publisher.stats.last_seq == 1
 
 
@@ -262,27 +260,28 @@ def test_a_new_publisher_goes_on_after_the_highest_head(pair: Pair, monkeypatch:
     earlier = pair.signed(5, key)
     pair.a.put(earlier[:2])
     pair.b.put(earlier)
-    with Publisher(pair.topic, key, relay=pair.connect()) as publisher:
-        publisher.publish("new")
-    assert pair.a.lane(publisher.lane)[6].blob == b"new"
+    with Client(pair.connect(), key=key) as publisher:
+        publisher.publish(pair.topic, "new")
+    assert pair.a.lane(publisher.lane(pair.topic))[6].blob == b"new"
 
 
 def test_a_relay_that_does_not_carry_the_topic_is_passed_over(pair: Pair) -> None:
     """By publisher and subscriber; with no other to carry it, the refusal names the topic."""
     relay, topic = pair.connect(pair.b, pair.a), f"{pair.topic}/other"
-    with Publisher(topic, relay=relay) as publisher, Subscriber(topic, relay=relay) as subscriber:
-        publisher.publish("hello")
+    with Client(relay) as publisher, Client(relay) as client, client.subscribe(topic) as subscriber:
+        publisher.publish(topic, "hello")
         assert received(subscriber, 1) == [b"hello"]
     with closing(Link(pair.b.direct)) as again:
         relay = pair.connect(pair.b, again)
         with (
             pytest.raises(PublishError, match=f"not carry {topic}"),
-            Publisher(topic, relay=relay) as p,
+            Client(relay) as p,
         ):
-            p.publish("hello")
+            p.publish(topic, "hello")
         with (
             pytest.raises(ClientRefusedError, match=f"not carry {topic}"),
-            Subscriber(topic, relay=relay) as s,
+            Client(relay) as client,
+            client.subscribe(topic) as s,
         ):
             s.receive(PATIENCE_S)
 
@@ -291,12 +290,12 @@ def test_a_token_is_refused_only_when_every_relay_refuses_it(pair: Pair) -> None
     """A relay that has lost its tokens is left; the error of all names each."""
     token = pair.a.direct.token.encode()
     pair.a.forges = (token, token[:-4] + b"AAAA")
-    with Publisher(pair.topic, relay=pair.connect()) as publisher:
-        publisher.publish("hello")
-    assert list(pair.b.lane(publisher.lane)) == [1]
+    with Client(pair.connect()) as publisher:
+        publisher.publish(pair.topic, "hello")
+    assert list(pair.b.lane(publisher.lane(pair.topic))) == [1]
     pair.b.forges = pair.a.forges
     with pytest.raises(ClientRefusedError, match=f"token.*{pair.a.url}.*{pair.b.url}"):
-        Publisher(pair.topic, relay=pair.connect())
+        Client(pair.connect())
 
 
 def test_what_was_stored_with_too_few_replicas_is_not_signed_again() -> None:
@@ -354,15 +353,13 @@ def test_a_relay_that_refuses_one_delay_and_the_rest_of_its_batch_is_not_left() 
 def test_a_relay_of_another_network_gets_no_message(pair: Pair) -> None:
     """The publisher waits for its own."""
     pair.b.forges = (b'"test"', b'"prod"')
-    with Publisher(
-        pair.topic, relay=pair.connect(), config=PublisherConfig(wait_s=PATIENCE_S)
-    ) as p:
+    with Client(pair.connect(), config=PublisherConfig(wait_s=PATIENCE_S)) as p:
         pair.a.cut()
-        p.send("hello")
+        p.send(pair.topic, "hello")
         while p.stats.retries < 4:
             threading.Event().wait(0.01)
         pair.a.state = "open"
-    assert (list(pair.a.lane(p.lane)), pair.b.lane(p.lane)) == ([1], {})
+    assert (list(pair.a.lane(p.lane(pair.topic))), pair.b.lane(p.lane(pair.topic))) == ([1], {})
 
 
 @pytest.mark.parametrize(
@@ -381,7 +378,10 @@ def test_a_subscriber_repeats_and_skips_nothing(pair: Pair, has: int, gets: slic
         if pair.a.state == "down" and type(event).__name__ == "Reconnected":
             arrived.set()
 
-    with Subscriber(pair.topic, relay=pair.connect(), on_event=note) as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, on_event=note) as subscriber,
+    ):
         got = received(subscriber, 10)
         pair.a.cut()
         got += [each.payload for each in until(subscriber, arrived)]
@@ -405,7 +405,10 @@ def test_a_relay_that_has_only_the_newest_messages_hides_none(pair: Pair) -> Non
     messages, gaps = pair.signed(21), []
     pair.a.put(messages[:10])
     pair.b.put(messages[15:20])
-    with Subscriber(pair.topic, relay=pair.connect(), on_event=gaps.append) as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, on_event=gaps.append) as subscriber,
+    ):
         got = received(subscriber, 10)
         pair.a.cut()
         got += received(subscriber, 5)
@@ -423,7 +426,10 @@ def test_a_gap_is_filled_from_any_relay(pair: Pair) -> None:
     pair.a.put([*messages[:2], *messages[4:]])
     pair.b.put(messages[2:4])
     config = SubscriberConfig(refill_s=0.05)
-    with Subscriber(pair.topic, relay=pair.connect(), config=config) as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, config=config) as subscriber,
+    ):
         assert sorted(received(subscriber, 6)) == numbered(6)
 
 
@@ -435,7 +441,10 @@ def test_a_gap_has_not_expired_while_a_relay_that_may_have_it_is_away(pair: Pair
     pair.b.put(messages[2:4])
     pair.b.cut()
     config = SubscriberConfig(refill_s=0.05)
-    with Subscriber(pair.topic, relay=pair.connect(), config=config) as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, config=config) as subscriber,
+    ):
         got, before = received(subscriber, 4), pair.b.accepted
         deadline = time.monotonic() + PATIENCE_S
         while pair.b.accepted < before + 2:  # so one whole round of asking has ended
@@ -446,23 +455,17 @@ def test_a_gap_has_not_expired_while_a_relay_that_may_have_it_is_away(pair: Pair
 
 
 @pytest.mark.parametrize("fault", ["behind", "stalled"])
-def test_a_subscriber_leaves_a_relay_that_sends_nothing(pair: Pair, fault: str, monkeypatch: Any):
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_subscriber_leaves_a_relay_that_sends_nothing(pair, fault, ordered, monkeypatch):
     """The stream stays open, and its own timeout is out of reach."""
     monkeypatch.setattr("luxrelay.client._io.websocket.SILENCE_S", 10 * PATIENCE_S)
     messages, relay = pair.signed(6), pair.connect(failover_s=0.2)
     pair.a.put(messages[:3])
-    wanted = Subscribe(namespaces=[topic_namespace(pair.topic)])
-    with (
-        Subscriber(pair.topic, relay=relay) as subscriber,
-        relay.client() as client,
-        closing(subscribe(client, wanted)) as events,
-    ):
-        blobs = (each.blob for each in events if isinstance(each, Message))
-        assert received(subscriber, 3) == list(itertools.islice(blobs, 3)) == numbered(3)
+    with Client(relay) as client, client.subscribe(pair.topic, ordered=ordered) as subscriber:
+        assert received(subscriber, 3) == numbered(3)
         pair.a.state = "stalled" if fault == "stalled" else "open"
         pair.b.put(messages)
         assert received(subscriber, 3) == numbered(6)[3:]
-        assert list(itertools.islice(blobs, 3)) == numbered(6)[3:]
 
 
 def test_a_relay_that_forges_a_message_is_left(pair: Pair) -> None:
@@ -471,10 +474,14 @@ def test_a_relay_that_forges_a_message_is_left(pair: Pair) -> None:
     for link in (pair.a, pair.b):
         link.put(messages)
     pair.a.forges = (b"n0001", b"evil!")
-    with Subscriber(pair.topic, relay=pair.connect()) as subscriber:
+    with Client(pair.connect()) as client, client.subscribe(pair.topic) as subscriber:
         assert received(subscriber, 3) == numbered(3)
     pair.b.forges = pair.a.forges
-    with pytest.raises(ClientRemoteError), Subscriber(pair.topic, relay=pair.connect()) as forged:
+    with (
+        pytest.raises(ClientRemoteError),
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic) as forged,
+    ):
         received(forged, 3)
 
 

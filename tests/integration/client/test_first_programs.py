@@ -17,7 +17,11 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from luxrelay import AsyncChannel, AsyncPublisher, AsyncSubscriber, Publisher, Subscriber
+from luxrelay import (
+    AsyncChannel,
+    AsyncClient,
+    Client,
+)
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.channel import (
     MessageSendError,
@@ -54,7 +58,8 @@ def test_the_naive_loop_meets_no_default(relay: Connection, topic: str, per_s: i
     told: list[Event] = []
     with (
         relay.client() as client,
-        Subscriber(topic, relay=relay, start="latest", on_event=told.append) as subscriber,
+        Client(relay) as bus,
+        bus.subscribe(topic, start="latest", on_event=told.append) as subscriber,
     ):
         for payload in offered(100, per_s):
             (receipt,) = client.publish([signer.sign(payload, now_ms())])
@@ -70,23 +75,23 @@ def test_the_naive_loop_meets_no_default(relay: Connection, topic: str, per_s: i
 def test_a_publisher_paces_the_naive_loop(node: Any) -> None:
     """naive.py at ten a second: 100 of 100, and the relay refuses none."""
     relay = started(node, limits={"sender_messages_per_s": 10})
-    with Publisher(ROOM, relay=relay) as slow, Publisher(ROOM, relay=relay) as fast:
+    with Client(relay) as slow, Client(relay) as fast:
         for publisher, per_s in ((fast, 500), (slow, 50)):
             for payload in offered(100, per_s):
-                publisher.send(payload)
+                publisher.send(ROOM, payload)
     for publisher in (slow, fast):
-        assert held(relay, publisher.lane) == numbered(100)
+        assert held(relay, publisher.lane(ROOM)) == numbered(100)
         assert publisher.stats.retries == 0
 
 
 def test_publishers_that_share_a_rate_wait_as_told(node: Any) -> None:
     """Neither can know what the other has used."""
     relay = started(node, limits={"namespace_messages_per_s": 40, "burst_s": 1})
-    with Publisher(ROOM, relay=relay) as one, Publisher(ROOM, relay=relay) as two:
+    with Client(relay) as one, Client(relay) as two:
         for payload in numbered(30):
-            one.send(payload)
-            two.send(payload)
-    assert held(relay, one.lane) == held(relay, two.lane) == numbered(30)
+            one.send(ROOM, payload)
+            two.send(ROOM, payload)
+    assert held(relay, one.lane(ROOM)) == held(relay, two.lane(ROOM)) == numbered(30)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
@@ -95,10 +100,13 @@ def test_python_over_a_kill_of_the_relay(node: Any, backend: str) -> None:
     relay = started(node)
 
     async def program() -> list[bytes]:
-        async with AsyncSubscriber(ROOM, relay=relay, start="latest") as subscriber:
-            async with AsyncPublisher(ROOM, relay=relay) as publisher:
+        async with (
+            AsyncClient(relay) as client,
+            client.subscribe(ROOM, start="latest") as subscriber,
+        ):
+            async with AsyncClient(relay) as publisher:
                 for n, payload in enumerate(numbered(60)):
-                    await (publisher.publish if n < 5 else publisher.send)(payload)
+                    await (publisher.publish if n < 5 else publisher.send)(ROOM, payload)
                     if n == 30:
                         await anyio.to_thread.run_sync(node.kill)
                 await anyio.to_thread.run_sync(node.start)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from tests.history import links
 
-from luxrelay import Client, Publisher, Requester, Responder, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay.client import Connection
 from luxrelay.client._io.waiting import Patience, StallLimit
 from luxrelay.errors import ClientUnreachableError
@@ -42,22 +42,21 @@ def timeouts(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_a_publisher_waits_once_for_each(pair: Pair, timeouts: list[str]) -> None:
     """A kept connection is not replaced by a new one, and the next relay's limit is untouched."""
     relay = pair.connect()
-    with Publisher(pair.topic, relay=relay) as publisher:
-        publisher.publish("first")
+    with Client(relay) as publisher:
+        publisher.publish(pair.topic, "first")
         freeze(pair.a, relay)
-        publisher.publish("second")
+        publisher.publish(pair.topic, "second")
     assert timeouts == [pair.a.url]
     assert [each.seconds() for each in relay._stalls.values()] == [0.4, PATIENCE_S]
 
 
 def test_the_clients_of_a_connection_wait_once_together(pair: Pair, timeouts: list[str]) -> None:
-    """A responder and a requester have five clients between them."""
+    """Each has several for its calls and streams."""
     relay = pair.connect()
     with relay.client() as client:
         freeze(pair.a, relay)
         client.described("/v1/limits")
-    options: dict[str, Any] = {"relay": relay, "reply_topic": pair.topic}
-    with Responder(pair.topic, **options), Requester(pair.topic, **options):
+    with Client(relay), Client(relay) as client, client.respond(pair.topic, reply_topic=pair.topic):
         assert timeouts == [pair.a.url]
 
 
@@ -68,7 +67,10 @@ def test_an_idle_stream_notices(pair: Pair, group: str | None, monkeypatch: Any)
     monkeypatch.setattr(Patience, "quiet_s", lambda self: 0.05 * (not self._pinged))
     relay = pair.connect(failover_s=10 * PATIENCE_S)
     pair.b.put(pair.signed(2))
-    with Subscriber(pair.topic, relay=relay, group=group) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(pair.topic, group=group, ack="next") as subscriber,
+    ):
         assert subscriber.receive(0.3) is None  # answered pings move nobody
         freeze(pair.a, relay)
         assert received(subscriber, 2) == numbered(2)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay import Subscriber
+from luxrelay import Client
 from luxrelay.bus import NamespaceId
 from luxrelay.client import Gap, Head, SubscriberConfig
 from luxrelay.client._core.subscriptions.relay_heads import confirmed_head
@@ -37,7 +37,10 @@ def test_what_another_relay_has_comes_in_order_and_once(pair: Pair) -> None:
     messages, events = pair.signed(9), []
     pair.a.put([messages[0], messages[7]])
     pair.b.put([*messages[1:3], *messages[4:7]])
-    with Subscriber(pair.topic, relay=pair.connect(), on_event=events.append) as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, on_event=events.append) as subscriber,
+    ):
         got = [subscriber.receive(PATIENCE_S) for _ in range(7)]
         assert [(x.header.seq, x.late) for x in got] == [(n, False) for n in (1, 2, 3, 5, 6, 7, 8)]
         pair.a.put(messages[1:7])
@@ -54,11 +57,12 @@ def test_the_start_of_a_lane_is_not_given_up_while_a_relay_is_away(expiring: Pai
     pair.a.put(messages[3:])
     pair.b.put(messages[:3])
     pair.b.cut()
-    options = {"relay": pair.connect(), "position": tmp_path / "p", "on_event": events.append}
-    with Subscriber(pair.topic, **options) as subscriber:
+    relay = pair.connect()
+    options = {"position": tmp_path / "p", "on_event": events.append}
+    with Client(relay) as client, client.subscribe(pair.topic, **options) as subscriber:
         assert received(subscriber, 2) == numbered(5)[3:]
     pair.b.state = "open"
-    with Subscriber(pair.topic, **options) as subscriber:
+    with Client(relay) as client, client.subscribe(pair.topic, **options) as subscriber:
         assert received(subscriber, 3) == numbered(3)
     assert gaps_of(events) == [(1, 3, "unanswered")]
 
@@ -71,7 +75,10 @@ def test_a_relay_that_is_gone_does_not_hold_a_gap(pair: Pair, monkeypatch: Any, 
     pair.a.forges = (b'"floorSeq":0', b'"floorSeq":3')
     pair.b.cut()
     events, config = [], SubscriberConfig(refill_s=0.05)
-    with Subscriber(pair.topic, relay=pair.connect(), on_event=events.append, config=config) as s:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, on_event=events.append, config=config) as s,
+    ):
         received(s, 2)
         eventually(lambda: s.receive(0.01) or (1, 3, "expired") in gaps_of(events))
 
@@ -80,7 +87,10 @@ def test_a_relay_that_is_gone_does_not_hold_a_gap(pair: Pair, monkeypatch: Any, 
 def test_the_gaps_of_many_lanes_cost_few_requests(pair: Pair) -> None:
     """The other relay's heads are listed once."""
     pair.a.put([pair.signed(2)[1] for _ in range(100)])
-    with Subscriber(pair.topic, relay=pair.connect(), on_event=lambda _: None) as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, on_event=lambda _: None) as subscriber,
+    ):
         received(subscriber, 100)
         assert pair.b.requests <= 20
 
@@ -93,11 +103,12 @@ def test_latest_is_the_latest_at_any_relay(pair: Pair, has: int, tmp_path: Any) 
     pair.b.put(messages[:6])
     if has:
         pair.a.put(messages[:has])
-    options = {"relay": pair.connect(), "start": "latest", "position": tmp_path / "p"}
-    with Subscriber(pair.topic, **options) as subscriber:
+    relay = pair.connect()
+    options = {"start": "latest", "position": tmp_path / "p"}
+    with Client(relay) as client, client.subscribe(pair.topic, **options) as subscriber:
         pair.a.put([*messages[has:5], messages[6]])
         assert received(subscriber, 1) == [b"n0006"]
-    with Subscriber(pair.topic, **options) as subscriber:
+    with Client(relay) as client, client.subscribe(pair.topic, **options) as subscriber:
         pair.a.put([messages[5], messages[7]])
         assert received(subscriber, 1) == [b"n0007"]
 
@@ -109,7 +120,10 @@ def test_a_head_without_its_header_skips_nothing(pair: Pair) -> None:
     for link in (pair.a, pair.b):
         link.put(messages[:2])
     pair.b.forges = (b'"latestSeq":2', b'"latestSeq":9')
-    with Subscriber(pair.topic, relay=pair.connect(), start="latest") as subscriber:
+    with (
+        Client(pair.connect()) as client,
+        client.subscribe(pair.topic, start="latest") as subscriber,
+    ):
         pair.a.put(messages[2:])
         assert received(subscriber, 1) == [b"n0002"]
 

@@ -9,7 +9,7 @@ import anyio
 import psutil
 import pytest
 
-from luxrelay import AsyncClient, Client, Publisher, Requester
+from luxrelay import AsyncClient, Client
 from luxrelay.client import PublisherConfig
 from luxrelay.client._blocking import form
 from luxrelay.errors import LuxRelayError, PublishError
@@ -192,8 +192,7 @@ def frees_all(before):
         lambda relay, topic: Client(relay).request(topic, "x", 0.1),
         lambda relay, topic: Client(relay.url, "wrong", lazy=True).publish(topic, "x"),
         lambda relay, topic: Client(relay.url, "wrong", lazy=True).history(topic),
-        lambda relay, topic: Publisher(topic, relay=relay).send("x"),
-        lambda relay, topic: Requester(topic, relay=relay).request("x", 0.1),
+        lambda relay, topic: Client(relay).send(topic, "x"),
     ],
 )
 def test_a_dropped_client_frees_its_threads_and_descriptors(relay, topic, eventually, use):

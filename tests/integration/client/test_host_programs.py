@@ -6,7 +6,6 @@ import subprocess
 import sys
 import textwrap
 import threading
-from contextlib import closing
 
 import anyio
 import pytest
@@ -14,15 +13,12 @@ import pytest
 from luxrelay import (
     AsyncChannel,
     AsyncClient,
-    AsyncPublisher,
-    AsyncSubscriber,
-    Publisher,
-    Subscriber,
+    Client,
 )
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.channel import create_reliable_channel
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.client import Message, Query, Subscribe, subscribe
+from luxrelay.client import Query
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
 from luxrelay.errors import ClientArgumentError, ClientUnreachableError
 
@@ -31,7 +27,7 @@ from .conftest import PATIENCE_S, held
 pytestmark = pytest.mark.slow
 PRELUDE = """
 import asyncio, multiprocessing, os, sys, warnings
-from luxrelay import AsyncPublisher, Channel, LaneSigner, Publisher, SigningKey, Subscriber, connect
+from luxrelay import AsyncClient, Channel, Client, connect
 from luxrelay.errors import LuxRelayError
 warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
 relay, topic = connect(sys.argv[1], sys.argv[2], connect_s=120), sys.argv[3]
@@ -47,22 +43,6 @@ def refusal(call):
         call()
     except LuxRelayError as error:
         return str(error)
-"""
-LOW_LEVEL = """
-import signal, threading, time
-from luxrelay.bus import topic_namespace
-from luxrelay.client import Live, Message, Place, Subscribe, subscribe
-warnings.simplefilter("error", ResourceWarning)
-wanted, publisher = Subscribe(namespaces=[topic_namespace(topic)]), Publisher(topic, relay=relay)
-# Two addresses, so that a task compares the relays beside each stream.
-two = connect([relay.url, relay.url.replace("127.0.0.1", "localhost")], relay.token, failover_s=120)
-
-def payloads(events):
-    return (each.blob for each in events if isinstance(each, Message))
-
-def until_no_task_runs():
-    while any(each.name == "luxrelay-task" for each in threading.enumerate()):
-        time.sleep(0.01)
 """
 WINDOWS = """
 import asyncio, os, select, signal, ssl, subprocess, sys, trio
@@ -108,17 +88,17 @@ def stored(relay, topic):
 
 def test_a_publisher_goes_on_in_forked_children(run, relay, topic):
     errors = run("""
-        keyed, anonymous = Publisher(topic, "key.pem", relay=relay), Publisher(topic, relay=relay)
-        lanes = keyed.lane, anonymous.lane
-        keyed.send("before")
+        keyed, anonymous = Client(relay, key="key.pem"), Client(relay)
+        lanes = keyed.lane(topic), anonymous.lane(topic)
+        keyed.send(topic, "before")
         def work():
-            keyed.send("keyed")
-            anonymous.send("anonymous")
-            assert keyed.lane == lanes[0] and anonymous.lane != lanes[1]
+            keyed.send(topic, "keyed")
+            anonymous.send(topic, "anonymous")
+            assert keyed.lane(topic) == lanes[0] and anonymous.lane(topic) != lanes[1]
         in_child(work)
         in_child(work, sys.exit)
         in_child(lambda: None, sys.exit)
-        keyed.publish("after")
+        keyed.publish(topic, "after")
     """)
     assert errors == ""
     assert stored(relay, topic) == ["after", "anonymous", "anonymous", "before", "keyed", "keyed"]
@@ -128,14 +108,15 @@ def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, to
     """The other process publishes between this one's reading of the head and of the mark."""
     errors = run("""
         from luxrelay.client._core.lanes.courier import Courier
-        other, real = Publisher(topic, "key.pem", relay=relay), Courier.find_end_of_lane
+        other, real = Client(relay, key="key.pem"), Courier.find_end_of_lane
         async def overtaken(courier):
-            await asyncio.to_thread(other.publish, "other")
+            Courier.find_end_of_lane = real
+            await asyncio.to_thread(other.publish, topic, "other")
             await real(courier)
         Courier.find_end_of_lane = overtaken
-        with Publisher(topic, "key.pem", relay=relay) as publisher:
+        with Client(relay, key="key.pem", state={topic: "state"}) as publisher:
             assert publisher.stats.last_seq == 1
-            publisher.publish("own")
+            publisher.publish(topic, "own")
     """)
     assert errors == ""
     assert stored(relay, topic) == ["other", "own"]
@@ -144,32 +125,33 @@ def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, to
 def test_a_relay_that_lacks_an_acknowledged_sequence_is_warned_of(run):
     errors = run("""
         from luxrelay.client._state.lane_mark import LaneMark
-        with Publisher(topic, "key.pem", relay=relay) as publisher:
-            publisher.publish("stored")
-        LaneMark(publisher.lane, "").note(7)
-        with Publisher(topic, "key.pem", relay=relay) as publisher:
-            assert publisher.stats.last_seq == 7
+        with Client(relay, key="key.pem") as publisher:
+            publisher.publish(topic, "stored")
+        LaneMark(publisher.lane(topic), "").note(7)
+        with Client(relay, key="key.pem") as publisher:
+            assert publisher.publish(topic, "next").seq == 8
     """)
     assert "up to 1, but 7 was acknowledged" in errors
 
 
 def test_what_cannot_be_shared_names_the_fork_and_stays_the_parents(run):
     errors = run("""
-        publisher = Publisher(topic, relay=relay, state="state")
-        subscriber = Subscriber(topic, relay=relay, position="position")
+        publisher = Client(relay, state={topic: "state"})
+        subscriber = Client(relay).subscribe(topic, position="position")
         channel = Channel(topic + "c", "alice", relay=relay, state="channel")
         loop = asyncio.new_event_loop()
-        other = loop.run_until_complete(AsyncPublisher(topic, relay=relay).__aenter__())
+        other = loop.run_until_complete(AsyncClient(relay).__aenter__())
         def work():
             for call in (
-                lambda: publisher.send("x"), subscriber.receive, subscriber.ack,
-                lambda: channel.send("x"), channel.receive, lambda: asyncio.run(other.send("x")),
+                lambda: publisher.send(topic, "x"), subscriber.receive, subscriber.ack,
+                lambda: channel.send("x"), channel.receive,
+                lambda: asyncio.run(other.send(topic, "x")),
             ):
                 assert "fork" in refusal(call)
             subscriber.close()
         in_child(work)
         loop.run_until_complete(other.__aexit__(None, None, None))
-        publisher.publish("mine")
+        publisher.publish(topic, "mine")
         assert next(subscriber).text == "mine"
         channel.send("mine")
         channel.flush()
@@ -180,42 +162,32 @@ def test_what_cannot_be_shared_names_the_fork_and_stays_the_parents(run):
             os.read(alive, 1)
             os._exit(0)
         channel.close(), subscriber.close()
-        while refusal(lambda: Subscriber(topic, relay=relay, position="position").close()):
+        while refusal(lambda: Client(relay).subscribe(topic, position="position").close()):
             pass  # until the child, which lives on, has begun
     """)
     assert errors == ""
 
 
 def test_a_child_does_not_speak_on_its_parents_connections(run):
-    run(
-        """
-        from luxrelay.client import PublishStream
+    run("""
         client = relay.client()
-        stream = PublishStream(client)
         limits = client.described("/v1/limits")
-        signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
-        import time
-        message = signer.sign(b"x", time.time_ns() // 10**6)
         def work():
             kept = client._idle[0][0]
             assert client.described("/v1/limits") == limits
             assert client._idle[0][0] is not kept
-            with stream:
-                assert "fork" in refusal(lambda: stream.publish([message]))
         in_child(work)
-        assert len(stream.publish([message])) == 1
-    """,
-        "from luxrelay.bus import topic_namespace\n",
-    )
+        assert client.described("/v1/limits") == limits
+    """)
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_workers_that_do_not_close_lose_nothing(run, relay, topic, method):
     errors = run(f"""
-        publisher = Publisher(topic, relay=relay)
+        publisher = Client(relay)
         def work(name):
             for n in range(20):
-                publisher.send(f"{{name}}{{n:02}}")
+                publisher.send(topic, f"{{name}}{{n:02}}")
         if __name__ == "__main__":
             context = multiprocessing.get_context("{method}")
             worker = context.Process(target=work, args="a")
@@ -233,8 +205,8 @@ def test_workers_that_do_not_close_lose_nothing(run, relay, topic, method):
 def test_the_queue_of_an_unclosed_asynchronous_publisher_is_reported(run, runner):
     errors = run(f"""
         async def main():
-            publisher = await AsyncPublisher(topic, relay=relay).__aenter__()
-            await publisher.send("x")
+            publisher = await AsyncClient(relay)
+            await publisher.send(topic, "x")
         {runner}(main())
     """)
     assert "without a flush" in errors
@@ -246,23 +218,23 @@ def test_all_blocking_clients_work_under_gevent(run):
     errors = run(
         """
         import gevent, logging
-        subscriber = Subscriber(topic, relay=relay, position="position")
+        subscriber = Client(relay).subscribe(topic, position="position")
         with gevent.Timeout(0.01, False):
             subscriber.receive()
         reader = gevent.spawn(lambda: sorted(next(subscriber).text for _ in range(4)))
         def work(name):
-            with Publisher(topic, relay=relay, state=name) as publisher:
-                publisher.publish(name)
+            with Client(relay, state={topic: name}) as publisher:
+                publisher.publish(topic, name)
                 assert asyncio._get_running_loop() is None
         gevent.joinall([gevent.spawn(work, name) for name in "abc"], raise_error=True)
-        preloaded = Publisher(topic, relay=relay)
+        preloaded = Client(relay)
         with Channel(topic + "c", "alice", relay=relay, state="alice") as alice:
             with Channel(topic + "c", "bob", relay=relay) as bob:
                 alice.send("hello")
                 assert next(bob).message == b"hello"
-        preloaded.publish("d")
+        preloaded.publish(topic, "d")
         assert reader.get() == list("abcd")
-        in_child(lambda: preloaded.publish("e"))
+        in_child(lambda: preloaded.publish(topic, "e"))
         assert next(subscriber).text == "e"
         assert relay.client().described("/v1/limits")
         """,
@@ -271,107 +243,18 @@ def test_all_blocking_clients_work_under_gevent(run):
     assert errors == ""
 
 
-def test_subscribe_ends_at_ctrl_c_and_resumes_from_its_place(run):
-    errors = run(
-        LOW_LEVEL
-        + textwrap.dedent("""
-        signal.signal(signal.SIGALRM, signal.default_int_handler)
-        publisher.publish("a")
-        place = Place()
-        with two.client() as client:
-            events = subscribe(client, wanted, place=place)
-            assert next(events).blob == b"a" and isinstance(next(events), Live)
-            try:
-                signal.setitimer(signal.ITIMER_REAL, 0.05)
-                next(events)
-            except KeyboardInterrupt:
-                until_no_task_runs()
-            publisher.publish("b")
-            assert next(events, None) is None
-            unclosed = subscribe(client, wanted, place=place)
-            assert next(unclosed).blob == b"b"
-        """)
-    )
-    assert errors == ""
-
-
-def test_subscribe_goes_on_in_a_forked_child_and_in_its_parent(run):
-    errors = run(
-        LOW_LEVEL
-        + textwrap.dedent("""
-        publisher.publish("a")
-        with two.client() as client:
-            events = subscribe(client, wanted)
-            assert next(events).blob == b"a" and isinstance(next(events), Live)
-            publisher.publish("b")
-            def work():
-                assert next(payloads(events)) == b"b"
-            in_child(work)
-            in_child(events.close)
-            assert next(events).blob == b"b"  # and no Reconnected
-            events.close()
-        """)
-    )
-    assert errors == ""
-
-
-def test_subscribe_blocks_only_its_greenlet(run):
-    pytest.importorskip("gevent")
-    errors = run(
-        LOW_LEVEL
-        + textwrap.dedent("""
-        import gevent
-        def read(client):
-            events = subscribe(client, wanted)
-            assert isinstance(next(events), Live)
-            live.append(client)
-            got = next(events).blob
-            with gevent.Timeout(0.01, False):
-                next(events)
-            return got
-        with two.client() as first, relay.client() as second:
-            live, readers = [], [gevent.spawn(read, each) for each in (first, second)]
-            while len(live) < 2 and all(readers):
-                time.sleep(0.01)
-            publisher.publish("a")
-            assert [each.get() for each in readers] == [b"a", b"a"]
-            until_no_task_runs()
-        """),
-        "from gevent import monkey; monkey.patch_all()\n",
-    )
-    assert errors == ""
-
-
-@pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_subscribe_outlives_an_event_loop_in_which_it_began(relay, topic, backend):
-    async def first():
-        return next(payloads)
-
-    wanted = Subscribe(namespaces=[topic_namespace(topic)])
-    with (
-        Publisher(topic, relay=relay) as publisher,
-        relay.client() as client,
-        closing(subscribe(client, wanted)) as events,
-    ):
-        payloads = (each.blob for each in events if isinstance(each, Message))
-        publisher.publish("a")
-        assert anyio.run(first, backend=backend) == b"a"
-        publisher.publish("b")
-        assert next(payloads) == b"b"
-
-
 def test_clients_and_commands_work_without_what_windows_lacks(run, relay, topic):
     errors = run(
         """
         import contextlib, io
         from luxrelay.cli.main import main
         for text in "ab":
-            with Publisher(topic, "key.pem", relay=relay, state="state") as publisher:
-                publisher.send(text)
+            with Client(relay, key="key.pem", state={topic: "state"}) as publisher:
+                publisher.send(topic, text)
                 os.chmod("key.pem", 0o666)  # the mode that Windows reports
-            with Subscriber(topic, relay=relay, position="position") as subscriber:
+            with Client(relay).subscribe(topic, position="position") as subscriber:
                 assert next(subscriber).text == text
-                second = lambda: Subscriber(topic, relay=relay, position="position")
+                second = lambda: Client(relay).subscribe(topic, position="position")
                 assert "locked" in refusal(second)
         with Channel(topic + "c", "alice", relay=relay, state="channel") as channel:
             channel.send("hello")
@@ -397,18 +280,18 @@ def test_clients_and_commands_work_without_what_windows_lacks(run, relay, topic)
 def test_a_module_that_is_half_imported_does_no_harm(run, relay, topic, module):
     """An empty module is what other threads see of one whose import has just begun."""
     run(f"""
-        with Publisher(topic, relay=relay) as publisher:
-            publisher.publish("before")
+        with Client(relay) as publisher:
+            publisher.publish(topic, "before")
         sys.modules["{module}"] = type(sys)("{module}")
-        Publisher(topic, relay=relay).send("after")
+        Client(relay).send(topic, "after")
     """)
     assert stored(relay, topic) == ["after", "before"]
 
 
 def test_a_blocking_client_may_be_called_on_trio(relay, topic):
     async def main():
-        with Publisher(topic, relay=relay) as publisher:
-            publisher.publish("hello")
+        with Client(relay) as publisher:
+            publisher.publish(topic, "hello")
 
     anyio.run(main, backend="trio")
     assert stored(relay, topic) == ["hello"]
@@ -417,7 +300,6 @@ def test_a_blocking_client_may_be_called_on_trio(relay, topic):
 def test_the_loop_may_start_tasks_eagerly(run):
     """Before Python 3.12, the test's own factory takes the first step of our tasks at once."""
     run("""
-        from luxrelay import AsyncClient
         def eager(loop, coroutine, **options):
             if "/luxrelay/client/" in coroutine.cr_code.co_filename:
                 coroutine.send(None)
@@ -435,7 +317,6 @@ def test_the_loop_may_start_tasks_eagerly(run):
 def test_the_child_of_a_handler_can_be_terminated_at_once(run):
     run("""
         import signal, threading, time
-        from luxrelay import Client
         stop, codes = threading.Event(), []
         def handle(job):
             for _ in range(10):
@@ -456,7 +337,6 @@ def test_the_child_of_a_handler_can_be_terminated_at_once(run):
 def test_a_child_has_none_of_its_parents_connections(run, backend):
     run(f"""
         import anyio, psutil
-        from luxrelay import AsyncClient, Client
         def connections():
             return len(psutil.Process().net_connections("tcp"))
         def work():
@@ -486,8 +366,8 @@ def test_a_logging_handler_may_publish_during_an_outage(relay, topic, monkeypatc
         publisher = None
 
         def emit(self, record):
-            self.publisher = self.publisher or Publisher(topic, relay=relay)
-            self.publisher.publish(record.getMessage())
+            self.publisher = self.publisher or Client(relay)
+            self.publisher.publish(topic, record.getMessage())
 
     monkeypatch.setattr(MultiplexedRelay, "submit", publish)
     monkeypatch.setattr(logging.root, "handlers", [shipper := Shipper()])
@@ -497,7 +377,7 @@ def test_a_logging_handler_may_publish_during_an_outage(relay, topic, monkeypatc
     assert not application.is_alive()
     with shipper.publisher as publisher:
         eventually(lambda: publisher.stats.stored == 2)
-    first, second = held(relay, publisher.lane)
+    first, second = held(relay, publisher.lane(topic))
     assert (first, second[:15]) == (b"first", b"the link is cut")
 
 
@@ -511,18 +391,18 @@ def test_one_task_opens_another_uses_and_a_third_closes(relay, topic, backend):
         async with relay.async_client() as client:
             below = RemoteMessaging(client, SigningKey.generate())
             clients = [
-                publisher := AsyncPublisher(topic, relay=relay),
-                subscriber := AsyncSubscriber(topic, relay=relay),
+                publisher := AsyncClient(relay),
+                subscriber := publisher.subscribe(topic),
                 channel := AsyncChannel(topic + "c", "alice", relay=relay),
                 create_reliable_channel(below, "main", topic + "c", "bob"),
             ]
             for each in clients:
                 await in_task(each.__aenter__)
-            await in_task(publisher.send, "one")
+            await in_task(publisher.send, topic, "one")
             await in_task(channel.send, "two")
             assert (await subscriber.receive(PATIENCE_S)).text == "one"
-            await in_task(publisher.send, "last")
-            for each in clients:
+            await in_task(publisher.send, topic, "last")
+            for each in reversed(clients):
                 await in_task(each.__aexit__, None, None, None)
 
     anyio.run(main, backend=backend)
@@ -530,7 +410,10 @@ def test_one_task_opens_another_uses_and_a_third_closes(relay, topic, backend):
 
 
 def test_use_on_another_event_loop_is_refused(relay, topic):
-    subscriber = asyncio.run(AsyncSubscriber(topic, relay=relay).__aenter__())
+    async def opened():
+        return await (await AsyncClient(relay)).subscribe(topic)
+
+    subscriber = asyncio.run(opened())
     with pytest.raises(ClientArgumentError, match="another event loop"):
         asyncio.run(subscriber.receive())
 
@@ -552,7 +435,7 @@ def test_cancelling_all_tasks_is_named_as_the_cause(relay, topic):
 
 def test_a_close_in_another_thread_ends_a_receive(relay, topic):
     live = threading.Event()
-    subscriber = Subscriber(topic, relay=relay, on_event=lambda _: live.set())
+    subscriber = Client(relay).subscribe(topic, on_event=lambda _: live.set())
     closer = threading.Thread(target=lambda: live.wait(PATIENCE_S) and subscriber.close())
     closer.start()
     assert subscriber.receive() is None
@@ -561,10 +444,10 @@ def test_a_close_in_another_thread_ends_a_receive(relay, topic):
 
 def test_a_child_that_has_closed_its_copies_takes_nothing_from_their_queues(run):
     errors = run("""
-        with Publisher(topic, relay=relay) as publisher:
+        with Client(relay) as publisher:
             for text in "abc":
-                publisher.send(text)
-        subscriber = Subscriber(topic, relay=relay, position="position")
+                publisher.send(topic, text)
+        subscriber = Client(relay).subscribe(topic, position="position")
         import time
         while len(subscriber._inner._reader._queue) < 4:
             time.sleep(0.01)
@@ -574,12 +457,12 @@ def test_a_child_that_has_closed_its_copies_takes_nothing_from_their_queues(run)
             await asyncio.Event().wait()
         from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
         MultiplexedRelay.submit = never
-        publisher = Publisher(topic, relay=relay)
-        publisher.send("unanswered")
+        publisher = Client(relay)
+        publisher.send(topic, "unanswered")
         def work():
             subscriber.close(), publisher.close()
             assert subscriber.receive() is None
-            assert "not open" in refusal(lambda: publisher.send("lost"))
+            assert "not open" in refusal(lambda: publisher.send(topic, "lost"))
         in_child(work)
         assert next(subscriber).text == "b"
         os._exit(0)

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 import traceback
-from contextlib import closing, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 
 import anyio
@@ -15,15 +15,16 @@ import pytest
 
 from luxrelay import (
     AsyncChannel,
+    AsyncClient,
     AsyncSubscriber,
     Channel,
+    Client,
     LaneSigner,
-    Publisher,
     SigningKey,
     Subscriber,
 )
 from luxrelay.bus import topic_namespace
-from luxrelay.client import Gap, Message, Place, Subscribe, SubscriberConfig, subscribe
+from luxrelay.client import Gap, SubscriberConfig
 from luxrelay.client._state.position_log import LogAppender
 from luxrelay.errors import ClientArgumentError
 
@@ -65,9 +66,9 @@ def interrupted_at(line, raised, mine=lambda: True):
 
 
 def fill(relay, topic, count):
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         for payload in numbered(count):
-            publisher.send(payload)
+            publisher.send(topic, payload)
 
 
 class Signal:
@@ -95,7 +96,11 @@ def test_a_signal_after_the_message_is_taken_reaches_the_application_s_frame(rel
             sys.setprofile(None)
 
     fill(relay, topic, 1)
-    with Subscriber(topic, relay=relay) as subscriber, pytest.raises(KeyboardInterrupt) as raised:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic) as subscriber,
+        pytest.raises(KeyboardInterrupt) as raised,
+    ):
         receive()
     assert traceback.extract_tb(raised.tb)[-1].filename == __file__
 
@@ -104,7 +109,10 @@ def test_the_next_run_gets_what_an_interrupted_receive_took(relay, topic, tmp_pa
     fill(relay, topic, 2 * LINES)
     got, raised = [], []
     for line in range(LINES):
-        with Subscriber(topic, relay=relay, position=tmp_path / "position") as subscriber:
+        with (
+            Client(relay) as client,
+            client.subscribe(topic, position=tmp_path / "position") as subscriber,
+        ):
             got.append(next(subscriber).payload)
             with interrupted_at(line, raised):
                 got.append(next(subscriber).payload)
@@ -136,8 +144,8 @@ def test_an_asynchronous_receive_gives_it_back(relay, topic, kind, backend):
             frame = frame.f_back
         return frame is not None
 
-    async def main(receiver):
-        async with receiver:
+    async def main(opening):
+        async with opening as receiver:
             for line in range(lines):
                 with interrupted_at(line, raised, in_this_task):
                     got.append(payload_of(await receiver.receive(PATIENCE_S)))
@@ -148,10 +156,16 @@ def test_an_asynchronous_receive_gives_it_back(relay, topic, kind, backend):
     assert got == numbered(len(got))
 
 
+@asynccontextmanager
+async def following(relay, topic):
+    async with AsyncClient(relay) as client, client.subscribe(topic) as subscriber:
+        yield subscriber
+
+
 def opened(kind, relay, topic, count=LINES + 1):
     if kind in {Subscriber, AsyncSubscriber}:
         fill(relay, topic, count)
-        return kind(topic, relay=relay)
+        return Client(relay).subscribe(topic) if kind is Subscriber else following(relay, topic)
     with Channel(topic, "sender", relay=relay) as sender:
         for payload in numbered(count):
             sender.send(payload)
@@ -160,49 +174,6 @@ def opened(kind, relay, topic, count=LINES + 1):
 
 def payload_of(message):
     return getattr(message, "payload", None) or message.message
-
-
-def test_a_place_does_not_pass_a_message_that_was_not_yielded(relay, topic, monkeypatch):
-    fill(relay, topic, 2)
-    wanted, place = Subscribe(namespaces=[topic_namespace(topic)]), Place()
-
-    def advance_and_interrupt(positions, lane, seq):
-        positions[lane] = seq
-        if seq:
-            raise Interrupt
-
-    with relay.client() as client:
-        with monkeypatch.context() as patch, pytest.raises(Interrupt):  # noqa: PT012
-            patch.setattr("luxrelay.client.session.advance", advance_and_interrupt)
-            next(subscribe(client, wanted, place=place))
-        with closing(subscribe(client, wanted, place=place)) as events:
-            assert next(each for each in events if isinstance(each, Message)).header.seq == 1
-
-
-def test_a_signal_after_the_place_has_moved_reaches_the_application_s_frame(relay, topic):
-    def profile(frame, event, result):
-        if event != "return" or frame.f_code.co_name != "_message" or not result:
-            return None
-        sys.setprofile(None)
-        return Signal()
-
-    def receive(events):
-        sys.setprofile(profile)
-        try:
-            for _ in events:
-                time.sleep(0)
-        finally:
-            sys.setprofile(None)
-
-    fill(relay, topic, 1)
-    wanted = Subscribe(namespaces=[topic_namespace(topic)])
-    with (
-        relay.client() as client,
-        closing(subscribe(client, wanted)) as events,
-        pytest.raises(KeyboardInterrupt) as raised,
-    ):
-        receive(events)
-    assert traceback.extract_tb(raised.tb)[-1].filename == __file__
 
 
 def test_a_gap_is_filled_although_its_callback_raised(relay, topic):
@@ -216,7 +187,10 @@ def test_a_gap_is_filled_although_its_callback_raised(relay, topic):
     config = SubscriberConfig(refill_s=0.05)
     with relay.client() as client:
         client.publish([first, third])
-        with Subscriber(topic, relay=relay, on_event=on_event, config=config) as subscriber:
+        with (
+            Client(relay) as bus,
+            bus.subscribe(topic, on_event=on_event, config=config) as subscriber,
+        ):
             assert next(subscriber).header.seq == 1
             with pytest.raises(LookupError):
                 next(subscriber)
@@ -228,7 +202,8 @@ def test_a_gap_is_filled_although_its_callback_raised(relay, topic):
 
 def test_a_callback_that_calls_its_subscriber_is_refused(relay, topic):
     with (
-        Subscriber(topic, relay=relay, on_event=lambda _: subscriber.ack()) as subscriber,
+        Client(relay) as client,
+        client.subscribe(topic, on_event=lambda _: subscriber.ack()) as subscriber,
         pytest.raises(ClientArgumentError, match="its own thread"),
     ):
         subscriber.receive(PATIENCE_S)

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from luxrelay import Channel, Client, LaneSigner, Last, SigningKey, Subscriber
+from luxrelay import Channel, Client, LaneSigner, Last, SigningKey
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Gap, Live, Missed
@@ -30,7 +30,7 @@ def crowd(relay, topic, numbers):
 def until_live(relay, **options):
     """Return the texts and the events of a run that ends when it has caught up."""
     texts, events = [], []
-    with Subscriber(relay=relay, on_event=events.append, **options) as subscriber:
+    with Client(relay) as client, client.subscribe(on_event=events.append, **options) as subscriber:
         for _ in range(20 * PATIENCE_S):
             while message := subscriber.receive(0.05):
                 texts.append(message.text)
@@ -85,7 +85,8 @@ def test_positions_shrink_and_readers_are_told_the_truth(node, tmp_path, eventua
     events = []
     with (
         Client(relay) as shop,
-        Subscriber(relay=relay, on_event=events.append, **running) as reader,
+        Client(relay) as client,
+        client.subscribe(on_event=events.append, **running) as reader,
     ):
         for n in range(4):
             shop.publish(f"/order/{n}", "new")

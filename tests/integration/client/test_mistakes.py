@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import io
+import json
 import os
+import re
 import shutil
 import socket
 from functools import partial
@@ -13,13 +15,13 @@ from typing import Any
 import pytest
 from forked import ForkedCommand
 
-from luxrelay import Channel, LaneSigner, Publisher, SigningKey, Subscriber, connect
+from luxrelay import Channel, Client, LaneSigner, SigningKey, connect
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, Outgoing
 from luxrelay.client.calls import Call
 from luxrelay.client.connection import Contexts, RelayContext
-from luxrelay.errors import ClientArgumentError, ClientRefusedError
+from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 from luxrelay.node.folder import DataFolder
 
 from .conftest import PATIENCE_S, ROOM, now_ms, started
@@ -43,9 +45,9 @@ def test_lanes_begun_anew(node: Any, tmp_path: Path, caplog: pytest.LogCaptureFi
 
     old = [signed(lane, "...", then) for lane in range(6)]
     store(*old)
-    with Subscriber(ROOM, relay=relay, position=tmp_path / "latest", start="latest"):
+    with Client(relay) as bus, bus.subscribe(ROOM, position=tmp_path / "latest", start="latest"):
         pass
-    with Subscriber(ROOM, relay=relay, position=file) as running:
+    with Client(relay) as bus, bus.subscribe(ROOM, position=file) as running:
         assert take(running, 18) == "." * 18
         running.ack()
         saved = shutil.copy(file, tmp_path / "saved")
@@ -57,8 +59,10 @@ def test_lanes_begun_anew(node: Any, tmp_path: Path, caplog: pytest.LogCaptureFi
             new(0, "a"), new(1, "bcd"), new(2, "efgh"), old[3][:1], new(3, ".ijk")[1:], old[4][:1]
         )
         with (
-            Subscriber(ROOM, relay=relay, position=saved) as opened,
-            Subscriber(ROOM, relay=relay, position=tmp_path / "latest", start="latest") as latest,
+            Client(relay) as app,
+            app.subscribe(ROOM, position=saved) as opened,
+            Client(relay) as other_client,
+            other_client.subscribe(ROOM, position=tmp_path / "latest", start="latest") as latest,
         ):
             for each in (running, opened, latest):
                 assert sorted(take(each, 11)) == list("abcdefghijk")
@@ -68,22 +72,26 @@ def test_lanes_begun_anew(node: Any, tmp_path: Path, caplog: pytest.LogCaptureFi
     assert caplog.text.count(f"in {saved} was 3") == 5
     assert f"up to 1, the position in {saved} is 3" in caplog.text
     store(new(0, "an")[1:])
-    with Subscriber(ROOM, relay=relay, position=saved) as again:
+    with Client(relay) as bus, bus.subscribe(ROOM, position=saved) as again:
         assert take(again, 1) == "n"
         assert again.receive(0.01) is None
 
 
 def test_wrong_types(relay: Connection) -> None:
     """Each is told with what to give instead."""
-    kinds: list[Any] = [Publisher, Subscriber, partial(Channel, name="alice")]
-    for kind in kinds:
-        with pytest.raises(ClientArgumentError, match="relay=connect"):
-            kind(ROOM, relay=relay.url)
-        with pytest.raises(ClientArgumentError, match="one topic"):
-            kind([ROOM.encode()] if kind is Subscriber else [ROOM], relay=relay)
-    for kind in kinds[::2]:
-        with kind(ROOM, relay=relay) as sender, pytest.raises(ClientArgumentError, match="dumps"):
-            sender.send({})
+    with pytest.raises(ClientArgumentError, match="relay=connect"):
+        Channel(ROOM, "alice", relay=relay.url)
+    with Client(relay) as client, Channel(ROOM, "alice", relay=relay) as channel:
+        for call in (
+            partial(client.send, [ROOM], "x"),
+            partial(client.subscribe, [ROOM.encode()]),
+            partial(Channel, [ROOM], "alice", relay=relay),
+        ):
+            with pytest.raises(ClientArgumentError, match="one topic"):
+                call()
+        for send in partial(client.send, ROOM), channel.send:
+            with pytest.raises(ClientArgumentError, match="dumps"):
+                send({})
 
 
 def test_commands_name_the_remedy(
@@ -110,7 +118,7 @@ def test_commands_name_the_remedy(
         contexts.put("stale", RelayContext(relay.url, "lrt_wrong"))
     assert "context stale was sent (a context ignores" in said("sub", ROOM, "--context", "stale")
     with pytest.raises(ClientRefusedError, match="context stale was sent"):
-        Subscriber(ROOM, relay=connect(context="stale"))
+        Client(connect(context="stale")).subscribe(ROOM)
     monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
     monkeypatch.setattr("sys.stdin", io.StringIO())
     assert "nothing was given for the topic 'hello'" in said("pub", "hello", *gateway)
@@ -134,3 +142,18 @@ def test_http_names_the_remedy(relay: Connection, path: str, hint: str) -> None:
     """The valid parameters, and the right port."""
     with relay.client() as client, pytest.raises(ClientRefusedError, match=hint):
         client.call(Call(target=path, read=repr))
+
+
+@pytest.mark.parametrize("sockets", [True, False], ids=["WebSocket", "HTTP"])
+def test_a_relay_that_is_too_old_is_named(relay: Connection, monkeypatch: Any, sockets: bool):
+    real = json.loads
+
+    def older(text: str | bytes) -> Any:
+        text = text if isinstance(text, str) else text.decode()
+        return real(re.sub(r'"version": ?"[0-9.]+"', '"version":"0.6.0"', text))
+
+    monkeypatch.setattr(json, "loads", older)
+    if not sockets:
+        monkeypatch.setattr("luxrelay.client._io.dialler.SUBPROTOCOL", "never agreed")
+    with pytest.raises(ClientRemoteError, match=r"runs LuxRelay 0\.6\.0.*needs 0\.7\.0 or later"):
+        Client(relay)

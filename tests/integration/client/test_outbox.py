@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 from clusters import Cluster  # in tests/support
 
-from luxrelay import Client, LaneSigner, Publisher, connect
+from luxrelay import Client, LaneSigner, connect
 from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, PublisherConfig
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
-from luxrelay.client.publisher import sender_key
+from luxrelay.client._sender import sender_key
 from luxrelay.errors import ClientFileError, ClientUnreachableError, PublishError
 from luxrelay.node.folder import read_runtime
 
@@ -33,7 +33,7 @@ from .test_failover import Link
 pytestmark = pytest.mark.slow
 KILLED = """
 import os, sys, time
-from luxrelay import Publisher, connect
+from luxrelay import Client, connect
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
 from luxrelay.client import PublisherConfig
 async def die(port, messages, replicas):
@@ -44,11 +44,11 @@ import luxrelay.client._core.clock as core
 core.CLOCK_ERROR_MAX_MS = float('inf')
 topic, urls, token, age_ms, size, forks = sys.argv[1:]
 config = PublisherConfig(clock_ms=lambda: time.time_ns() // 10**6 - int(age_ms))
-publisher = Publisher(topic, "key.pem", relay=connect(urls, token), replicas=2, config=config)
+publisher = Client(connect(urls, token), key="key.pem", replicas=2, config=config)
 if forks == "True" and os.fork():
     os.wait()
     os.kill(os.getpid(), 9)
-publisher.publish(b"recorded".ljust(int(size), b"."))
+publisher.publish(topic, b"recorded".ljust(int(size), b"."))
 """
 
 
@@ -64,9 +64,9 @@ class Machine:
         urls, token = [each.url for each in self.links], self.links[0].direct.token
         return connect(urls, token, failover_s=failover_s, connect_s=PATIENCE_S)
 
-    def open(self, failover_s: float = PATIENCE_S, **options: Any) -> Publisher:
+    def open(self, failover_s: float = PATIENCE_S, **options: Any) -> Client:
         """Return a publisher with two replicas."""
-        return Publisher(ROOM, "key.pem", relay=self.connect(failover_s), replicas=2, **options)
+        return Client(self.connect(failover_s), key="key.pem", replicas=2, **options)
 
     def die(self, *, age_ms: int = 0, size: int = 0, forks: bool = False) -> MsgHeader:
         """Run a process that is killed as its message leaves; return that header."""
@@ -98,8 +98,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Connectio
         gateways = [read_runtime(folder / f"relay-{n}/data").gateway for n in (1, 2, 3)]
         relays = [connect(each, token, connect_s=PATIENCE_S) for each in gateways]
         for relay in relays:  # until each is connected to both others
-            with Publisher(ROOM, relay=relay, replicas=3) as publisher:
-                publisher.publish("ready?")
+            with Client(relay, replicas=3) as publisher:
+                publisher.publish(ROOM, "ready?")
         yield relays
 
 
@@ -119,10 +119,10 @@ def test_the_next_run_sends_the_same_bytes(machine: Machine, shape: dict[str, An
     header = machine.die(**shape)
     machine.links[0].cut()
     with machine.open() as publisher:
-        publisher.publish("next")
+        publisher.publish(ROOM, "next")
         # A process may end here without notice.
         assert not any(each.stat().st_size for each in machine.files("*.json"))
-    found = machine.links[1].lane(publisher.lane)
+    found = machine.links[1].lane(publisher.lane(ROOM))
     assert (found[1].header, found[2].blob, machine.files()) == (header, b"next", [])
 
 
@@ -130,7 +130,7 @@ def test_an_old_message_is_signed_again_if_no_relay_has_it(machine: Machine) -> 
     """It keeps its sequence."""
     machine.die(age_ms=60_000)
     with machine.open() as publisher:
-        publisher.publish("next")
+        publisher.publish(ROOM, "next")
     assert machine.stored() == {1: b"recorded", 2: b"next"}
 
 
@@ -142,7 +142,7 @@ def test_an_old_message_waits_for_the_relay_that_may_have_it(
     machine.die(age_ms=60_000)
     machine.links[2].cut()
     with machine.open(PATIENCE_S if restarts else 1) as publisher:
-        publisher.publish("next")
+        publisher.publish(ROOM, "next")
         assert (publisher.stats.unanswered, machine.stored()) == (1, {2: b"next"})
         if not restarts:
             machine.links[2].state = "open"
@@ -209,13 +209,13 @@ def test_a_close_keeps_what_may_be_stored_and_returns_the_rest(
     with monkeypatch.context() as patch:
         patch.setattr(MultiplexedRelay, "submit", lost)
         publisher = machine.open(config=PublisherConfig(wait_s=0.05))
-        publisher.send("sent")
+        publisher.send(ROOM, "sent")
         eventually(lambda: publisher.stats.retries)
         with pytest.raises(PublishError, match="1 unanswered, 1 queued") as caught, publisher:
-            publisher.publish("queued")
+            publisher.publish(ROOM, "queued")
     with machine.open() as publisher:
         for payload in caught.value.payloads:
-            publisher.send(payload)
+            publisher.send(ROOM, payload)
     assert machine.stored() == {1: b"sent", 2: b"queued"}
 
 
@@ -235,7 +235,7 @@ def test_a_folder_that_cannot_be_written_only_warns(
         machine.home.touch()
     with machine.open() as publisher:
         for payload in ("one", "two"):
-            publisher.publish(payload)
+            publisher.publish(ROOM, payload)
     assert caplog.text.count("cannot be recorded") == 1
 
 
@@ -246,7 +246,7 @@ def test_a_record_that_is_not_for_this_publisher_is_left(machine: Machine, chang
     (path,) = machine.files("*.json")
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
     with machine.open() as publisher:
-        publisher.publish("new")
+        publisher.publish(ROOM, "new")
     assert (machine.stored(), machine.files()) == ({1: b"new"}, [path])
 
 
@@ -257,10 +257,10 @@ def test_a_state_file_belongs_to_its_network(machine: Machine) -> None:
     state = json.loads(path.read_text()) | {"networkId": "other", "nextSeq": 9}
     Path("state.json").write_text(json.dumps(state))
     with pytest.raises(ClientFileError, match="another network"):
-        machine.open(state="state.json")
+        machine.open(state={ROOM: "state.json"})
     Path("state.json").write_text(json.dumps(state | {"signed": []}))
-    with machine.open(state="state.json") as publisher:
-        publisher.publish("new")
+    with machine.open(state={ROOM: "state.json"}) as publisher:
+        publisher.publish(ROOM, "new")
     assert machine.stored() == {1: b"new"}
 
 
@@ -280,7 +280,7 @@ def test_without_a_record_it_waits_for_ready_relays(
     """One of three is down and one refills, so an acknowledged message could be at neither."""
     if remembers:
         with machine.open() as publisher:
-            publisher.publish("earlier")
+            publisher.publish(ROOM, "earlier")
     machine.links[0].cut()
     machine.links[2].forges = (b'"ready":true', b'"ready":0e00')
     machine.open(1).close()
@@ -315,9 +315,8 @@ def test_the_wait_ends_when_enough_relays_are_ready(machine: Machine, eventually
     thread.join()
 
 
-@pytest.mark.parametrize("kind", [Client, Publisher])
 def test_the_record_of_a_busy_lane_takes_one_sync_for_a_batch(
-    machine: Machine, monkeypatch: Any, kind: type
+    machine: Machine, monkeypatch: Any
 ) -> None:
     syncs, fsync, submit, recorded = [], os.fsync, MultiplexedRelay.submit, []
 
@@ -328,17 +327,15 @@ def test_the_record_of_a_busy_lane_takes_one_sync_for_a_batch(
 
     monkeypatch.setattr("luxrelay.client._core.lanes.lane._IDLE_S", PATIENCE_S)
     monkeypatch.setattr(MultiplexedRelay, "submit", check_record)
-    is_client = kind is Client
-    sender = Client(machine.connect(), key="key.pem", replicas=2) if is_client else machine.open()
-    with sender:
-        sender.publish(*[ROOM] * is_client, "first")
+    with machine.open() as sender:
+        sender.publish(ROOM, "first")
         monkeypatch.setattr(os, "fsync", lambda handle: syncs.append(fsync(handle)))
         for _ in range(5):
-            sender.publish(*[ROOM] * is_client, "more")
+            sender.publish(ROOM, "more")
         assert len(syncs) == 5
         for path in machine.files("*.json"):  # as another process with the key may
             path.unlink()
-        sender.publish(*[ROOM] * is_client, "last")
+        sender.publish(ROOM, "last")
         assert len(syncs) == 7
     assert (set(recorded), machine.files()) == ({True}, [])
 
@@ -348,6 +345,6 @@ def test_a_record_whose_write_was_cut_is_deleted(machine: Machine, size: int, ca
     machine.die()
     os.truncate(*machine.files("*.json"), size)
     with machine.open() as publisher:
-        publisher.publish("new")
+        publisher.publish(ROOM, "new")
     assert (machine.stored(), machine.files()) == ({1: b"new"}, [])
     assert "not sent" not in caplog.text

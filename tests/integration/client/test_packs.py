@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from luxrelay import Client, DeadLetter, Publisher
+from luxrelay import Client, DeadLetter
 from luxrelay.bus._pack import encode_attributes, pack
 from luxrelay.errors import ClientArgumentError
 
@@ -42,8 +42,8 @@ def test_threads_send_records_and_a_reader_gets_each_in_order(relay, topic, capl
 
 
 def test_a_pack_is_one_job(relay, topic, caplog):
-    with Publisher(topic, relay=relay, pack=True) as publisher:
-        publisher.send("job")
+    with Client(relay, pack=True) as publisher:
+        publisher.send(topic, "job")
     with Client(relay) as client, client.subscribe(topic, group="g") as jobs:
         job = jobs.receive(PATIENCE_S)
         assert (job.packed, [each.text for each in job.records]) == (True, ["job"])
@@ -78,8 +78,8 @@ def test_the_commands_write_and_print_records(run, begin):
 def test_a_program_gets_each_record_and_a_failure_ends_the_pack(run, begin, tmp_path):
     begin(["dev", "--port", "0"], "dev.log", "ready;")
     blob = pack([(b"a", encode_attributes({"n": "1"})), (b"bad", b""), (b"c", b"")])
-    with Publisher(ROOM) as publisher:
-        publisher._publish_blob(blob)
+    with Client() as publisher:
+        publisher._send_pack(ROOM, blob, 3)
     script = 'x=$(cat); echo "$x ${JOB_ID#*-} $JOB_ATTRIBUTES" >> "$0"; [ "$x" != bad ]'
     words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
     begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")

@@ -7,7 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from luxrelay import LaneSigner, SigningKey, Subscriber, connect
+from luxrelay import Client, LaneSigner, SigningKey, connect
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.client import Live, Reconnected
@@ -50,10 +50,10 @@ def test_positions_of_all_topics_resume_without_a_repeat(new_node, tmp_path):
         shutil.copytree(tmp_path / "store", node.folder / "data" / "store")
         relays.append(started(node, gossip={"carry": "open"}))
     events = []
+    both = connect([each.url for each in relays], failover_s=PATIENCE_S)
     options = {
         "pattern": "/fleet/1/*",
         "position": tmp_path / "position",
-        "relay": connect([each.url for each in relays], failover_s=PATIENCE_S),
         "on_event": events.append,
     }
 
@@ -68,10 +68,10 @@ def test_positions_of_all_topics_resume_without_a_repeat(new_node, tmp_path):
         subscriber.ack()
         return found
 
-    with Subscriber(**options) as subscriber:
+    with Client(both) as client, client.subscribe(**options) as subscriber:
         assert take(subscriber, COUNT) == set(names[:COUNT])
     publish(away := {names[0], names[COUNT]}, relays)
-    with Subscriber(**options) as subscriber:
+    with Client(both) as client, client.subscribe(**options) as subscriber:
         assert take(subscriber, 2) == away
         nodes[0].kill()
         publish(later := {names[1], names[COUNT + 1]}, relays[1:])

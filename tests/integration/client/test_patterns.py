@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from luxrelay import Client, LaneSigner, Last, SigningKey, Subscriber, connect
+from luxrelay import Client, LaneSigner, Last, SigningKey, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
@@ -47,9 +47,8 @@ def signed(topic, *texts):
     return [signer.sign(each.encode(), now_ms()) for each in texts]
 
 
-@pytest.mark.parametrize("shared", [True, False], ids=["Client", "Subscriber"])
 def test_a_later_run_resumes_and_reads_the_topics_that_began_meanwhile(
-    relay, client, topic, tmp_path, monkeypatch, *, shared
+    client, topic, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("luxrelay.client._wire.patterns.NAMED_MAX", 2)  # several frames
     options = {
@@ -60,7 +59,7 @@ def test_a_later_run_resumes_and_reads_the_topics_that_began_meanwhile(
     }
 
     def subscriber():
-        return client.subscribe(**options) if shared else Subscriber(relay=relay, **options)
+        return client.subscribe(**options)
 
     for name in "abcde":
         client.publish(f"{topic}/{name}", "before")
@@ -104,12 +103,12 @@ def test_a_gap_of_an_earlier_run_is_filled_with_its_topic(
     put(relay, f"{topic}/a", first, third)
     eventually(lambda: knows(user))
     events = []
-    options = {"pattern": f"{topic}/*", "position": tmp_path / "position", "relay": user}
-    with Subscriber(**options, on_event=events.append) as subscriber:
+    options = {"pattern": f"{topic}/*", "position": tmp_path / "position"}
+    with Client(user) as client, client.subscribe(on_event=events.append, **options) as subscriber:
         assert take(subscriber, 2) == [("a", "1"), ("a", "3")]
     assert any(isinstance(each, Gap) for each in events)
     put(relay, f"{topic}/a", lost)
-    with Subscriber(**options) as subscriber:
+    with Client(user) as client, client.subscribe(**options) as subscriber:
         assert take(subscriber, 1) == [("a", large)]
 
 
@@ -117,7 +116,10 @@ def test_it_goes_on_at_another_relay_which_has_more_topics(relay, node, topic):
     other = started(node, gossip={"carry": "open"})
     a, b = signed(f"{topic}/a", "1", "2"), signed(f"{topic}/b", "1")
     put(other, f"{topic}/a", a[0])
-    with Subscriber(pattern=f"{topic}/*", relay=connect([other.url, relay.url])) as subscriber:
+    with (
+        Client(connect([other.url, relay.url])) as client,
+        client.subscribe(pattern=f"{topic}/*") as subscriber,
+    ):
         assert take(subscriber, 1) == [("a", "1")]
         node.kill()
         put(relay, f"{topic}/a", *a)
@@ -133,7 +135,8 @@ def test_a_relay_cannot_give_a_message_another_name(relay, client, topic):
         link.forges = b"/real", b"/fake"
         with (
             pytest.raises(ClientRemoteError, match="another topic"),
-            Subscriber(pattern=f"{topic}/*", relay=connect(link.url)) as subscriber,
+            Client(connect(link.url)) as bus,
+            bus.subscribe(pattern=f"{topic}/*") as subscriber,
         ):
             subscriber.receive(PATIENCE_S)
 
@@ -157,11 +160,11 @@ def test_a_plain_topic_with_a_star_is_itself_and_gets_a_warning(client, topic, c
 
 @pytest.mark.parametrize(
     "arguments",
-    [{}, {"topic": "/a", "pattern": "/a/*"}, {"pattern": "/a*"}, {"pattern": "/*", "group": "g"}],
+    [{}, {"topics": "/a", "pattern": "/a/*"}, {"pattern": "/a*"}, {"pattern": "/*", "group": "g"}],
 )
 def test_wrong_arguments_are_refused_before_connecting(arguments):
     with pytest.raises(ClientArgumentError):
-        Subscriber(**arguments, relay=connect("127.0.0.1:1"))
+        Client(connect("127.0.0.1:1"), lazy=True).subscribe(**arguments)
 
 
 @pytest.mark.parametrize(("last", "warned"), [(">", 1), ("#", 1), ("+/a", 1), ("c++/*", 0)])

@@ -10,7 +10,7 @@ from subprocess import PIPE
 
 import pytest
 
-from luxrelay import Publisher, SigningKey, Subscriber
+from luxrelay import Client, SigningKey
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
@@ -77,14 +77,14 @@ def stored(relay, topic):
 
 def put(relay, topic, *payloads):
     """Publish exact bytes."""
-    with Publisher(topic, KEY, relay=relay) as publisher:
+    with Client(relay, key=KEY) as publisher:
         for payload in payloads:
-            publisher.send(payload)
+            publisher.send(topic, payload)
 
 
 def first_message(relay, topic):
     """Wait for a topic's first payload."""
-    with Subscriber(topic, relay=relay) as subscriber:
+    with Client(relay) as client, client.subscribe(topic) as subscriber:
         return subscriber.receive(PATIENCE_S).payload
 
 

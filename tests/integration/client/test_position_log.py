@@ -12,13 +12,14 @@ from itertools import accumulate
 
 import pytest
 
-from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber
+from luxrelay import Client, LaneSigner, SigningKey
 from luxrelay._base.os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Message, SubscriberConfig
 from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
+from luxrelay.client._core.subscriptions.position_formats import load_position
 from luxrelay.client._state.position_log import parse_log
 from luxrelay.errors import ClientFileError
 
@@ -31,10 +32,10 @@ COUNT = 200
 @pytest.fixture
 def lane(relay, topic):
     """The topic's one lane, which has COUNT messages."""
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         for payload in numbered(COUNT):
-            publisher.send(payload)
-    return publisher.lane
+            publisher.send(topic, payload)
+    return publisher.lane(topic)
 
 
 @pytest.fixture
@@ -65,7 +66,7 @@ def costs(monkeypatch):
 
 def saved(data):
     position = SubscriberPosition()
-    position.restore(*parse_log(data))
+    load_position(position, *parse_log(data))
     return position
 
 
@@ -76,7 +77,7 @@ def read(subscriber, count):
 def test_a_message_costs_one_append_and_a_batch_one_hop(
     relay, topic, lane, file, *, costs, eventually
 ):
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         eventually(lambda: len(subscriber._inner._reader._queue) > COUNT)
         costs.clear()
         assert read(subscriber, COUNT) == numbered(COUNT)
@@ -96,7 +97,7 @@ def test_the_bytes_of_a_message_do_not_depend_on_the_senders(relay, topic, tmp_p
         file, positions = tmp_path / str(senders), {f"{n:040x}": 1 for n in range(senders)}
         old = {"namespace": topic_namespace(topic).hex(), "positions": positions, "gaps": []}
         file.write_text(json.dumps(old, indent=2))  # version 1, as a person may have edited it
-        with Subscriber(topic, relay=relay, position=file) as subscriber:
+        with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
             costs.clear()
             read(subscriber, COUNT)
             written.append(costs["bytes"])
@@ -109,7 +110,7 @@ def test_what_is_appended_is_synced_without_a_further_call(
     relay, topic, file, *, costs, monkeypatch, eventually
 ):
     monkeypatch.setattr("luxrelay.client._state.position_log._SYNC_S", 0.01)
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         costs.clear()
         read(subscriber, 2)
         eventually(lambda: costs["sync"])
@@ -118,7 +119,10 @@ def test_what_is_appended_is_synced_without_a_further_call(
 @pytest.mark.parametrize("every", [1, 3, 7])
 def test_a_kill_after_any_message_repeats_what_save_every_allows(relay, topic, lane, file, every):
     config = SubscriberConfig(save_every=every, queue_max=10)
-    with Subscriber(topic, relay=relay, position=file, config=config) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, position=file, config=config) as subscriber,
+    ):
         for handled in range(60):
             read(subscriber, 1)
             assert (
@@ -129,8 +133,8 @@ def test_a_kill_after_any_message_repeats_what_save_every_allows(relay, topic, l
 
 KILLED = """
 import os, sys
-from luxrelay import Subscriber, connect
-for message in Subscriber(sys.argv[1], relay=connect(*sys.argv[2:4]), position=sys.argv[4]):
+from luxrelay import Client, connect
+for message in Client(connect(*sys.argv[2:4])).subscribe(sys.argv[1], position=sys.argv[4]):
     if message.header.seq == 150:
         os.kill(os.getpid(), 9)
 """
@@ -140,7 +144,7 @@ for message in Subscriber(sys.argv[1], relay=connect(*sys.argv[2:4]), position=s
 def test_a_killed_process_repeats_only_its_last_message(relay, topic, file):
     words = [sys.executable, "-c", KILLED, topic, relay.url, relay.token, file]
     assert subprocess.run(words, check=False, timeout=PATIENCE_S).returncode == -signal.SIGKILL
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         assert next(subscriber).header.seq == 150
 
 
@@ -149,7 +153,11 @@ def test_a_torn_log_repeats_and_never_skips(relay, topic, file):
     """Cut at every byte, or with a byte lost before intact lines; messages 2 and 3 come late."""
     signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
     a, b, c, d, e = (signer.sign(each, now_ms()) for each in numbered(5))
-    with relay.client() as client, Subscriber(topic, relay=relay, position=file) as subscriber:
+    with (
+        relay.client() as client,
+        Client(relay) as bus,
+        bus.subscribe(topic, position=file) as subscriber,
+    ):
         client.publish([a, d, e])
         order = [next(subscriber).header.seq for _ in range(3)]
         for late in (c, b):
@@ -175,14 +183,17 @@ def test_a_torn_log_repeats_and_never_skips(relay, topic, file):
     assert counts == set(range(6))
     assert not handled(whole.replace(b'"gaps": []', b'"gaps":  []'))  # records of another snapshot
     file.write_bytes(whole[:-5])
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as bus, bus.subscribe(topic, position=file) as subscriber:
         assert next(subscriber).header.seq == 2
 
 
 def test_the_log_is_compacted(relay, topic, lane, file, monkeypatch):
     monkeypatch.setattr("luxrelay.client._state.position_log._LOG_BYTES_MIN", 1000)
     config = SubscriberConfig(queue_max=10)
-    with Subscriber(topic, relay=relay, position=file, config=config) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, position=file, config=config) as subscriber,
+    ):
         for handled in range(COUNT):
             read(subscriber, 1)
             snapshot, _, log = file.read_bytes().partition(b"\n")
@@ -198,7 +209,7 @@ def test_a_full_disk_is_reported_and_loses_nothing(relay, topic, lane, file, mon
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return real(handle, data[: free.pop()])
 
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         found = read(subscriber, 3)
         with monkeypatch.context() as patch:
             patch.setattr(DISK, "write", write)
@@ -211,7 +222,7 @@ def test_a_full_disk_is_reported_and_loses_nothing(relay, topic, lane, file, mon
 
 
 def test_an_ack_replaces_a_deleted_file(relay, topic, lane, file):
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         read(subscriber, 3)
         file.unlink()
         subscriber.ack()
@@ -220,7 +231,11 @@ def test_an_ack_replaces_a_deleted_file(relay, topic, lane, file):
 
 @pytest.mark.usefixtures("lane")
 def test_threads_that_share_a_subscriber_get_each_message_once(relay, topic, file):
-    with Subscriber(topic, relay=relay, position=file) as subscriber, ThreadPoolExecutor() as pool:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, position=file) as subscriber,
+        ThreadPoolExecutor() as pool,
+    ):
         parts = list(pool.map(lambda _: read(subscriber, COUNT // 4), range(4)))
     assert sorted(each for part in parts for each in part) == numbered(COUNT)
 
@@ -236,7 +251,7 @@ def test_a_signal_handler_may_call_the_subscriber_in_the_middle_of_an_append(
         return real(handle, data)
 
     monkeypatch.setattr(DISK, "write", write)
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         eventually(lambda: len(subscriber._inner._reader._queue) > 5)
         found = read(subscriber, 2)
         pending.append(subscriber.ack)
@@ -249,7 +264,7 @@ def test_a_signal_handler_may_call_the_subscriber_in_the_middle_of_an_append(
 @pytest.mark.usefixtures("lane")
 def test_the_bytes_read_ahead_are_bounded(relay, topic, eventually):
     config = SubscriberConfig(queue_bytes_max=3 * len(numbered(1)[0]))
-    with Subscriber(topic, relay=relay, config=config) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, config=config) as subscriber:
         queue = subscriber._inner._reader._queue
         queued = lambda: sum(isinstance(each, Message) for each in list(queue))  # noqa: E731
         for payload in numbered(10):

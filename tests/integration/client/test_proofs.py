@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.integration.cli.test_proof_files import flipped
 
-from luxrelay import Client, Publisher
+from luxrelay import Client
 from luxrelay.bus._envelope import MARKER
 from luxrelay.bus.inclusion import MessageProof
 from luxrelay.cli.main import main
@@ -83,8 +83,8 @@ def test_publisher_and_readers_prove_a_message(relay, peer_id, topic, verify, se
 
 @pytest.mark.usefixtures("by_http")
 def test_a_publisher_over_http_has_the_receipts_too(relay, peer_id, topic, verify):
-    with Publisher(topic, relay=relay, trusted_relays=[peer_id]) as publisher:
-        assert f"stored by  {peer_id}" in verify(publisher.publish("é").proof("é"))
+    with Client(relay, trusted_relays=[peer_id]) as publisher:
+        assert f"stored by  {peer_id}" in verify(publisher.publish(topic, "é").proof("é"))
 
 
 def test_no_file_is_made_that_would_not_hold(relay, topic, verify):

@@ -12,8 +12,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from luxrelay import Channel, Client, Publisher, Subscriber, connect
-from luxrelay.client import NO_RETRY, Subscribe, subscribe
+from luxrelay import Channel, Client, connect
 from luxrelay.errors import ClientRefusedError
 from luxrelay.testing.certificates import TestAuthority
 
@@ -99,14 +98,11 @@ def proxy(relay, monkeypatch):
 
 
 def use_every_client(way, topic):
-    with Publisher(topic, relay=way) as publisher, Subscriber(topic, relay=way) as subscriber:
-        publisher.publish("one")
+    with Client(way) as publisher, Client(way) as bus, bus.subscribe(topic) as subscriber:
+        publisher.publish(topic, "one")
         assert subscriber.receive(PATIENCE_S).text == "one"
     with way.client() as client:
-        assert client.head(publisher.lane).latest_seq == 1
-        events = subscribe(client, Subscribe(namespaces=[publisher.lane]), retry=NO_RETRY)
-        assert next(events).blob == b"one"
-        events.close()
+        assert client.head(publisher.lane(topic)).latest_seq == 1
     with Channel(topic + "c", "alice", relay=way) as channel:
         channel.send("two")
 
@@ -172,12 +168,12 @@ def page(status, body=b"<html>away</html>", kind="text/html", more="", missing=0
 )
 def test_error_pages_are_waited_out(relay, proxy, topic, eventually, answer):
     way = replace(relay, url=proxy.url)
-    with Publisher(topic, relay=way) as publisher, Subscriber(topic, relay=way) as subscriber:
-        publisher.publish("before")
+    with Client(way) as publisher, Client(way) as client, client.subscribe(topic) as subscriber:
+        publisher.publish(topic, "before")
         assert subscriber.receive(PATIENCE_S).text == "before"
         proxy.page, seen = answer, len(proxy.heads)
         proxy.cut()
-        publisher.send("during")
+        publisher.send(topic, "during")
         for stream in (True, False):
             eventually(
                 lambda s=stream: sum((b"/v1/stream" in x) == s for x in proxy.heads[seen:]) >= 2
@@ -207,13 +203,13 @@ def test_a_relay_that_is_down_behind_a_proxy_leaves_no_message_in_doubt(
 def test_a_redirect_is_reported_and_not_followed(relay, proxy):
     proxy.page = page(308, more=f"Location: {proxy.url}/moved\r\n")
     with pytest.raises(ClientRefusedError, match=f"redirects to '{proxy.url}/moved'"):
-        Publisher("/a/1/b", relay=replace(relay, url=proxy.url))
+        Client(replace(relay, url=proxy.url))
     assert [head.split()[1] for head in proxy.heads] == [b"/v1/stream", b"/v1/limits"]
 
 
 @pytest.mark.parametrize("answer", [page(400), page(502), b""], ids=["refused", "502", "dropped"])
 def test_a_publisher_posts_where_no_websocket_passes(relay, proxy, topic, answer):
     proxy.for_upgrades = answer
-    with Publisher(topic, relay=replace(relay, url=proxy.url)) as publisher:
-        assert publisher.publish("one").stored
+    with Client(replace(relay, url=proxy.url)) as publisher:
+        assert publisher.publish(topic, "one").stored
     assert proxy.heads[-1].startswith(b"POST /v1/messages")

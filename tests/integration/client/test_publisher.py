@@ -16,13 +16,13 @@ from typing import Any
 
 import pytest
 
-from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber, connect
+from luxrelay import Client, LaneSigner, SigningKey, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, Outgoing, PublisherConfig, Receipt
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
-from luxrelay.client.publisher import sender_key
+from luxrelay.client._sender import sender_key
 from luxrelay.errors import (
     ClientArgumentError,
     ClientFileError,
@@ -48,7 +48,7 @@ class Link:
 
 
 @pytest.fixture
-def link(monkeypatch: pytest.MonkeyPatch) -> Link:
+def link(monkeypatch: pytest.MonkeyPatch, reviewed: None) -> Link:  # noqa: ARG001
     """The way of all publishers of the test."""
     made, real = Link(), MultiplexedRelay.submit
 
@@ -73,14 +73,14 @@ def test_a_lost_answer_is_asked_for_with_the_same_bytes(
 ) -> None:
     """One signature a sequence, every payload once, in requests of bounded size."""
     link.loses = lambda n: {1: "answer", 3: "request", 5: "answer"}.get(n, "")
-    with Publisher(topic, relay=relay, config=PublisherConfig(batch_bytes_max=1000)) as publisher:
+    with Client(relay, config=PublisherConfig(batch_bytes_max=1000)) as publisher:
         for payload in numbered(30):
-            publisher.send(payload)
-    assert held(relay, publisher.lane) == numbered(30)
+            publisher.send(topic, payload)
+    assert held(relay, publisher.lane(topic)) == numbered(30)
     assert len({header for batch in link.sent for header in batch}) == publisher.stats.stored == 30
     assert max(map(len, link.sent)) <= 5
     with pytest.raises(ClientArgumentError, match="not open"):
-        publisher.send("late")
+        publisher.send(topic, "late")
 
 
 @pytest.mark.usefixtures("uncorrected_clock")
@@ -90,10 +90,10 @@ def test_what_grew_old_in_an_outage_keeps_its_sequence(
     """It was signed a minute ago and never arrived."""
     link.loses = lambda n: "request" * (n == 1)
     config = PublisherConfig(clock_ms=lambda: now_ms() - 60_000 * (not link.sent))
-    with Publisher(topic, relay=relay, config=config) as publisher:
-        publisher.publish("old")
+    with Client(relay, config=config) as publisher:
+        publisher.publish(topic, "old")
     assert link.sent[0] == link.sent[1] != link.sent[2]
-    assert held(relay, publisher.lane) == [b"old"]
+    assert held(relay, publisher.lane(topic)) == [b"old"]
 
 
 @pytest.mark.usefixtures("uncorrected_clock")
@@ -112,8 +112,8 @@ def test_a_timeout_names_what_a_message_waited_for_and_not_its_age(
 
     monkeypatch.setattr(MultiplexedRelay, "submit", submit)
     config = PublisherConfig(clock_ms=lambda: now_ms() - 60_000 * (not sent), wait_s=0.2)
-    publisher = Publisher(topic, relay=relay, config=config)
-    publisher.send("job")
+    publisher = Client(relay, config=config)
+    publisher.send(topic, "job")
     eventually(lambda: len(sent) == 3)
     with pytest.raises(PublishError, match="the queue is full"):
         publisher.close()
@@ -126,13 +126,13 @@ def test_what_was_stored_and_has_expired_is_not_signed_again(
     """The outage outlasts the message: the outcome is told as unknown."""
     relay = started(node, store={"ttl_ms": 1000})
     link.loses = lambda _: "request" if link.stored else "answer"
-    with Publisher(ROOM, relay=relay) as publisher:
+    with Client(relay) as publisher:
         while not link.stored:  # on a slow machine it may expire on its way
             refused = publisher.stats.refused
             with suppress(PublishError):
-                publisher.send("once")
+                publisher.send(ROOM, "once")
                 eventually(lambda n=refused: link.stored or publisher.stats.refused > n)
-        eventually(lambda: not held(relay, publisher.lane))
+        eventually(lambda: not held(relay, publisher.lane(ROOM)))
         link.loses = lambda _: ""
         with pytest.raises(PublishError, match=r"may have been stored.*0 stored.*1 unknown"):
             publisher.flush()
@@ -144,24 +144,24 @@ def test_a_refusal_burns_no_sequence(relay: Connection, topic: str) -> None:
     """A wrong clock is told, and the next message has the sequence."""
     ahead = [3_600_000]
     config = PublisherConfig(clock_ms=lambda: now_ms() + ahead[0])
-    with Publisher(topic, relay=relay, config=config) as publisher:
+    with Client(relay, config=config) as publisher:
         with pytest.raises(PublishError, match=r"message 1 was refused.*ahead") as caught:
-            publisher.publish("early")
+            publisher.publish(topic, "early")
         ahead[0] = 0
-        publisher.publish("right")
+        publisher.publish(topic, "right")
         ahead[0] = -5000
-        publisher.publish("set back")
+        publisher.publish(topic, "set back")
     assert caught.value.verdict_code == Code.TIMESTAMP_INVALID
-    assert held(relay, publisher.lane) == [b"right", b"set back"]
+    assert held(relay, publisher.lane(topic)) == [b"right", b"set back"]
 
 
 def test_a_taken_slot_is_left_to_its_holder(relay: Connection, topic: str) -> None:
     """Two publishers of one key take turns."""
     key = SigningKey.generate()
-    with Publisher(topic, key, relay=relay) as one, Publisher(topic, key, relay=relay) as two:
+    with Client(relay, key=key) as one, Client(relay, key=key) as two:
         for publisher, payload in zip((one, two, one), numbered(3), strict=True):
-            publisher.publish(payload)
-    assert held(relay, one.lane) == numbered(3)
+            publisher.publish(topic, payload)
+    assert held(relay, one.lane(topic)) == numbered(3)
 
 
 @pytest.mark.parametrize("bound", [{"queue_max": 2}, {"queue_bytes_max": 10}])
@@ -170,15 +170,15 @@ def test_a_full_queue_takes_nothing_and_loses_nothing(
 ) -> None:
     """The caller's wait ends; what was queued is stored when the relay is back."""
     link.loses = lambda _: "request"
-    with Publisher(topic, relay=relay, config=PublisherConfig(wait_s=0.02, **bound)) as publisher:
+    with Client(relay, config=PublisherConfig(wait_s=0.02, **bound)) as publisher:
         for payload in numbered(2):
-            publisher.send(payload)
+            publisher.send(topic, payload)
         eventually(lambda: link.sent)
         with pytest.raises(PublishError, match="1 unanswered, 1 queued; the queue is full"):
-            publisher.send("third")
+            publisher.send(topic, "third")
         link.loses = lambda _: ""
         eventually(lambda: publisher.stats.stored == 2)
-    assert held(relay, publisher.lane) == numbered(2)
+    assert held(relay, publisher.lane(topic)) == numbered(2)
 
 
 def test_a_close_tells_what_is_left(
@@ -186,8 +186,8 @@ def test_a_close_tells_what_is_left(
 ) -> None:
     """With numbers."""
     link.loses = lambda _: "request"
-    publisher = Publisher(topic, relay=relay, config=PublisherConfig(wait_s=0.02))
-    publisher.send("one")
+    publisher = Client(relay, config=PublisherConfig(wait_s=0.02))
+    publisher.send(topic, "one")
     eventually(lambda: link.sent)
     with pytest.raises(PublishError, match="0 stored, 1 unanswered"):
         publisher.close()
@@ -195,16 +195,16 @@ def test_a_close_tells_what_is_left(
 
 KILLED = """
 import os, sys
-from luxrelay import Publisher, connect
+from luxrelay import Client, connect
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
 async def die(port, messages, replicas):
     print(messages[0].header.hex(), flush=True)
     os.kill(os.getpid(), 9)
-publisher = Publisher(sys.argv[1], "key.pem", relay=connect(*sys.argv[2:4]), state="state")
-publisher.publish("one")
+publisher = Client(connect(*sys.argv[2:4]), key="key.pem", state={sys.argv[1]: "state"})
+publisher.publish(sys.argv[1], "one")
 if sys.argv[4:]:
     MultiplexedRelay.submit = die
-publisher.send("two")
+publisher.send(sys.argv[1], "two")
 """
 
 
@@ -224,14 +224,14 @@ def test_a_killed_application_is_finished_by_its_state(
     )
     assert done.returncode == -signal.SIGKILL, done.stderr
     key, state = tmp_path / "key.pem", tmp_path / "state"
-    with Publisher(ROOM, key, relay=relay, state=state) as publisher:
+    with Client(relay, key=key, state={ROOM: state}) as publisher:
         assert publisher.stats.last_seq == 4
         with pytest.raises(ClientFileError, match="has locked it"):
-            Publisher(ROOM, key, relay=relay, state=state)
+            Client(relay, key=key, state={ROOM: state})
     assert link.sent[0] == [bytes.fromhex(done.stdout)]
-    assert held(relay, publisher.lane) == [b"one", b"two"] * 2
-    with Publisher(ROOM, key, relay=started(node), state=state) as publisher:
-        publisher.publish("elsewhere")
+    assert held(relay, publisher.lane(ROOM)) == [b"one", b"two"] * 2
+    with Client(started(node), key=key, state={ROOM: state}) as publisher:
+        publisher.publish(ROOM, "elsewhere")
     assert MsgHeader.decode(link.sent[-1][0]).seq == 5
 
 
@@ -259,42 +259,42 @@ def test_policy_and_signing_are_fetched(
             json.dumps(form),
         ]
     )
-    with Publisher(ROOM, key, relay=relay) as publisher:
-        publisher.publish("a")
+    with Client(relay, key=key) as publisher:
+        publisher.publish(ROOM, "a")
         node.kill()
         node.policy = capsys.readouterr().out.strip()
         node.start()
         link.loses = lambda _: "request"
         for payload in ("b", "large" * 2000, "c"):
-            publisher.send(payload)
+            publisher.send(ROOM, payload)
         link.loses = lambda _: ""
         with pytest.raises(PublishError, match=r"message 3 was refused.*3 stored, 1 refused"):
             publisher.flush()
-    with Subscriber(ROOM, relay=relay) as subscriber:
+    with Client(relay) as client, client.subscribe(ROOM) as subscriber:
         found = [next(subscriber) for _ in range(3)]
     assert [(each.header.seq, each.text) for each in found] == [(1, "a"), (2, "b"), (3, "c")]
-    with pytest.raises(PublishError, match="write"), Publisher(ROOM, relay=relay) as stranger:
-        stranger.send("let me in")
+    with pytest.raises(PublishError, match="write"), Client(relay) as stranger:
+        stranger.send(ROOM, "let me in")
 
 
 def test_the_bounds_of_a_gateway(node: Any, eventually: Any) -> None:
-    """Bytes are waited for, what never fits is told, and a revoked token ends the publisher."""
+    """Bytes are waited for, what never fits is told, and a revoked token fails the call."""
     relay = started(
         node,
         gateway={"publish_bytes_per_s": 20_000, "publish_items_max": 4, "body_bytes_max": 100_000},
     )
-    publisher = Publisher(ROOM, relay=relay)
+    publisher = Client(relay)
     for _ in range(12):
-        publisher.send(bytes(5200))
+        publisher.send(ROOM, bytes(5200))
     for size, words in ((70_000, "never fit"), (2_000_000, "body_bytes_max is 100,000")):
         with pytest.raises(PublishError, match=words):
-            publisher.publish(bytes(size))
-    publisher.publish("last")
-    assert held(relay, publisher.lane) == [bytes(5200)] * 12 + [b"last"]
+            publisher.publish(ROOM, bytes(size))
+    publisher.publish(ROOM, "last")
+    assert held(relay, publisher.lane(ROOM)) == [bytes(5200)] * 12 + [b"last"]
     TokenFile(node.folder / "data", 10).revoke(relay.token.split("_")[1])
     # The relay closes the socket, perhaps while the message is under way.
-    with pytest.raises(PublishError, match=r"has ended.*1 (queued|unanswered)"), publisher:
-        eventually(lambda: not publisher.publish("more"))
+    with pytest.raises(PublishError, match="token"), publisher:
+        eventually(lambda: not publisher.publish(ROOM, "more"))
 
 
 @pytest.mark.parametrize(
@@ -308,19 +308,19 @@ def test_the_bounds_of_a_gateway(node: Any, eventually: Any) -> None:
 )
 def test_a_payload_that_the_store_would_never_keep_is_refused_alone(node, store, words):
     relay = started(node, store=store)
-    with Publisher(ROOM, relay=relay) as publisher:
-        publisher.publish("before")
+    with Client(relay) as publisher:
+        publisher.publish(ROOM, "before")
         with pytest.raises(PublishError, match=words) as refused:
-            publisher.publish(bytes(150_000))
-        publisher.publish("after")
+            publisher.publish(ROOM, bytes(150_000))
+        publisher.publish(ROOM, "after")
     assert refused.value.verdict_code == Code.BLOB_TOO_LARGE
-    assert held(relay, publisher.lane) == [b"before", b"after"]
+    assert held(relay, publisher.lane(ROOM)) == [b"before", b"after"]
 
 
 def test_nobody_there_is_told_at_opening() -> None:
     """After ``connect_s``."""
     with pytest.raises(ClientUnreachableError):
-        Publisher(ROOM, relay=connect("127.0.0.1:1", connect_s=0.05))
+        Client(connect("127.0.0.1:1", connect_s=0.05))
 
 
 def test_what_has_lost_its_sequence_stays_in_the_state(
@@ -343,9 +343,9 @@ def test_what_has_lost_its_sequence_stays_in_the_state(
 
     link.loses = die
     with pytest.raises(InterruptedError):
-        Publisher(topic, key, relay=relay, state=state)
+        Client(relay, key=key, state={topic: state})
     for _ in range(2):
-        Publisher(topic, key, relay=relay, state=killed).close()
+        Client(relay, key=key, state={topic: killed}).close()
         assert held(relay, signer.namespace_id) == numbered(3)
 
 
@@ -353,5 +353,5 @@ def test_what_has_lost_its_sequence_stays_in_the_state(
 def test_one_request_a_second_is_enough(node: Any, sockets: dict[str, int]) -> None:
     """Over HTTP, the questions of an opening are more than the burst."""
     relay = started(node, gateway={"requests_per_s": 1, **sockets})
-    with Publisher(ROOM, relay=connect(relay.url, relay.token)) as publisher:
-        assert publisher.publish("slowly").stored
+    with Client(connect(relay.url, relay.token)) as publisher:
+        assert publisher.publish(ROOM, "slowly").stored

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import anyio
 import pytest
 
-from luxrelay import LaneSigner, Publisher, SigningKey
+from luxrelay import Client, LaneSigner, SigningKey
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.client import PublisherConfig
 from luxrelay.client._blocking.loop_thread import LoopThread
@@ -30,7 +30,7 @@ class Valve:
 
 
 @pytest.fixture
-def valve(monkeypatch):
+def valve(monkeypatch, reviewed):  # noqa: ARG001
     made, real = Valve(), MultiplexedRelay.submit
 
     async def publish(port, messages, replicas):
@@ -67,12 +67,12 @@ def clock():
 def drafted(relay, topic, *, valve, signed, clock, eventually):
     """A publisher of 20 messages: the first stored, some under way, the others signed ahead."""
     config = PublisherConfig(clock_ms=lambda: clock[0], batch_bytes_max=2000)
-    with Publisher(topic, SigningKey.generate(), relay=relay, config=config) as publisher:
+    with Client(relay, key=SigningKey.generate(), config=config) as publisher:
         first, *others = numbered(20)
-        publisher.send(first)
+        publisher.send(topic, first)
         eventually(lambda: valve.sent)
         for payload in others:
-            publisher.send(payload)
+            publisher.send(topic, payload)
         valve.permits.release()
         eventually(lambda: len(signed) == 20)
         assert len(valve.sent) == 2
@@ -81,55 +81,55 @@ def drafted(relay, topic, *, valve, signed, clock, eventually):
         valve.open()
 
 
-def test_the_next_batch_is_signed_while_the_last_is_under_way(relay, drafted, valve, signed):
+def test_the_next_batch_is_signed_while_the_last_is_under_way(relay, topic, drafted, valve, signed):
     valve.open()
     drafted.flush()
     assert signed == list(range(1, 21))
-    assert held(relay, drafted.lane) == numbered(20)
+    assert held(relay, drafted.lane(topic)) == numbered(20)
 
 
-def test_what_was_signed_ahead_long_ago_is_not_sent(relay, drafted, valve, clock):
+def test_what_was_signed_ahead_long_ago_is_not_sent(relay, topic, drafted, valve, clock):
     clock[0] += 2000
     valve.open()
     drafted.flush()
     assert {each.timestamp for batch in valve.sent[2:] for each in batch} == {clock[0]}
-    assert held(relay, drafted.lane) == numbered(20)
+    assert held(relay, drafted.lane(topic)) == numbered(20)
 
 
 def test_what_was_signed_ahead_for_a_taken_slot_is_not_sent(relay, topic, drafted, valve, clock):
     taken = valve.sent[1][-1].seq + 1
-    other = LaneSigner(drafted._inner._sender.key, topic_namespace(topic), next_seq=2)
+    other = LaneSigner(drafted._inner._lanes.sender.key, topic_namespace(topic), next_seq=2)
     with relay.client() as client:
         client.publish([other.sign(b"other", clock[0]) for _ in range(2, taken + 1)])
     valve.open()
     drafted.flush()
     first, *others = numbered(20)
-    assert held(relay, drafted.lane) == [first, *[b"other"] * (taken - 1), *others]
+    assert held(relay, drafted.lane(topic)) == [first, *[b"other"] * (taken - 1), *others]
     assert taken not in [each.seq for batch in valve.sent for each in batch]
 
 
 def test_sends_behind_a_request_cross_no_thread(relay, topic, valve, monkeypatch):
     hops, real = [], LoopThread.call
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         monkeypatch.setattr(LoopThread, "call", lambda *call: hops.append(1) or real(*call))
         for payload in numbered(300):
-            publisher.send(payload)
+            publisher.send(topic, payload)
         assert len(hops) == 1
         stats = publisher.stats
         assert stats.queued + stats.unanswered == 300
         valve.open()
-    assert held(relay, publisher.lane) == numbered(300)
+    assert held(relay, publisher.lane(topic)) == numbered(300)
 
 
 def test_threads_keep_their_order_among_sends_and_publishes(relay, topic):
     def work(name):
         for n in range(100):
-            (publisher.send if n % 25 else publisher.publish)(f"{name}{n:03}")
+            (publisher.send if n % 25 else publisher.publish)(topic, f"{name}{n:03}")
 
     config = PublisherConfig(queue_max=20)
-    with Publisher(topic, relay=relay, config=config) as publisher, ThreadPoolExecutor() as pool:
+    with Client(relay, config=config) as publisher, ThreadPoolExecutor() as pool:
         list(pool.map(work, "abc"))
-    found = held(relay, publisher.lane)
+    found = held(relay, publisher.lane(topic))
     assert sorted(found, key=lambda each: each[:1]) == [
         f"{name}{n:03}".encode() for name in "abc" for n in range(100)
     ]
@@ -140,13 +140,13 @@ def test_a_send_that_races_a_close_is_stored_or_raises(relay, topic, eventually)
 
     def work():
         for payload in numbered(400):
-            publisher.send(payload)
+            publisher.send(topic, payload)
             accepted.append(payload)
         closed.wait(PATIENCE_S)
-        publisher.send("late")
+        publisher.send(topic, "late")
 
     closed = threading.Event()
-    publisher = Publisher(topic, relay=relay, config=PublisherConfig(queue_max=50))
+    publisher = Client(relay, config=PublisherConfig(queue_max=50))
     with ThreadPoolExecutor() as pool:
         sending = pool.submit(work)
         eventually(lambda: len(accepted) > 60)
@@ -154,21 +154,21 @@ def test_a_send_that_races_a_close_is_stored_or_raises(relay, topic, eventually)
         closed.set()
         with pytest.raises(ClientArgumentError, match="not open"):
             sending.result()
-    assert held(relay, publisher.lane) == accepted
+    assert held(relay, publisher.lane(topic)) == accepted
 
 
 @pytest.mark.usefixtures("uncorrected_clock")
 def test_a_refusal_is_raised_by_a_send_behind_a_request(relay, topic, valve, eventually):
     ahead = [3_600_000]
     config = PublisherConfig(clock_ms=lambda: now_ms() + ahead[0])
-    with Publisher(topic, relay=relay, config=config) as publisher:
-        publisher.send("early")
+    with Client(relay, config=config) as publisher:
+        publisher.send(topic, "early")
         eventually(lambda: valve.sent)
-        publisher.send("right")
+        publisher.send(topic, "right")
         valve.permits.release()
         eventually(lambda: len(valve.sent) == 2)
         ahead[0] = 0  # in time for the second to be signed again
         with pytest.raises(PublishError, match="message 1 was refused"):
-            publisher.send("never")
+            publisher.send(topic, "never")
         valve.open()
-    assert held(relay, publisher.lane) == [b"right"]
+    assert held(relay, publisher.lane(topic)) == [b"right"]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber, connect
+from luxrelay import Client, LaneSigner, SigningKey, Subscriber, connect
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, Event, Gap, Live, SubscriberConfig
@@ -35,9 +35,9 @@ def relay(relays: list[Connection]) -> Connection:  # noqa: F811
 
 def publish(relay: Connection, topic: str, letters: str) -> None:
     """Publish a message for each letter, in a new lane."""
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         for letter in letters:
-            publisher.send(letter)
+            publisher.send(topic, letter)
 
 
 def take(subscriber: Subscriber, count: int) -> dict[str, str]:
@@ -54,7 +54,10 @@ def stored(relay: Connection, topics: Any, file: Path, **options: Any) -> dict[s
     """Return all that a run gets before it is live."""
     events: list[Event] = []
     found: dict[str, str] = {}
-    with Subscriber(topics, relay=relay, position=file, on_event=events.append, **options) as each:
+    with (
+        Client(relay) as client,
+        client.subscribe(topics, position=file, on_event=events.append, **options) as each,
+    ):
         while (message := each.receive(0.01)) or not any(isinstance(x, Live) for x in events):
             if message is not None:
                 found[message.topic] = found.get(message.topic, "") + message.text
@@ -68,7 +71,8 @@ def test_one_stream_and_one_file(relay: Connection, topic: str, tmp_path: Path) 
     publish(relay, b, "xyz")
     with (
         closing(Link(relay)) as link,
-        Subscriber([a, b, a], relay=connect(link.url, relay.token), position=file) as subscriber,
+        Client(connect(link.url, relay.token)) as client,
+        client.subscribe([a, b, a], position=file) as subscriber,
     ):
         assert subscriber.topics == (a, b)
         assert take(subscriber, 6) == {a: "abc", b: "xyz"}
@@ -96,7 +100,7 @@ def test_topics_are_added_and_left_out(relay: Connection, topic: str, tmp_path: 
     assert stored(relay, [a, b, c], file) == {}
     before = file.read_bytes()
     with pytest.raises(ClientFileError, match="another topic"):
-        Subscriber([f"{topic}/d", f"{topic}/e"], relay=relay, position=file)
+        Client(relay).subscribe([f"{topic}/d", f"{topic}/e"], position=file)
     assert file.read_bytes() == before
 
 
@@ -109,13 +113,16 @@ def test_a_gap_waits_for_its_topic(relay: Connection, topic: str, tmp_path: Path
     eager = SubscriberConfig(refill_s=0.01)
     with relay.client() as client:
         client.publish([first, third])
-        with Subscriber([a, b], relay=relay, position=file, on_event=events.append) as subscriber:
+        with (
+            Client(relay) as bus,
+            bus.subscribe([a, b], position=file, on_event=events.append) as subscriber,
+        ):
             assert take(subscriber, 2) == {a: "13"}
         assert any(isinstance(each, Gap) for each in events)
         client.publish([second])
-    with Subscriber(b, relay=relay, position=file, config=eager) as subscriber:
+    with Client(relay) as bus, bus.subscribe(b, position=file, config=eager) as subscriber:
         assert subscriber.receive(0.2) is None
-    with Subscriber(a, relay=relay, position=file, config=eager) as subscriber:
+    with Client(relay) as bus, bus.subscribe(a, position=file, config=eager) as subscriber:
         assert take(subscriber, 1) == {a: "2"}
 
 
@@ -128,7 +135,7 @@ def test_positions_hold_at_the_next_relay(relays: list[Connection]) -> None:  # 
         first.put(old)
         second.put(old + new)
         both = connect([first.url, second.url], relays[0].token, failover_s=PATIENCE_S)
-        with Subscriber(topics, relay=both) as subscriber:
+        with Client(both) as client, client.subscribe(topics) as subscriber:
             assert take(subscriber, 2) == dict.fromkeys(topics, "1")
             first.cut()
             assert take(subscriber, 2) == dict.fromkeys(topics, "2")
@@ -139,11 +146,12 @@ def test_a_relay_has_to_carry_all(relays: list[Connection], topic: str) -> None:
     everything, some = relays
     publish(everything, topic, "a")
     both = connect([some.url, everything.url], some.token, failover_s=PATIENCE_S)
-    with Subscriber([CARRIED[-3], topic], relay=both) as subscriber:
+    with Client(both) as client, client.subscribe([CARRIED[-3], topic]) as subscriber:
         assert take(subscriber, 1) == {topic: "a"}
     with (
         pytest.raises(ClientRefusedError, match=f"not carry {topic} "),
-        Subscriber([CARRIED[-3], topic], relay=some) as subscriber,
+        Client(some) as client,
+        client.subscribe([CARRIED[-3], topic]) as subscriber,
     ):
         subscriber.receive(PATIENCE_S)
 
@@ -154,9 +162,12 @@ def test_a_relay_cannot_change_a_topic(relay: Connection, topic: str) -> None:
     publish(relay, a, "1")
     with closing(Link(relay)) as link:
         link.forges = topic_namespace(a), topic_namespace(b)
-        with Subscriber([b, a], relay=connect(link.url, relay.token)) as subscriber:
+        with (
+            Client(connect(link.url, relay.token)) as client,
+            client.subscribe([b, a]) as subscriber,
+        ):
             assert take(subscriber, 1) == {a: "1"}
-    with Subscriber([a, b], relay=relay, start="latest") as subscriber:
+    with Client(relay) as client, client.subscribe([a, b], start="latest") as subscriber:
         del subscriber._inner._reader._topics.names[
             topic_namespace(a)
         ]  # as if it had not asked for it
@@ -169,7 +180,7 @@ def test_a_relay_cannot_change_a_topic(relay: Connection, topic: str) -> None:
     ("topics", "options", "words"),
     [
         ([], {}, "list of topics"),
-        (b"/a", {}, "list of topics"),
+        (b"/a", {}, "one topic"),
         (["/a", "\udc80"], {}, "UTF-8"),
         (["/a", "/b"], {"group": "g"}, "a group has one topic"),
     ],
@@ -177,7 +188,7 @@ def test_a_relay_cannot_change_a_topic(relay: Connection, topic: str) -> None:
 def test_wrong_topics(relay: Connection, topics: Any, options: Any, words: str) -> None:
     """Before anything is sent."""
     with pytest.raises(ClientArgumentError, match=words):
-        Subscriber(topics, relay=relay, **options)
+        Client(relay).subscribe(topics, **options)
 
 
 def test_the_command(relay: Connection, topic: str, capsys: Any, monkeypatch: Any) -> None:

@@ -13,7 +13,14 @@ from typing import Any
 import anyio
 import pytest
 
-from luxrelay import AsyncSubscriber, Channel, LaneSigner, Publisher, SigningKey, Subscriber
+from luxrelay import (
+    AsyncClient,
+    Channel,
+    Client,
+    LaneSigner,
+    SigningKey,
+    Subscriber,
+)
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.channel import ChannelConfig, create_reliable_channel
 from luxrelay.client import Connection, Event, Gap, SubscriberConfig
@@ -29,9 +36,9 @@ EAGER = SubscriberConfig(refill_s=0.05)
 
 def publish(relay: Connection, topic: str, letters: str) -> None:
     """Publish a message for each letter, in a new lane."""
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         for letter in letters:
-            publisher.send(letter)
+            publisher.send(topic, letter)
 
 
 def take(subscriber: Subscriber, count: int) -> str:
@@ -47,21 +54,25 @@ def test_the_position_follows_the_application(
     """A kill or an exception repeats what was not handled; an orderly end and an ack nothing."""
     publish(relay, topic, "abcdefg")
     file, config = tmp_path / "position", SubscriberConfig(save_every=every)
-    with Subscriber(topic, relay=relay, position=file, config=config) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, position=file, config=config) as subscriber,
+    ):
         assert take(subscriber, 4) == "abcd"
         killed = shutil.copy(file, tmp_path / "killed")
-    with Subscriber(topic, relay=relay, position=killed) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=killed) as subscriber:
         assert take(subscriber, 1) == again
     with (
         pytest.raises(ValueError, match="'e'"),
-        Subscriber(topic, relay=relay, position=file) as failing,
+        Client(relay) as client,
+        client.subscribe(topic, position=file) as failing,
     ):
         int(take(failing, 1))
-    with Subscriber(topic, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         assert take(subscriber, 1) == "e"
         subscriber.ack()
         shutil.copy(file, killed)
-    with Subscriber(topic, relay=relay, position=killed) as subscriber:
+    with Client(relay) as client, client.subscribe(topic, position=killed) as subscriber:
         assert take(subscriber, 2) == "fg"
         assert subscriber.receive(0.01) is None
 
@@ -69,7 +80,10 @@ def test_the_position_follows_the_application(
 def test_a_slow_reader_holds_little(relay: Connection, topic: str, eventually: Any) -> None:
     """The rest waits at the relay."""
     publish(relay, topic, "abcdef")
-    with Subscriber(topic, relay=relay, config=SubscriberConfig(queue_max=2)) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, config=SubscriberConfig(queue_max=2)) as subscriber,
+    ):
         queue = subscriber._inner._reader._queue
         eventually(lambda: len(queue) >= 2)
         assert take(subscriber, 1) == "a"
@@ -81,15 +95,18 @@ def test_latest_is_the_first_opening(relay: Connection, topic: str, tmp_path: Pa
     """A sender that began while the subscriber was away is not skipped."""
     publish(relay, topic, "old")
     file = tmp_path / "position"
-    Subscriber(topic, relay=relay, position=file, start="latest").close()
+    Client(relay).subscribe(topic, position=file, start="latest").close()
     publish(relay, topic, "n")
-    with Subscriber(topic, relay=relay, position=file, start="latest") as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, position=file, start="latest") as subscriber,
+    ):
         assert take(subscriber, 1) == "n"
     with pytest.raises(ClientFileError, match="another topic"):
-        Subscriber(ROOM, relay=relay, position=file)
+        Client(relay).subscribe(ROOM, position=file)
     file.write_text("[")
     with pytest.raises(ClientFileError, match="positions is damaged"):
-        Subscriber(topic, relay=relay, position=file)
+        Client(relay).subscribe(topic, position=file)
     assert file.read_text() == "["
 
 
@@ -98,15 +115,18 @@ def test_told_gaps_are_filled_once(relay: Connection, topic: str, tmp_path: Path
     signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
     a, b, c, d, e, f = (signer.sign(letter.encode(), now_ms()) for letter in "abcdef")
     told: list[Event] = []
-    options: dict[str, Any] = {"relay": relay, "position": tmp_path / "position", "config": EAGER}
+    options: dict[str, Any] = {"position": tmp_path / "position", "config": EAGER}
     with relay.client() as client:
         client.publish([a, e])
-        with Subscriber(topic, on_event=told.append, **options) as subscriber:
+        with (
+            Client(relay) as bus,
+            bus.subscribe(topic, on_event=told.append, **options) as subscriber,
+        ):
             assert take(subscriber, 2) == "ae"
             client.publish([b])
             assert take(subscriber, 1) == "B"
         client.publish([c])
-        with Subscriber(topic, **options) as subscriber:
+        with Client(relay) as bus, bus.subscribe(topic, **options) as subscriber:
             assert take(subscriber, 1) == "C"
             client.publish([d])
             assert take(subscriber, 1) == "D"
@@ -130,7 +150,10 @@ def test_a_payload_that_comes_later_is_not_passed_over(node: Any, tmp_path: Path
     with relay.client() as client:
         for message, expected in ((b, "b"), (a, "A")):
             client.publish([message])
-            with Subscriber(ROOM, relay=relay, position=tmp_path / "position") as subscriber:
+            with (
+                Client(relay) as bus,
+                bus.subscribe(ROOM, position=tmp_path / "position") as subscriber,
+            ):
                 assert take(subscriber, 1) == expected
 
 
@@ -139,16 +162,19 @@ def test_a_gap_that_has_expired_is_told_and_forgotten(
 ) -> None:
     """It is not asked for without end."""
     relay = started(node, store={"namespace_quota_bytes": 100_000})
-    with Publisher(ROOM, relay=relay) as publisher:
-        publisher.publish(bytes(20_000))
-    evict(relay, publisher.lane)
-    file, lane = tmp_path / "position", publisher.lane.hex()
+    with Client(relay) as publisher:
+        publisher.publish(ROOM, bytes(20_000))
+    evict(relay, publisher.lane(ROOM))
+    file, lane = tmp_path / "position", publisher.lane(ROOM).hex()
     saved = {"namespace": topic_namespace(ROOM).hex(), "positions": {lane: 1}}
     file.write_text(json.dumps({**saved, "gaps": [[lane, 1, 1]]}))
     told: list[Event] = []
-    with Subscriber(ROOM, relay=relay, position=file, on_event=told.append) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(ROOM, position=file, on_event=told.append) as subscriber,
+    ):
         eventually(
-            lambda: not subscriber.receive(0) and Gap(publisher.lane, 1, 1, "evicted") in told
+            lambda: not subscriber.receive(0) and Gap(publisher.lane(ROOM), 1, 1, "evicted") in told
         )
     assert json.loads(file.read_text())["gaps"] == []
 
@@ -197,7 +223,7 @@ def test_only_the_receiver_acknowledges(
     relay: Connection, topic: str, tmp_path: Path, kind: str
 ) -> None:
     """Neither a close does, nor the end of the block in another thread."""
-    opened: Any = partial(Subscriber, topic, relay=relay, position=tmp_path / "position")
+    opened: Any = partial(Client(relay).subscribe, topic, position=tmp_path / "position")
     if kind == "channel":
         opened = partial(Channel, topic, "bob", relay=relay, state=tmp_path)
     with Channel(topic, "alice", relay=relay) as alice:
@@ -222,14 +248,17 @@ def test_only_the_receiving_task_acknowledges(
 ) -> None:
     """A worker may have been cancelled with the message in its hands."""
     publish(relay, topic, "ab")
-    opened = partial(AsyncSubscriber, topic, relay=relay, position=tmp_path / "position")
+    client = AsyncClient(relay)
+    opened = partial(client.subscribe, topic, position=tmp_path / "position")
 
     async def program() -> None:
+        await client
         async with opened() as subscriber, anyio.create_task_group() as tasks:
             tasks.start_soon(subscriber.receive)
         for expected in "ab":
             async with opened() as subscriber:
                 assert (await anext(subscriber)).text == expected
+        await client.aclose()
 
     anyio.run(program)
 
@@ -241,32 +270,40 @@ def test_dead_lanes_give_way(node: Any, tmp_path: Path) -> None:
     for letter in "old":
         publish(relay, ROOM, letter)
     with (
-        Publisher(ROOM, relay=relay) as seldom,
-        Subscriber(ROOM, relay=relay, position=file, start="latest") as subscriber,
+        Client(relay) as seldom,
+        Client(relay) as client,
+        client.subscribe(ROOM, position=file, start="latest") as subscriber,
     ):
-        seldom.publish("1")
+        seldom.publish(ROOM, "1")
         assert take(subscriber, 1) == "1"
         for letter in "abcdefghijklmnop":
             publish(relay, ROOM, letter)
             assert take(subscriber, 1) == letter
-        seldom.publish("2")
+        seldom.publish(ROOM, "2")
         assert take(subscriber, 1) == "2"
     publish(relay, ROOM, "z")
-    with Subscriber(ROOM, relay=relay, position=file) as subscriber:
+    with Client(relay) as client, client.subscribe(ROOM, position=file) as subscriber:
         assert take(subscriber, 1) == "z"
 
 
 def test_more_positions_than_a_relay_takes(relay: Connection, topic: str, tmp_path: Path) -> None:
     """The newest are named, the others hold all the same, and the file is pruned."""
-    with Publisher(topic, relay=relay) as publisher:
+    with Client(relay) as publisher:
         for letter in "ab":
-            publisher.send(letter)
-    file, parent, lane = tmp_path / "position", topic_namespace(topic).hex(), publisher.lane.hex()
+            publisher.send(topic, letter)
+    file, parent, lane = (
+        tmp_path / "position",
+        topic_namespace(topic).hex(),
+        publisher.lane(topic).hex(),
+    )
     dead = [f"{n:040x}" for n in range(9000)]
     positions = {parent: 0} | dict.fromkeys([*dead[:4000], lane, *dead[4000:]], 1)
     file.write_text(json.dumps({"namespace": parent, "positions": positions, "gaps": []}))
     config = SubscriberConfig(lanes_max=8192)
-    with Subscriber(topic, relay=relay, position=file, start="latest", config=config) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(topic, position=file, start="latest", config=config) as subscriber,
+    ):
         assert take(subscriber, 1) == "b"
     assert list(json.loads(file.read_text())["positions"]) == [parent, *dead[-8190:], lane]
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay import Client, Publisher
+from luxrelay import Client
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import TopicInfo
@@ -46,8 +46,8 @@ def test_each_way_to_publish_names_its_topic(relay, command, tmp_path, withheld)
     before = unnamed()
     with Client(connection) as client:
         client.publish(f"{folder}/client", "on")
-        with Publisher(f"{folder}/publisher", key, relay=connection) as publisher:
-            publisher.publish("on")
+        with Client(connection, key=key) as publisher:
+            publisher.publish(f"{folder}/publisher", "on")
         command("pub", f"{folder}/pub", "on", *flags)
         by_id = topic_namespace(f"{folder}/id").hex()
         command("pub", "--namespace", by_id, *flags)

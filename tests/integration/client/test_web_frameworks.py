@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 from ports import held_port
 
-from luxrelay import Client, Publisher, connect
+from luxrelay import Client, connect
 from luxrelay.client import PublisherConfig
 from luxrelay.client._blocking import form
 from luxrelay.errors import ClientArgumentError, PublishError
@@ -44,19 +44,19 @@ stack.close()
 """
 FORKED = """
 import os, sys
-import luxrelay.client.client, luxrelay.client.publisher
-from luxrelay import Client, Publisher, connect
+import luxrelay.client.client
+from luxrelay import Client, connect
 from luxrelay.errors import PublishError
 
 relay, topic = connect(*sys.argv[1:3], connect_s=120), "/shop/1/orders"
-client, publisher = Client(relay), Publisher(topic, relay=relay)
-luxrelay.client.client.FORKED_SEND_S = luxrelay.client.publisher.FORKED_SEND_S = 0.2
+client = Client(relay)
+luxrelay.client.client.FORKED_SEND_S = 0.2
 print("open", flush=True)
 input()
 if not os.fork():
-    for send in (lambda: client.send(topic, "x"), lambda: publisher.send("x")):
+    for _ in range(2):
         try:
-            send()
+            client.send(topic, "x")
         except PublishError as error:
             print(error.withdrawn, "within 0.2 s" in error.what, flush=True)
     os._exit(0)
@@ -118,8 +118,7 @@ def test_under_gunicorn_send_waits_less_at_a_full_queue(node, monkeypatch):
     relay, topic = started(node, gossip={"carry": "open"}), "/shop/1/orders"
     default, own = (PublisherConfig(queue_max=1, wait_s=each) for each in (0.2, 0.3))
     client, patient = Client(relay, config=default), Client(relay, config=own)
-    publisher = Publisher(topic, relay=relay, config=default)
-    sends = partial(client.send, topic), publisher.send, partial(patient.send, topic)
+    sends = partial(client.send, topic), partial(patient.send, topic)
     node.stop()
 
     def waited_s(send):
@@ -130,10 +129,10 @@ def test_under_gunicorn_send_waits_less_at_a_full_queue(node, monkeypatch):
 
     for send in sends:
         send("queued")
-    assert list(map(waited_s, sends)) == [0.2, 0.2, 0.3]
+    assert list(map(waited_s, sends)) == [0.2, 0.3]
     monkeypatch.setitem(sys.modules, "gunicorn.arbiter", ModuleType("gunicorn.arbiter"))
-    assert list(map(waited_s, sends)) == [0.1, 0.1, 0.3]
-    for each in (client, patient, publisher):
+    assert list(map(waited_s, sends)) == [0.1, 0.3]
+    for each in (client, patient):
         with pytest.raises(PublishError) as caught:
             each.close()
         assert caught.value.payloads == (b"queued",)
@@ -153,17 +152,17 @@ def test_a_relay_that_waits_for_its_peers_refuses_at_once(node, eventually):
 
 def test_a_withdrawn_message_is_not_left_in_the_state_file(node, tmp_path, eventually):
     relay, state = started(node, gossip={"carry": "open"}), tmp_path / "state"
-    with Publisher("/shop/1/orders", relay=relay, state=state) as publisher:
-        publisher.publish("first", timeout_s=PATIENCE_S)
+    with Client(relay, state={"/shop/1/orders": state}) as publisher:
+        publisher.publish("/shop/1/orders", "first", timeout_s=PATIENCE_S)
         node.stop()
         eventually(lambda: publisher._inner._core.sockets[0]._dialler.current.ended)
         with pytest.raises(PublishError) as caught:
-            publisher.publish("withdrawn", timeout_s=3)
+            publisher.publish("/shop/1/orders", "withdrawn", timeout_s=3)
         assert caught.value.withdrawn
         assert "d2l0aGRyYXdu" not in state.read_text()  # its base64
         node.start()
-        publisher.publish("second")
-    assert held(relay, publisher.lane) == [b"first", b"second"]
+        publisher.publish("/shop/1/orders", "second")
+    assert held(relay, publisher.lane("/shop/1/orders")) == [b"first", b"second"]
 
 
 @pytest.mark.parametrize("first_use", ["subscribe", "history", "request"])

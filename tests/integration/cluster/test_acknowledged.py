@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 import pytest
 from archives import archive_of
+from plain_stream import Subscribe, subscribe
 from relay_pages import get
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
@@ -25,16 +26,8 @@ from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import (
-    NO_RETRY,
-    LaneSigner,
-    Live,
-    Place,
-    RelayClient,
-    Subscribe,
-    Waiting,
-    subscribe,
-)
+from luxrelay.client import NO_RETRY, LaneSigner, Live, RelayClient, Waiting
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.errors import ClientRefusedError, LuxRelayError, SyncUnreachableError
 from luxrelay.node.config import SyncLimits
 from luxrelay.node.folder import RuntimeInfo

@@ -17,7 +17,7 @@ from relay_pages import fill_folder, messages
 from tests.integration.manual.output import ShownOutput
 from tests.integration.manual.test_docs_commands import blocks, typed
 
-from luxrelay import Client, Publisher, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.errors import ClientFileError
@@ -111,10 +111,13 @@ def test_the_certificates_serve_clients_and_peers(run: Any, tmp_path: Path) -> N
     with closing(Cluster(tmp_path / "cluster")) as cluster:
         urls = [cluster.moved(each["gateway"]) for each in said["relays"]]
         cluster.start(1, 2)
-        with Publisher(TOPIC, relay=connect(urls, token, tls=tls), replicas=2) as publisher:
-            publisher.publish("hello")
+        with Client(connect(urls, token, tls=tls), replicas=2) as publisher:
+            publisher.publish(TOPIC, "hello")
         cluster.start(3)
-        with Subscriber(TOPIC, relay=connect(urls[2], token, tls=tls)) as subscriber:
+        with (
+            Client(connect(urls[2], token, tls=tls)) as client,
+            client.subscribe(TOPIC) as subscriber,
+        ):
             assert subscriber.receive(120).text == "hello"
 
 

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe
+from plain_stream import subscribe as follow
 
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.client import NO_RETRY, Gap, LaneSigner, Live, Message, RelayClient, Subscribe
-from luxrelay.client import subscribe as follow
+from luxrelay.client import NO_RETRY, Gap, LaneSigner, Live, Message, RelayClient
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 PARENT = topic_namespace("/chat/1/room")

@@ -9,7 +9,7 @@ import pytest
 from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
-from luxrelay import Client, Group, Publisher, Subscriber, connect
+from luxrelay import Client, Group, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay._relay.core.groups.file import read_group
 from luxrelay.bus import topic_namespace
@@ -41,13 +41,13 @@ class Relays(Cluster):
 
     def submit(self, number, names, size=0, **more):
         relay = connect(self.at(number).gateway, self.token)
-        with Publisher(TOPIC, self.folder / "sender.pem", relay=relay, **more) as publisher:
+        with Client(relay, key=self.folder / "sender.pem", **more) as publisher:
             for each in names:
-                publisher.send(f"{each} ".encode() + bytes(size))
+                publisher.send(TOPIC, f"{each} ".encode() + bytes(size))
 
     def work(self, number, count, group=GROUP):
         relay = connect(self.at(number).gateway, self.token)
-        with Subscriber(TOPIC, relay=relay, group=group) as jobs:
+        with Client(relay) as client, client.subscribe(TOPIC, group=group, ack="next") as jobs:
             done = [jobs.receive(WAIT_S).payload.split()[0].decode() for _ in range(count)]
             jobs.ack()
         return done
@@ -221,8 +221,8 @@ def test_a_relay_that_was_away_repeats_no_lane_that_was_released_and_dropped(rel
     relays.start(1, 2)
 
     def submit(name, **more):
-        with Publisher(TOPIC, relay=connect(relays.at(1).gateway, relays.token), **more) as once:
-            once.publish(name)
+        with Client(connect(relays.at(1).gateway, relays.token), **more) as once:
+            once.publish(TOPIC, name)
 
     for number in range(18):
         submit(str(number), replicas=2)

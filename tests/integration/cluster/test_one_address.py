@@ -1,7 +1,6 @@
 """Clients that reach three relays through one address."""
 
 import logging
-import math
 import socket
 from contextlib import closing
 from itertools import chain, cycle
@@ -11,7 +10,7 @@ from tests.history.links import RoundRobin
 from tests.history.relays import Cluster
 from tests.history.stored import stored_at
 
-from luxrelay import Client, Publisher, connect
+from luxrelay import Client, connect
 from luxrelay.bus import SigningKey
 from luxrelay.client import PublisherConfig
 
@@ -85,15 +84,17 @@ def test_a_client_keeps_a_cut_off_relay_until_it_reaches_a_healthy_one(cluster, 
 
 
 def test_a_publisher_without_a_socket_leaves_a_cut_off_relay(cluster, eventually, monkeypatch):
-    monkeypatch.setattr("luxrelay.client._io.multiplexed_relay._SOCKETS_MIN", math.inf)
+    monkeypatch.setattr("luxrelay.client._io.dialler.SUBPROTOCOL", "never agreed")
     first, second, _ = cluster.relays
     with start(cluster, silence_max_ms=3000) as balancer:
         cut_off(cluster, 0)
         balancer.send_to(first)
-        with Publisher(TOPIC, relay=connect(f"127.0.0.1:{balancer.port}", cluster.token)) as sender:
-            sender.publish("at the first relay")
+        with Client(connect(f"127.0.0.1:{balancer.port}", cluster.token)) as sender:
+            sender.publish(TOPIC, "at the first relay")
             balancer.send_to(second)
-            eventually(lambda: sender.publish("later") and stored_at(second, TOPIC), every_s=0.5)
+            eventually(
+                lambda: sender.publish(TOPIC, "later") and stored_at(second, TOPIC), every_s=0.5
+            )
 
 
 def test_a_new_client_gets_past_a_frozen_relay(cluster):

@@ -14,7 +14,7 @@ import pytest
 from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
-from luxrelay import AsyncClient, Client, Subscriber, connect
+from luxrelay import AsyncClient, Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
@@ -80,7 +80,7 @@ class Relays(Cluster):
         return self.eventually(answer, WAIT_S)
 
     def read(self, number, topic, count):
-        with Subscriber(topic, relay=self.relay(number)) as reader:
+        with Client(self.relay(number)) as client, client.subscribe(topic) as reader:
             return [reader.receive(WAIT_S).payload for _ in range(count)]
 
     def status(self, number):
@@ -200,16 +200,20 @@ def test_a_sequence_signed_twice_stays_at_both_relays(two):
 def test_a_group_keeps_its_progress_and_dead_letters_at_the_other_relay(two):
     two.start(1, 2)
     (topic,), group = devices(1), Group("workers", max_attempts=1)
-    with Subscriber(
-        topic, relay=two.relay(1), group=group, ack="explicit"
-    ) as jobs:  # before its first message
+    with (
+        Client(two.relay(1)) as client,
+        client.subscribe(topic, group=group, ack="explicit") as jobs,
+    ):  # before its first message
         for number in range(4):
             two.publish(1, [topic], str(number).encode(), key=two.folder / "key.pem", replicas=2)
         jobs.receive(WAIT_S).ack()
         jobs.receive(WAIT_S).reject()
         assert len(two.read(2, f"{topic}/dead-letters", 1)) == 1
     two.stop(1)
-    with Subscriber(topic, relay=two.relay(2), group=Group("workers")) as jobs:
+    with (
+        Client(two.relay(2)) as client,
+        client.subscribe(topic, group=Group("workers"), ack="next") as jobs,
+    ):
         assert jobs.receive(WAIT_S).payload == b"2"
 
 
@@ -348,7 +352,8 @@ def test_a_mistyped_pattern_or_topic_is_refused_with_what_is_carried(two, caplog
         client.subscribe(pattern=["/*/9/x", "/chat/*/room"]).close()
     with (
         pytest.raises(ClientRefusedError, match=carried),
-        Subscriber(pattern="/flet/*", relay=two.relay(1)) as reader,
+        Client(two.relay(1)) as bus,
+        bus.subscribe(pattern="/flet/*") as reader,
     ):
         reader.receive(WAIT_S)
     main(

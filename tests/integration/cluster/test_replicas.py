@@ -20,7 +20,7 @@ import pytest
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import Event, Request, TextMessage
 
-from luxrelay import AsyncClient, Publisher, connect
+from luxrelay import AsyncClient, Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, peer_text
@@ -107,10 +107,8 @@ def relays(module_node: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterat
             stack.callback(node.kill)
             running.append(Relay(node.start(), token))
         for relay in running:
-            with Publisher(
-                TOPIC, relay=connect(relay.runtime.gateway, relay.token), replicas=3
-            ) as p:
-                p.publish("the three are connected")
+            with Client(connect(relay.runtime.gateway, relay.token), replicas=3) as p:
+                p.publish(TOPIC, "the three are connected")
         yield running
 
 
@@ -134,12 +132,12 @@ def test_what_is_acknowledged_is_on_so_many_relays(relays: list[Relay]) -> None:
     """Empty, small and the largest payloads; the others have them when the call returns."""
     payloads = [b"", b"small", bytes(range(256)) * 8192, *(b"%d" % n for n in range(300))]
     first = relays[0]
-    with Publisher(TOPIC, relay=connect(first.runtime.gateway, first.token), replicas=3) as pub:
+    with Client(connect(first.runtime.gateway, first.token), replicas=3) as pub:
         for payload in payloads[:-1]:
-            pub.send(payload)
-        receipt = pub.publish(payloads[-1])
+            pub.send(TOPIC, payload)
+        receipt = pub.publish(TOPIC, payloads[-1])
         pub.flush()
-        assert [each.blobs(pub.lane) == payloads for each in relays] == [True] * 3
+        assert [each.blobs(pub.lane(TOPIC)) == payloads for each in relays] == [True] * 3
     assert sorted(receipt.stored_by) == sorted(each.id for each in relays)
 
 
@@ -207,14 +205,13 @@ def test_a_timeout_says_how_many_have_the_message(relays: list[Relay]) -> None:
 def test_a_publisher_keeps_a_message_with_too_few_copies(relays: list[Relay]) -> None:
     """It is neither acknowledged nor signed again, however often it is sent."""
     first = relays[0]
-    publisher = Publisher(
-        TOPIC,
-        relay=connect(first.runtime.gateway, first.token),
+    publisher = Client(
+        connect(first.runtime.gateway, first.token),
         config=PublisherConfig(wait_s=0.3),
         replicas=2,
         trusted_relays=[first.id, ABSENT],
     )
-    publisher.send(b"x")
+    publisher.send(TOPIC, b"x")
     while publisher.stats.retries < 2:
         with pytest.raises(PublishError):
             publisher.flush()
@@ -224,7 +221,7 @@ def test_a_publisher_keeps_a_message_with_too_few_copies(relays: list[Relay]) ->
     ):
         publisher.flush()
     assert (caught.value.copies, publisher.stats.stored, publisher.stats.unanswered) == (1, 0, 1)
-    assert first.blobs(publisher.lane) == [b"x"]
+    assert first.blobs(publisher.lane(TOPIC)) == [b"x"]
 
 
 def test_more_replicas_than_named_relays_are_refused_at_once(relays: list[Relay]) -> None:
@@ -253,7 +250,7 @@ def test_wrong_arguments_are_refused_before_connecting(arguments: dict[str, Any]
         closed.bind(("127.0.0.1", 0))
         relay = connect(f"127.0.0.1:{closed.getsockname()[1]}")
         with pytest.raises(ClientArgumentError, match="expected"):
-            Publisher(TOPIC, relay=relay, **arguments)
+            Client(relay, **arguments)
 
 
 @pytest.mark.parametrize(
@@ -269,8 +266,8 @@ def test_one_replica_costs_no_signature_and_asks_no_peer(relays: list[Relay]) ->
     first, own = relays[0], [relays[0].id]
     signatures, requests = "luxrelay_storage_receipts_signed", "luxrelay_replica_requests"
     before = first.count(signatures), first.count(requests)
-    with Publisher(TOPIC, relay=connect(first.runtime.gateway, first.token)) as publisher:
-        assert publisher.publish(b"x").stored_by == ()
+    with Client(connect(first.runtime.gateway, first.token)) as publisher:
+        assert publisher.publish(TOPIC, b"x").stored_by == ()
     status, said = first.post("/v1/messages", signed(b"x")[0].encode())
     assert (status, list(said)) == (200, ["receipts"])
     assert (first.count(signatures), first.count(requests)) == before

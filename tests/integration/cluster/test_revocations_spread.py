@@ -8,7 +8,7 @@ import pytest
 from clusters import Cluster
 from forked import run_command
 
-from luxrelay import Subscriber
+from luxrelay import Client
 from luxrelay._relay.core.access.revocations import REVOKED_FILE, Revocations, user_id
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ClientRefusedError
@@ -55,7 +55,7 @@ def revoke(relays, number, user):
 def test_it_reaches_peers_that_run_were_down_or_have_lost_their_data(relays, eventually):
     relays.start(1, 2, 3)
     relays.kill(3)
-    with Subscriber(ROOM, relay=relays.relay(2, token_of("ben"))) as reader:
+    with Client(relays.relay(2, token_of("ben"))) as client, client.subscribe(ROOM) as reader:
         revoke(relays, 1, "ben")
         with pytest.raises(ClientRefusedError, match="revoked"):
             reader.receive(WAIT_S)

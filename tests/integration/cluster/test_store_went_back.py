@@ -9,16 +9,18 @@ from contextlib import ExitStack, closing
 from itertools import islice
 
 import pytest
+from plain_stream import Subscribe, subscribe
 from ports import held_port
 
-from luxrelay import Channel, Publisher, Subscriber, connect
+from luxrelay import Channel, Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.source._relays.standings import relay_standings
 from luxrelay.archive.source._relays.survey import Surveyor
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import Beyond, Gap, LaneSigner, Message, Place, Subscribe, subscribe
+from luxrelay.client import Beyond, Gap, LaneSigner, Message
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.keyfile import create_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedBeyond, SubscribeWanted
@@ -182,9 +184,9 @@ def test_senders_with_a_key_file_go_on_behind_what_the_relay_lost(lone, tmp_path
     token.write_text(lone.token)
     token.chmod(0o600)
     lone.back_up()
-    with Publisher(TOPIC, key, relay=lone.relay) as publisher:
+    with Client(lone.relay, key=key) as publisher:
         for _ in range(1100):
-            publisher.send(b"lost")
+            publisher.send(TOPIC, b"lost")
     gateway = ["--gateway", lone.at.gateway, "--token-file", str(token), "--key", str(key)]
     text = key.with_name("text")
     text.write_text("text")
@@ -198,9 +200,12 @@ def test_senders_with_a_key_file_go_on_behind_what_the_relay_lost(lone, tmp_path
         lone.restore()
         assert main(words) == (words[0] == "channel")  # which nobody acknowledges
         events = []
-        with Subscriber(TOPIC, relay=lone.relay, on_event=events.append) as subscriber:
+        with (
+            Client(lone.relay) as client,
+            client.subscribe(TOPIC, on_event=events.append) as subscriber,
+        ):
             assert subscriber.receive(90).header.seq == seq, words
-        assert Gap(publisher.lane, 1, seq - 1, "missing") in events
+        assert Gap(publisher.lane(TOPIC), 1, seq - 1, "missing") in events
 
 
 def test_an_open_channel_hears_a_sender_that_signs_again(lone):

@@ -18,7 +18,7 @@ import pytest
 import trio
 from ports import held_port  # in tests/support
 
-from luxrelay import AsyncSubscriber, DeadLetter, Group, Subscriber, connect
+from luxrelay import AsyncClient, Client, DeadLetter, Group, Subscriber, connect
 from luxrelay._relay.api.http import group_frames, sessions
 from luxrelay._relay.api.http.multiplex import stream_table
 from luxrelay._relay.core.groups import saver
@@ -30,7 +30,6 @@ from luxrelay.client import Event, Gap, LaneSigner, Outgoing, TopicMessage
 from luxrelay.client._core.groups import member as _member
 from luxrelay.client._core.groups import prefetch as _prefetch
 from luxrelay.client._core.groups import state as _state
-from luxrelay.client._io import multiplexed_relay
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.errors import (
     ClientArgumentError,
@@ -79,7 +78,9 @@ class Relay:
 
     def subscriber(self, topic: str = TOPIC, token: str | None = None, **more: Any) -> Subscriber:
         relay = connect(self.stand.address, self.token if token is None else token)
-        subscriber = Subscriber(topic, relay=relay, **more)
+        subscriber = self._stack.enter_context(Client(relay)).subscribe(
+            topic, **{"ack": "next"} | more
+        )
         self._stack.callback(subscriber.close)
         return subscriber
 
@@ -174,7 +175,10 @@ def test_the_asynchronous_form(relay: Relay, backend: str) -> None:
 
     async def work() -> list[tuple[bytes, int]]:
         seen, connection = [], connect(relay.stand.address, relay.token)
-        async with AsyncSubscriber(TOPIC, relay=connection, group=Group("g", ordered=True)) as jobs:
+        async with (
+            AsyncClient(connection) as client,
+            client.subscribe(TOPIC, group=Group("g", ordered=True), ack="next") as jobs,
+        ):
             async for message in jobs:
                 seen.append((message.payload, message.attempt))
                 if len(seen) == 1:
@@ -692,17 +696,6 @@ def test_mistakes_in_the_client(relay: Relay, tmp_path: Path) -> None:
             mistake()
 
 
-def test_a_relay_without_groups_is_no_plain_subscription(
-    relay: Relay, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def as_released(*_: object) -> None:
-        raise GatewayError("expected type subscribe, publish or ping", where="type")
-
-    monkeypatch.setattr(sessions.WebSocketSession, "_subscribe", as_released)
-    monkeypatch.setattr(multiplexed_relay._Dialler.__init__, "__defaults__", ("luxrelay.v1",))
-    assert "without consumer groups" in refusal(relay.member).what
-
-
 @pytest.mark.slow
 def test_members_move_to_the_second_relay_and_return_to_the_first(
     relays: Callable[..., Relay], eventually: Eventually
@@ -712,7 +705,10 @@ def test_members_move_to_the_second_relay_and_return_to_the_first(
     shutil.copy(first.folder / "tokens.json", second.folder)
     second.start()
     connection = connect([first.stand.address, second.stand.address], first.token, failover_s=0.3)
-    with Subscriber(TOPIC, relay=connection, group="billing", start="latest") as member:
+    with (
+        Client(connection) as client,
+        client.subscribe(TOPIC, group="billing", start="latest", ack="next") as member,
+    ):
         first.stand.stop()
         second.publish(b"during the outage")
         assert handle(member, 1) == [b"during the outage"]

@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey
-from luxrelay.client import Gap, LaneSigner, Subscriber, connect
+from luxrelay.client import Client, Gap, LaneSigner
 from luxrelay.store.displaced import limits
 from luxrelay.sync import WireMessage
 
@@ -40,7 +40,8 @@ class Slot:
 
 
 def subscriber(stand, **more):
-    return Subscriber(TOPIC, relay=connect(f"http://{stand.address}", stand.token("read")), **more)
+    client = Client(f"http://{stand.address}", stand.token("read"))
+    return client.subscribe(TOPIC, ack="next", **more)
 
 
 def so_far(stand, reader):

@@ -10,20 +10,11 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe, subscribe
 
 from luxrelay.bus import MsgHeader, SigningKey
-from luxrelay.client import (
-    Displaced,
-    LaneSigner,
-    Live,
-    Message,
-    Outgoing,
-    Subscribe,
-    Subscriber,
-    connect,
-    subscribe,
-)
-from luxrelay.client.session import Place
+from luxrelay.client import Client, Displaced, LaneSigner, Live, Message, Outgoing, connect
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.sync import RelaySyncClient, WireMessage
 from luxrelay.sync.following import Followed, SubscribeWanted
 
@@ -156,7 +147,7 @@ def test_subscriber_passes_it_to_on_event_before_the_winner(stand: RunningGatewa
     rivals, events = Rivals(stand), []
     rivals.bring(rivals.loser)
     relay = connect(f"http://{stand.address}", stand.token("read"))
-    with Subscriber(TOPIC, relay=relay, on_event=events.append) as reader:
+    with Client(relay) as client, client.subscribe(TOPIC, on_event=events.append) as reader:
         assert reader.receive(30).payload == rivals.loser.blob
         rivals.bring(rivals.winner)
         assert reader.receive(30).payload == rivals.winner.blob

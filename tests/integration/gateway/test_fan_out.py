@@ -11,21 +11,13 @@ from typing import Any
 
 import pytest
 import trio
+from plain_stream import Subscribe, subscribe
 
 from luxrelay._relay.api.http.paid_reads import PaidReads
 from luxrelay._relay.core.limits.cpu_account import CpuAccount
 from luxrelay._relay.core.subscriptions import live_runs
 from luxrelay.bus import MsgHeader, SigningKey
-from luxrelay.client import (
-    NO_RETRY,
-    Event,
-    LaneSigner,
-    Live,
-    Message,
-    Subscribe,
-    Waiting,
-    subscribe,
-)
+from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Waiting
 from luxrelay.sync import PublishItem
 from luxrelay.sync.report import ClaimedTail
 

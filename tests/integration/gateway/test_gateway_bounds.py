@@ -11,16 +11,10 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe, subscribe
 
 from luxrelay.bus import SigningKey
-from luxrelay.client import (
-    LaneSigner,
-    Live,
-    Query,
-    RelayClient,
-    Subscribe,
-    subscribe,
-)
+from luxrelay.client import LaneSigner, Live, Query, RelayClient
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 from .conftest import PARENT, RunningGateway, now_ms

@@ -9,20 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe, subscribe
 from ports import held_port  # in tests/support
 
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, SigningKey, topic_namespace
-from luxrelay.client import (
-    Gap,
-    LaneSigner,
-    Message,
-    Reconnected,
-    RelayClient,
-    Retry,
-    Subscribe,
-    subscribe,
-)
+from luxrelay.client import Gap, LaneSigner, Message, Reconnected, RelayClient, Retry
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ import json
 import socket
 import threading
 from collections.abc import Iterable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -13,12 +13,13 @@ import anyio
 import pytest
 import trio
 import trio.testing
+from plain_stream import LATEST, PublishStream, Subscribe, subscribe
 from wsproto.events import BytesMessage, TextMessage
 
+from luxrelay import AsyncClient
 from luxrelay._relay.api.http.sinks import WebSocketSink
-from luxrelay.bus import MsgHeader, SigningKey
+from luxrelay.bus import SigningKey
 from luxrelay.client import (
-    LATEST,
     NO_RETRY,
     AsyncRelayClient,
     Dropped,
@@ -27,16 +28,12 @@ from luxrelay.client import (
     LaneSigner,
     Live,
     Message,
-    Place,
-    PublishStream,
     Query,
     Reconnected,
     RelayClient,
     Retry,
-    Subscribe,
-    subscribe,
-    subscribe_async,
 )
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.client.exchange import Exchanges
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
@@ -204,21 +201,14 @@ def test_the_asynchronous_client_on_both_loops(stand: RunningGateway, backend: s
             assert (await client.head(signer.namespace_id)).messages == 10
             assert await client.gaps(signer.namespace_id) == []
             told: list[int] = []
-            async with anyio.create_task_group() as tasks:
-
-                async def publish_more() -> None:
-                    await client.publish([signer.sign(b"y", now_ms()) for _ in range(5)])
-
-                events = subscribe_async(client, Subscribe(namespaces=[PARENT]))
-                async with aclosing(events):
-                    async for event in events:
-                        if isinstance(event, Live):
-                            tasks.start_soon(publish_more)
-                        if isinstance(event, Message):
-                            told.append(event.header.seq)
-                            if len(told) == 15:
-                                break
-            return read, heads, told
+        async with AsyncClient(stand.address, token) as reader:
+            subscriber = await reader.subscribe(PARENT)
+            told += [(await anext(subscriber)).header.seq for _ in range(10)]
+            await anyio.to_thread.run_sync(
+                stand.publish, [signer.sign(b"y", now_ms()) for _ in range(5)]
+            )
+            told += [(await anext(subscriber)).header.seq for _ in range(5)]
+        return read, heads, told
 
     read, heads, told = anyio.run(use, backend=backend)
 
@@ -447,30 +437,3 @@ def test_a_client_that_was_away_reads_the_told_gaps_again(stand: RunningGateway)
     assert seqs(rest) == list(range(252, 302))
     assert all(each.late for each in (*back, *rest) if isinstance(each, Message))
     assert place.gaps.ranges == {}
-
-
-def test_an_asynchronous_client_reads_the_told_gaps_again(stand: RunningGateway) -> None:
-    """The same by asyncio, of the senders that are wanted only, and without payloads."""
-    between = holed(stand, 22)
-    sender = MsgHeader.decode(between[0].header).sender_address
-    place = Place()
-
-    async def main() -> list[Event]:
-        told: list[Event] = []
-        async with AsyncRelayClient(stand.address, token=stand.token("read")) as client:
-            for some in ([], between):
-                wanted = Subscribe(
-                    namespaces=[PARENT], gap_wait_ms=0, senders=[sender], blobs="none"
-                )
-                await anyio.to_thread.run_sync(stand.publish, some)
-                stream = subscribe_async(client, wanted, place=place, retry=NO_RETRY)
-                async with aclosing(stream) as events:
-                    async for event in events:
-                        told.append(event)
-                        if isinstance(event, Live) if not some else len(told) == 25:
-                            break
-        return told
-
-    told = anyio.run(main)
-    assert sorted(seqs(told)) == list(range(1, 23))
-    assert all(each.blob is None for each in told if isinstance(each, Message))

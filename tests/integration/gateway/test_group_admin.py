@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay import DeadLetter, Publisher, connect
+from luxrelay import Client, DeadLetter, connect
 from luxrelay._relay.core.groups import dispatch, oldest, runner
 from luxrelay._relay.core.groups.recent import REUSE_FACTOR, RecentStatuses
 from luxrelay.bus import SigningKey
@@ -204,13 +204,14 @@ def test_dead_letters_are_shown_and_put_back_once(
     failed = delivered(socket, 1)[0]["contentId"]
     socket.send(type="report", reject=[failed], errors={failed: "no such item"})
     eventually(lambda: relay.status().dead_lettered)
-    with Publisher(DEAD, relay=connect(relay.stand.address, relay.token)) as stranger:
+    with Client(connect(relay.stand.address, relay.token)) as stranger:
         header = relay.subscriber().receive(60).header
-        stranger.publish(b"noise")
+        stranger.publish(DEAD, b"noise")
         stranger.publish(
+            DEAD,
             DeadLetter(
                 topic=TOPIC, group="x", attempts=1, reason="", header=header, payload=None
-            ).encode()
+            ).encode(),
         )
     capsys.readouterr()
     _, _, row, forged = run("dead-letters", "--trust", own).splitlines()

@@ -10,6 +10,7 @@ from contextlib import closing
 
 import pytest
 import trio
+from plain_stream import Subscribe, subscribe
 
 from luxrelay._relay.core.groups import exchange, state
 from luxrelay._relay.core.groups.absence import ASKING_S, Absence
@@ -17,7 +18,8 @@ from luxrelay._relay.core.groups.exchange import Frame
 from luxrelay._relay.core.groups.runner import GroupRunner
 from luxrelay._relay.core.subscriptions import horizon
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.client import Live, Message, Missed, Place, RelayClient, Subscribe, subscribe
+from luxrelay.client import Live, Message, Missed, RelayClient
+from luxrelay.client._core.subscriptions.place import Place
 
 from .conftest import PARENT, TOPIC, TTL_MS, now_ms
 from .end_users import BrowserSocket

@@ -12,7 +12,7 @@ import pytest
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._model.history import cursor_of
 from luxrelay.cli.main import main
-from luxrelay.client import Client, LaneSigner, Last, Live, Subscriber, SubscriberConfig, connect
+from luxrelay.client import Client, LaneSigner, Last, Live, SubscriberConfig, connect
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 from luxrelay.store import IncomingMessage, PutOutcome
@@ -224,18 +224,25 @@ def test_a_pattern_starts_with_the_last_messages_of_each_topic(stands, tmp_path)
     rooms = {TOPIC: Room(4), OTHER: Room(3, parent=topic_namespace(OTHER))}
     for room in rooms.values():
         store(stand, room.fill(40))
-    options = {"relay": relays(stand), "position": tmp_path / "position", "start": Last(12)}
+    relay = relays(stand)
+    options = {"position": tmp_path / "position", "start": Last(12)}
 
-    with Subscriber(pattern="/chat/1/*", **options | {"position": None}) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe(pattern="/chat/1/*", **options | {"position": None}) as subscriber,
+    ):
         whole = [subscriber.receive(PATIENCE_S) for _ in range(24)]
     found = []
     for count in (5, 19):
-        with Subscriber(pattern="/chat/1/*", **options) as subscriber:
+        with (
+            Client(relay) as client,
+            client.subscribe(pattern="/chat/1/*", **options) as subscriber,
+        ):
             found += [subscriber.receive(PATIENCE_S) for _ in range(count)]
     for topic, room in rooms.items():
         assert [each.payload for each in whole if each.topic == topic] == room.lines[-12:]
     assert sorted(each.cursor for each in found) == sorted(each.cursor for each in whole)
-    with Subscriber(pattern="/chat/1/*", **options) as subscriber:
+    with Client(relay) as client, client.subscribe(pattern="/chat/1/*", **options) as subscriber:
         then_only(stand, rooms[TOPIC], subscriber)
 
 
@@ -247,10 +254,10 @@ def test_a_start_at_a_time_cuts_no_lane_whose_clock_went_back(stands):
     since = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=at + 200)
 
     for start in (since, Last(3)):
-        with Subscriber(TOPIC, relay=relays(stand), start=start) as subscriber:
+        with Client(relays(stand)) as client, client.subscribe(TOPIC, start=start) as subscriber:
             assert take(subscriber, 5) == [b"200", b"300", b"50", b"60", b"400"]
             assert subscriber.receive(0.05) is None
-    with Subscriber(TOPIC, relay=relays(stand), start=since) as subscriber:
+    with Client(relays(stand)) as client, client.subscribe(TOPIC, start=since) as subscriber:
         take(subscriber, 5)
         then_only(stand, room, subscriber)
 
@@ -289,7 +296,10 @@ def test_starts_beside_publishing_skip_and_repeat_nothing(stands):
     publisher.start()
     try:
         for _ in range(6):
-            with Subscriber(TOPIC, relay=relays(stand), start=Last(5)) as subscriber:
+            with (
+                Client(relays(stand)) as client,
+                client.subscribe(TOPIC, start=Last(5)) as subscriber,
+            ):
                 marker, lanes = Room(1).say(0, now_ms() - 20_000), {}
                 stand.publish([marker])
                 marked = MsgHeader.decode(marker.header).namespace_id
@@ -323,13 +333,17 @@ def test_a_position_file_outranks_the_start_of_its_topics(stands, tmp_path):
     quiet = room.say(5, room.began_ms - 1)
     store(stand, [quiet, *(room.say(n % 4, room.began_ms + n) for n in range(40)), *other.fill(9)])
     wanted = room.lines[-10:]
-    options = {"relay": relays(stand), "position": tmp_path / "position"}
-    with Subscriber(TOPIC, start=Last(10), **options) as subscriber:
+    relay = relays(stand)
+    options = {"position": tmp_path / "position"}
+    with Client(relay) as client, client.subscribe(TOPIC, start=Last(10), **options) as subscriber:
         assert take(subscriber, 4) == wanted[:4]
     away = [room.say(sender, now_ms() - 20_000 + sender) for sender in (4, 5)]
     stand.publish(away)
 
-    with Subscriber([TOPIC, OTHER], start=Last(2), **options) as subscriber:
+    with (
+        Client(relay) as client,
+        client.subscribe([TOPIC, OTHER], start=Last(2), **options) as subscriber,
+    ):
         found = [subscriber.receive(PATIENCE_S) for _ in range(10)]
         then_only(stand, room, subscriber)
 
@@ -345,11 +359,12 @@ def test_a_displaced_message_from_before_the_start_stays_there(stands, tmp_path)
         store(stand, [each])
     room.seqs[0] = 1
     store(stand, room.fill(3))
-    options = {"relay": relays(stand), "position": tmp_path / "position", "start": Last(2)}
+    relay = relays(stand)
+    options = {"position": tmp_path / "position", "start": Last(2)}
 
     assert texts(events(stand, "last=2")) == room.lines[-2:]
     for count in (2, 0):
-        with Subscriber(TOPIC, **options) as subscriber:
+        with Client(relay) as client, client.subscribe(TOPIC, **options) as subscriber:
             assert take(subscriber, count) == room.lines[1 : 1 + count]
             then_only(stand, room, subscriber)
 
@@ -381,10 +396,11 @@ def test_many_senders_resume_within_the_last_messages(stands, tmp_path, senders)
     stand, room = stands("a"), Room(senders)
     store(stand, room.fill(2 * senders))
     wanted = room.lines[-50:]
-    options = {"relay": relays(stand), "position": tmp_path / "position", "start": Last(50)}
+    relay = relays(stand)
+    options = {"position": tmp_path / "position", "start": Last(50)}
 
     whole = events(stand, "last=50")
-    with Subscriber(TOPIC, **options) as subscriber:
+    with Client(relay) as client, client.subscribe(TOPIC, **options) as subscriber:
         assert take(subscriber, 20) == texts(whole)[:20] == wanted[:20]
     stand.publish([away := room.say(1, now_ms() - 20_000)])
 
@@ -392,6 +408,6 @@ def test_many_senders_resume_within_the_last_messages(stands, tmp_path, senders)
         resumed = events(stand, "last=50", Last_Event_ID=whole[at]["id"])
         assert texts(resumed) == [*rest, away.blob]
         assert {each["type"] for each in resumed} == {"subscribed", "message", "live", "end"}
-    with Subscriber(TOPIC, **options) as subscriber:
+    with Client(relay) as client, client.subscribe(TOPIC, **options) as subscriber:
         assert take(subscriber, 31) == [*wanted[20:], away.blob]
         then_only(stand, room, subscriber)

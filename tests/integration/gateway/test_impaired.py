@@ -8,7 +8,7 @@ from luxrelay._relay.core.fitness import monitor
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay.bus import Code
 from luxrelay.bus._model.fitness import Service
-from luxrelay.client import Subscriber, connect
+from luxrelay.client import Client, connect
 from luxrelay.store.rocks import Database
 from luxrelay.sync import PublishItem, WireMessage
 
@@ -89,7 +89,7 @@ def test_a_reader_gets_a_message_whose_first_write_seemed_to_fail(stand, dial, m
         raise database._write_failed(OSError("Input/output error"))
 
     relay = connect(stand.address, stand.token("read"))
-    with Subscriber(TOPIC, relay=relay, group=group) as reader:
+    with Client(relay) as bus, bus.subscribe(TOPIC, group=group, ack="next") as reader:
         stand.publish([first])
         assert reader.receive(30).payload == b"first"
         with monkeypatch.context() as patch:

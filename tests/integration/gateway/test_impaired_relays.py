@@ -11,7 +11,7 @@ from luxrelay import Client, Last, connect
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.fitness.rules import READERS, RULES, Effect, Rule
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.client import LaneSigner, Subscribe, subscribe
+from luxrelay.client import LaneSigner
 
 from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
 
@@ -48,10 +48,6 @@ def test_history_and_starts_come_from_the_relay_that_is_not_refilling(pair):
         assert [each.text for each in client.history(TOPIC)] == ["all"]
     with Client(relays) as client, client.subscribe(TOPIC, start=Last(5)) as reader:
         assert reader.receive(PATIENCE_S).text == "all"
-    with relays.client() as client:
-        events = subscribe(client, Subscribe(namespaces=[topic_namespace(TOPIC)], last=5))
-        assert next(events).blob == b"all"
-        events.close()
     with Client(connect(a.address)) as client:
         assert client.history(TOPIC).incomplete == "it is refilling from its peers"
 

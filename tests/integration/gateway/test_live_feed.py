@@ -17,13 +17,14 @@ from typing import Any
 
 import pytest
 import trio
+from plain_stream import Subscribe, subscribe
 
 from luxrelay._relay.api.http import sinks
 from luxrelay._relay.api.http.event_ids import EventIds
 from luxrelay._relay.api.http.paid_reads import PaidReads
 from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import MsgHeader, SigningKey
-from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Subscribe, subscribe
+from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message
 from luxrelay.errors import ClientRefusedError
 from luxrelay.sync import PublishItem
 

@@ -11,22 +11,14 @@ from itertools import islice
 
 import pytest
 import trio
+from plain_stream import Subscribe, subscribe
 
 from luxrelay._base.limits.cost import CostConfig, Payer
 from luxrelay._base.limits.metering import SharedMeter
 from luxrelay._relay.api.http.server import DELAYED_PER_ADDRESS_MAX
 from luxrelay.bus import SigningKey
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.client import (
-    AsyncRelayClient,
-    LaneSigner,
-    Live,
-    Message,
-    RelayClient,
-    Retry,
-    Subscribe,
-    subscribe,
-)
+from luxrelay.client import AsyncRelayClient, LaneSigner, Live, Message, RelayClient, Retry
 from luxrelay.errors import ClientRefusedError, MessagingError
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedLive, SubscribeWanted

@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 import pytest
 from archives import archive_of
+from plain_stream import Subscribe, subscribe
 
 from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
 from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
@@ -28,16 +29,14 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.client import (
+    Client,
     LaneSigner,
     Live,
     Outgoing,
     Query,
     Search,
-    Subscribe,
-    Subscriber,
     SubscriberConfig,
     connect,
-    subscribe,
 )
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
 from luxrelay.store import NamespaceQuery
@@ -211,7 +210,10 @@ def test_a_saved_gap_outlasts_a_silent_archive(
     relay, config = connect(old.stand.address, ""), SubscriberConfig(refill_s=0.05)
     with monkeypatch.context() as patch:
         patch.setattr(old.stand.older, "before", silent)
-        with Subscriber(TOPIC, relay=relay, position=file, config=config) as subscriber:
+        with (
+            Client(relay) as client,
+            client.subscribe(TOPIC, position=file, config=config) as subscriber,
+        ):
             eventually(lambda: len(asked) >= 3)
             patch.undo()
             found = [subscriber.receive(20) for _ in range(2)]

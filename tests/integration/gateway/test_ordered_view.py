@@ -8,19 +8,11 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe, subscribe
 
 from luxrelay.bus import Code, NamespaceId, SigningKey
 from luxrelay.cli.main import main
-from luxrelay.client import (
-    Gap,
-    LaneSigner,
-    Message,
-    Outgoing,
-    Refused,
-    Subscribe,
-    Waiting,
-    subscribe,
-)
+from luxrelay.client import Gap, LaneSigner, Message, Outgoing, Refused, Waiting
 from luxrelay.sync import WireMessage
 from luxrelay.sync.following import (
     Followed,

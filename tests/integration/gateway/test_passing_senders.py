@@ -5,12 +5,13 @@ from dataclasses import replace
 
 import pytest
 import trio
+from plain_stream import Subscribe, subscribe
 
 from luxrelay._relay.api.http import event_json
 from luxrelay._relay.core.subscriptions import budget, horizon, lane_table, subscriber, topic
 from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.client import LaneSigner, Live, RelayClient, Subscribe, subscribe
+from luxrelay.client import LaneSigner, Live, RelayClient
 from luxrelay.store import NamespaceQuery
 
 from . import conftest

@@ -6,9 +6,10 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe, subscribe
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
-from luxrelay.client import LaneSigner, Message, Outgoing, Query, Subscribe, subscribe
+from luxrelay.client import LaneSigner, Message, Outgoing, Query
 from luxrelay.sync import (
     PublishItem,
     RelaySyncClient,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,23 +16,16 @@ import pytest
 from ports import held_port  # in tests/support
 
 from luxrelay import (
-    AsyncRequester,
-    AsyncResponder,
-    Publisher,
-    Requester,
+    AsyncClient,
+    Client,
     Responder,
-    SigningKey,
     connect,
-    request,
-    request_async,
 )
 from luxrelay._relay.api.http.subscribe_request import SubscribeMessage
 from luxrelay.client import (
     Connection,
     Message,
     Request,
-    Subscribe,
-    subscribe,
 )
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.requests.envelopes import encode_reply, encode_request
@@ -39,12 +33,11 @@ from luxrelay.client._wire import events
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,
-    ClientUnreachableError,
     RequestFailedError,
     RequestTimeoutError,
 )
 
-from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
+from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
 
 REPLIES = f"{TOPIC}/replies"
 ALONE = "/alone/1/service"
@@ -69,11 +62,15 @@ class Service:
         token = self.stand.token("read", "publish", **limits)
         return connect(self.stand.address, token, connect_s=WAIT_S)
 
-    def responder(self, topic: str = TOPIC, **options: Any) -> Responder:
-        return self.open(closing(Responder(topic, **{"relay": self.relay} | options)))
+    def client(self, relay: Connection | None = None) -> Client:
+        return self.open(closing(Client(relay or self.relay)))
 
-    def requester(self, topic: str = TOPIC, **options: Any) -> Requester:
-        return self.open(Requester(topic, **{"relay": self.relay} | options))
+    def responder(self, topic: str = TOPIC, relay: Any = None, **options: Any) -> Responder:
+        return self.client(relay).respond(topic, **options)
+
+    def caller(self, topic: str = TOPIC, relay: Any = None, **options: Any) -> Callable[..., Any]:
+        """Return `request` of a new client."""
+        return partial(self.client(relay).request, topic, **options)
 
     def shout(self, topic: str = TOPIC, **options: Any) -> list[bytes]:
         """Answer in capitals from now on; return the list of what was asked."""
@@ -88,9 +85,9 @@ class Service:
         return asked
 
     def publish(self, topic: str, *payloads: bytes) -> None:
-        with Publisher(topic, relay=self.relay) as publisher:
+        with Client(self.relay) as publisher:
             for each in payloads:
-                publisher.send(each)
+                publisher.send(topic, each)
 
 
 @pytest.fixture
@@ -121,47 +118,30 @@ def one(responder: Responder) -> Request:
 
 def test_each_caller_gets_only_its_replies(service: Service, arrived: list[bytes]) -> None:
     service.shout()
-    callers = [service.requester() for _ in range(3)]
+    callers = [service.caller() for _ in range(3)]
     texts = [f"call {n}" for n in range(30)]
-    replies = service.pool.map(lambda n: callers[n % 3].request(texts[n], WAIT_S), range(30))
+    replies = service.pool.map(lambda n: callers[n % 3](texts[n], WAIT_S), range(30))
     assert [each.text for each in replies] == [each.upper() for each in texts]
     assert len(arrived) == 30, "each reply has reached one caller"
-
-
-def test_an_older_relay_sends_all_replies(
-    service: Service, arrived: list[bytes], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The callers drop those of the others."""
-    monkeypatch.setattr(SubscribeMessage, "names", SubscribeMessage.names - {"payloadPrefix"})
-    service.shout()
-    first, second = service.requester(), service.requester()
-    assert (first.request("a", WAIT_S).text, second.request("b", WAIT_S).text) == ("A", "B")
-    assert len(arrived) >= 3
-    service.publish(TOPIC, b"other", b"wanted")
-    wanted = Subscribe(namespaces=[PARENT], payload_prefix=b"want")
-    with service.relay.client() as client, closing(subscribe(client, wanted)) as events:
-        assert next(x.blob for x in events if isinstance(x, Message)) == b"wanted"
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_replies_in_any_order(service: Service, backend: str) -> None:
     relay, found = service.relay, dict[str, str]()
 
-    async def call(requester: AsyncRequester, text: str) -> None:
-        found[text] = (await requester.request(text, WAIT_S)).text
-
-    async def call_once() -> None:
-        found["c"] = (await request_async(TOPIC, "c", WAIT_S, relay=relay)).text
+    async def call(caller: AsyncClient, text: str) -> None:
+        found[text] = (await caller.request(TOPIC, text, WAIT_S)).text
 
     async def main() -> None:
         async with (
-            AsyncResponder(TOPIC, relay=relay) as responder,
-            AsyncRequester(TOPIC, relay=relay) as requester,
+            AsyncClient(relay) as client,
+            client.respond(TOPIC) as responder,
+            AsyncClient(relay) as caller,
             anyio.create_task_group() as tasks,
         ):
-            tasks.start_soon(call, requester, "a")
-            tasks.start_soon(call, requester, "b")
-            tasks.start_soon(call_once)
+            tasks.start_soon(call, caller, "a")
+            tasks.start_soon(call, caller, "b")
+            tasks.start_soon(call, client, "c")
             for each in reversed([await anext(responder) for _ in range(3)]):
                 await responder.reply(each, each.text * 2)
 
@@ -169,32 +149,30 @@ def test_replies_in_any_order(service: Service, backend: str) -> None:
     assert found == {"a": "aa", "b": "bb", "c": "cc"}
 
 
-def test_single_calls_share_a_lane(service: Service) -> None:
+def test_any_payload_comes_back_as_it_was(service: Service) -> None:
     service.shout()
-    large = b"\n\xff" * 100_000
-    for payload in (b"", large, b"REQ1"):
-        assert request(TOPIC, payload, WAIT_S, relay=service.relay).payload == payload
-    with service.relay.client() as client:
-        assert [each.latest_seq for each in client.heads(PARENT) if each.messages] == [3]
+    request = service.caller()
+    for payload in (b"", b"\n\xff" * 100_000, b"REQ1"):
+        assert request(payload, WAIT_S).payload == payload
 
 
 def test_a_group_shares_the_requests(service: Service) -> None:
     """One that a member has not answered goes to another."""
-    requester = service.requester()
-    with pytest.raises(ZeroDivisionError), Responder(TOPIC, relay=service.relay, group="g") as bad:  # noqa: PT012
-        first = service.pool.submit(requester.request, "first", WAIT_S)
+    request = service.caller()
+    with pytest.raises(ZeroDivisionError), service.responder(group="g") as bad:  # noqa: PT012
+        first = service.pool.submit(request, "first", WAIT_S)
         bad.reply(one(bad), str(1 / 0))
     asked = [service.shout(group="g") for _ in range(2)]
     assert first.result().text == "FIRST"
     texts = [b"call %d" % n for n in range(20)]
-    replies = service.pool.map(lambda text: requester.request(text, WAIT_S).payload, texts)
+    replies = service.pool.map(lambda text: request(text, WAIT_S).payload, texts)
     assert list(replies) == [each.upper() for each in texts]
     assert sorted(asked[0] + asked[1]) == sorted([b"first", *texts])
 
 
 def test_leaving_the_block_acknowledges(service: Service) -> None:
-    with Responder(TOPIC, relay=service.relay, group="g") as responder:
-        call = service.pool.submit(request, TOPIC, "a", WAIT_S, relay=service.relay)
+    with Client(service.relay) as client, client.respond(TOPIC, group="g") as responder:
+        call = service.pool.submit(service.caller(), "a", WAIT_S)
         responder.reply(one(responder), "b")
     assert call.result().text == "b"
     assert [each.lag for each in service.stand.relay.groups.statuses()] == [0]
@@ -202,12 +180,12 @@ def test_leaving_the_block_acknowledges(service: Service) -> None:
 
 def test_a_timeout_and_what_a_responder_skips(service: Service, caplog: Any) -> None:
     service.responder(group="g").close()
-    requester = service.requester()
+    request = service.caller()
     with pytest.raises(RequestTimeoutError, match=r"no reply within 0\.05 s"):
-        requester.request("too late", 0.05)
+        request("too late", 0.05)
     service.publish(TOPIC, b"no request", b"REQ1 x 1\n", encode_request("0" * 32, 1, b"old"))
     responder = service.responder(group="g")
-    call = service.pool.submit(requester.request, "in time", WAIT_S)
+    call = service.pool.submit(request, "in time", WAIT_S)
     asked = one(responder)
     assert asked.text == "in time"
     responder.fail(asked, "no\x1b[2J stock")
@@ -227,8 +205,8 @@ def test_only_listed_responders_count(
     if not relay_filters:
         monkeypatch.delitem(SubscribeMessage.members, "senders")
     responder = service.responder()
-    requester = service.requester(responders=[f"0x{responder.address.hex()}"])
-    call = service.pool.submit(requester.request, "price?", WAIT_S)
+    request = service.caller(responders=[f"0x{responder.address.hex()}"])
+    call = service.pool.submit(request, "price?", WAIT_S)
     asked = one(responder)
     service.publish(REPLIES, encode_reply(asked, b"forged", ok=True))
     responder.reply(asked, "real")
@@ -237,7 +215,7 @@ def test_only_listed_responders_count(
 
 def test_a_copied_id_gets_no_reply_for_its_owner(service: Service) -> None:
     responder = service.responder()
-    call = service.pool.submit(service.requester().request, "mine", WAIT_S)
+    call = service.pool.submit(service.caller(), "mine", WAIT_S)
     asked = one(responder)
     service.publish(TOPIC, encode_request(asked.id, asked.deadline_ms, b"another's"))
     for each in (one(responder), asked):
@@ -256,7 +234,7 @@ def test_a_reply_on_another_topic_does_not_count(
 
     responder = service.responder()
     monkeypatch.setattr(ClientCore, "relays_for", more)
-    call = service.pool.submit(service.requester().request, "a", WAIT_S)
+    call = service.pool.submit(service.caller(), "a", WAIT_S)
     asked = one(responder)
     service.publish(TOPIC, encode_reply(asked, b"elsewhere", ok=True))
     eventually(lambda: len(arrived) == 2)  # at the responder, which reads the topic, and the caller
@@ -267,7 +245,7 @@ def test_a_reply_on_another_topic_does_not_count(
 @pytest.mark.slow
 def test_a_call_outlasts_a_restart(service: Service) -> None:
     responder = service.responder()
-    call = service.pool.submit(service.requester().request, "a", WAIT_S)
+    call = service.pool.submit(service.caller(), "a", WAIT_S)
     asked = one(responder)
     service.stand.stop()
     service.start()
@@ -275,45 +253,47 @@ def test_a_call_outlasts_a_restart(service: Service) -> None:
     assert call.result().text == "b"
 
 
-@pytest.mark.parametrize("kind", [Requester, Responder])
-def test_opening_says_what_to_configure(service: Service, kind: Callable[..., Any]) -> None:
+@pytest.mark.parametrize("kind", ["caller", "responder"])
+def test_the_first_use_says_what_to_configure(service: Service, kind: str) -> None:
+    def use(topic: str, relay: Connection) -> object:
+        client = service.client(relay)
+        return client.request(topic, "a", WAIT_S) if kind == "caller" else client.respond(topic)
+
     words = f'not carry {ALONE}/replies.*content_topic = "{ALONE}/replies".*reply_topic="{ALONE}"'
     with pytest.raises(ClientRefusedError, match=words):
-        kind(ALONE, relay=service.relay)
+        use(ALONE, service.relay)
     with pytest.raises(ClientRefusedError, match=f"{REPLIES}, the topic of the replies"):
-        kind(TOPIC, relay=service.connect(topics=[TOPIC]))
+        use(TOPIC, service.connect(topics=[TOPIC]))
 
 
 def test_one_topic_for_both_and_limited_tokens(service: Service) -> None:
     service.shout(ALONE, reply_topic=ALONE, group="g")
     own = service.connect(topics=[ALONE])
-    assert request(ALONE, "a", WAIT_S, relay=own, reply_topic=ALONE).text == "A"
+    assert service.caller(ALONE, own, reply_topic=ALONE)("a", WAIT_S).text == "A"
     service.shout(relay=service.connect(topic_prefixes=[TOPIC]))
     by_prefix = service.connect(topic_prefixes=[TOPIC])
-    assert request(TOPIC, "b", WAIT_S, relay=by_prefix, key=SigningKey.generate()).text == "B"
+    assert service.caller(TOPIC, by_prefix)("b", WAIT_S).text == "B"
 
 
 def test_mistakes(service: Service) -> None:
-    requester, responder = service.requester(), service.responder()
+    request, responder = service.caller(), service.responder()
     wrong: Any
     for wrong in (0, -1, float("nan"), float("inf"), None):
         with pytest.raises(ClientArgumentError, match="timeout_s"):
-            requester.request("a", wrong)
+            request("a", wrong)
     for wrong in ([], "", ["0x12"], [b"\1" * 19], 7):
         with pytest.raises(ClientArgumentError, match="responders"):
-            service.requester(responders=wrong)
+            request("a", responders=wrong)
     with pytest.raises(ClientArgumentError, match="exceeds the limit"):
-        requester.request(bytes(2 * 1024 * 1024))
+        request(bytes(2 * 1024 * 1024))
     with pytest.raises(ClientArgumentError, match="the request first"):
         responder.reply(wrong, "a")
-    with pytest.raises(ClientUnreachableError):
-        request(TOPIC, "a", WAIT_S, relay=connect(f"127.0.0.1:{held_port()}", connect_s=0))
 
 
 def test_closing_ends_the_calls(service: Service) -> None:
-    requester, responder = service.requester(), service.responder()
-    call = service.pool.submit(requester.request, "a", 10 * WAIT_S)
+    client, responder = service.client(), service.responder()
+    call = service.pool.submit(client.request, TOPIC, "a", 10 * WAIT_S)
     assert one(responder).deadline_ms > now_ms()
-    requester.close()
+    client.close()
     with pytest.raises(ClientArgumentError, match="not open"):
         call.result(WAIT_S)

@@ -13,7 +13,7 @@ import anyio.lowlevel
 import pytest
 
 from luxrelay.bus import SigningKey
-from luxrelay.client import AsyncRelayClient, Client, Publisher, RelayClient, Subscriber, connect
+from luxrelay.client import AsyncRelayClient, Client, RelayClient, connect
 from luxrelay.client._io.credentials import _Calls
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
 
@@ -65,18 +65,19 @@ def test_publisher_and_subscriber_go_on_after_expiry(backend: Backend, eventuall
     """Nothing is lost or repeated, and the two share each call of the callback."""
     relay = connect(backend.stand.address, backend.token)
     with (
-        Subscriber(UNNAMED, relay=relay) as subscriber,
-        Publisher(UNNAMED, key=SigningKey.generate(), relay=relay) as publisher,
+        Client(relay) as client,
+        client.subscribe(UNNAMED) as subscriber,
+        Client(relay, key=SigningKey.generate()) as publisher,
     ):
         messages = iter(subscriber)
-        publisher.publish(b"before")
+        publisher.publish(UNNAMED, b"before")
         assert (next(messages).payload, backend.calls) == (b"before", 1)
 
         streams = backend.stand.service.stats().streams
         backend.expire()
         eventually(lambda: streams.subscriptions == 2)
-        publisher.publish(b"after")
-        publisher.publish(b"last")
+        publisher.publish(UNNAMED, b"after")
+        publisher.publish(UNNAMED, b"last")
         assert [each.payload for each in islice(messages, 2)] == [b"after", b"last"]
     assert backend.calls == 2
 

@@ -9,10 +9,11 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from plain_stream import Subscribe, subscribe
 
 from luxrelay.bus import MsgHeader, SigningKey, sender_address
 from luxrelay.cli.main import main
-from luxrelay.client import LaneSigner, Message, Outgoing, Subscribe, subscribe
+from luxrelay.client import LaneSigner, Message, Outgoing
 from luxrelay.errors import ClientRefusedError, SyncArgumentError, SyncRemoteError
 from luxrelay.sync import WireMessage
 from luxrelay.sync.following import Followed, SubscribeWanted

@@ -15,7 +15,7 @@ from dated_certificates import redate
 from relay_pages import get, is_ready, problems
 from tests.integration.manual.test_docs_commands import typed
 
-from luxrelay import Publisher, connect
+from luxrelay import Client, connect
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect as connect_as_spark
 from luxrelay.bus import topic_namespace
@@ -90,11 +90,13 @@ def test_the_page(run, tmp_path, eventually):
         eventually(lambda: is_ready(runtime(1)) and is_ready(runtime(2)), every_s=0.2)
         (FOLDER / "ca.key").unlink()
         relay = connect(f"https://{runtime(1).gateway}", token, tls=tls)
-        with Publisher(TOPIC, relay=relay, replicas=2) as out:
+        with Client(relay, replicas=2) as out:
             for step in replace:
                 run(step)
                 eventually(lambda: shows_its_file(1) and shows_its_file(2), every_s=0.5)
-                out.publish(step)  # it trusts only the old authority, so its connection has lasted
+                out.publish(
+                    TOPIC, step
+                )  # it trusts only the old authority, so its connection has lasted
 
         def is_locked_out(address):
             trusting = ClientTls(ca=SPARK[0].read_bytes(), certificate=old.certificate, key=old.key)

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 from relay_pages import PARENT, fill, flip, is_ready, largest, messages, now_ms, problems, whole
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
@@ -56,8 +56,8 @@ def test_a_running_relay_finds_damage_and_is_repaired_in_place(new_node, eventua
 
     def publish_twice(at, wait_s=60):
         relay, config = connect(at.gateway, token), PublisherConfig(wait_s=wait_s)
-        with Publisher("/chat/1/room", relay=relay, replicas=2, config=config) as publisher:
-            publisher.publish("signed for")
+        with Client(relay, replicas=2, config=config) as publisher:
+            publisher.publish("/chat/1/room", "signed for")
 
     eventually(lambda: is_ready(at))
     flip(largest(store_of(node)))
@@ -136,7 +136,10 @@ def test_a_group_member_leaves_a_relay_that_cannot_read(new_node, some):
     started = [node.start() for node in nodes]
     relays = connect([each.gateway for each in started], token)
 
-    with Subscriber("/chat/1/room", relay=relays, group="workers") as member:
+    with (
+        Client(relays) as client,
+        client.subscribe("/chat/1/room", group="workers", ack="next") as member,
+    ):
         waiting = {each.blob for each in some}
         while waiting:
             waiting.discard(member.receive(60).payload)

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 from relay_pages import is_ready
 
-from luxrelay import Client, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
@@ -214,7 +214,7 @@ def test_readers_get_a_message_from_the_future_and_those_after_it(
 
     for relay in (at_right, at_ahead):
         for how in ({}, {"group": f"workers-{relay is at_right}".lower()}):
-            with Subscriber(TOPIC, relay=relay, start="earliest", **how) as reader:
+            with Client(relay) as bus, bus.subscribe(TOPIC, ack="next", **how) as reader:
                 read = [reader.receive(60) for _ in texts]
             assert [(x.header.seq, x.text) for x in read] == list(enumerate(texts, 1)), how
             assert [x.header.timestamp > now_ms() for x in read] == [False, True, False, False]

@@ -13,19 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from plain_stream import PublishStream, Subscribe, subscribe
 
 from luxrelay import Client
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import (
-    Beyond,
-    LaneSigner,
-    Outgoing,
-    PublishStream,
-    RelayClient,
-    Subscribe,
-    subscribe,
-)
+from luxrelay.client import Beyond, LaneSigner, Outgoing, RelayClient
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import FollowedBeyond, SubscribeWanted
 

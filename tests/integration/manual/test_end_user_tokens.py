@@ -11,7 +11,7 @@ import pytest
 from luxrelay import LaneSigner, RelayClient, SigningKey
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import Subscriber, connect
+from luxrelay.client import Client, connect
 from luxrelay.errors import ClientRefusedError
 
 pytestmark = pytest.mark.slow
@@ -66,10 +66,10 @@ def test_the_backend_s_jwt_opens_its_topics_at_the_default_rates(new_node, tmp_p
 
     exec(APPLICATION.replace("127.0.0.1:9643", address), program)  # noqa: S102
     relay = connect(address, lambda: program["token_for"]("alice"))
-    with Subscriber("/inbox/1/alice/notes", relay=relay) as subscriber:
+    with Client(relay) as bus, bus.subscribe("/inbox/1/alice/notes") as subscriber:
         assert next(iter(subscriber)).payload == b"hello"
     with pytest.raises(ClientRefusedError, match="does not allow this topic"):
-        Subscriber("/inbox/1/bob/notes", relay=relay).__enter__()
+        Client(relay).subscribe("/inbox/1/bob/notes").__enter__()
     Path("token").touch(0o600)
     Path("token").write_text(program["token_for"]("alice"))
     shown = ["--gateway", address, "--token-file", "token"]

@@ -13,7 +13,7 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 from tests.integration.manual.test_docs_commands import blocks
 from tests.integration.node.test_blocks import Relay, mesh, metric, refusal
 
-from luxrelay import Publisher, connect
+from luxrelay import Client, connect
 from luxrelay._relay.net.streams import encode_frame, read_frame
 from luxrelay.bus import sha3_commitment
 from luxrelay.client import RelayClient
@@ -67,10 +67,8 @@ def test_a_blob_comes_from_hinted_providers(new_node: Any, eventually: Any) -> N
     operator = start("operator", hub, listed=False, **OPERATOR, **SATURATED)
     until(lambda: mesh(hub.at, HEADERS) == mesh(hub.at, HINTS) == 3)
     blob = random.Random(1).randbytes(300_000)
-    with Publisher(
-        "/chat/1/room", relay=connect(publisher.at.gateway, publisher.tokens["app"])
-    ) as p:
-        p.publish(blob)
+    with Client(connect(publisher.at.gateway, publisher.tokens["app"])) as p:
+        p.publish("/chat/1/room", blob)
 
     until(lambda: metric(relay.at, "luxrelay_blob_hints_total") >= 2)
     assert metric(operator.at, DIALS) >= 1

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from plain_stream import PublishStream
 
 from luxrelay.bus import (
     CiphertextType,
@@ -42,7 +43,7 @@ from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.cli.main import main
 from luxrelay.cli.quotas import read_quotas
-from luxrelay.client import LaneSigner, Outgoing, PublishStream, RelayClient
+from luxrelay.client import LaneSigner, Outgoing, RelayClient
 from luxrelay.errors import LuxRelayError, QuotaError
 from luxrelay.keyfile import read_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient

@@ -5,7 +5,7 @@ import urllib.request
 
 import pytest
 
-from luxrelay import Publisher, connect
+from luxrelay import Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 
 TOPIC = "/chat/1/room"
@@ -23,8 +23,8 @@ def test_ninety_days_hold_for_old_and_new_messages(new_node):
         token, _ = TokenFile(node.folder / "data", 10).new(
             "test", ["read", "publish"], 1_700_000_000_000
         )
-        with Publisher(TOPIC, relay=connect(gateway, token)) as publisher:
-            publisher.publish(ttl)
+        with Client(connect(gateway, token)) as publisher:
+            publisher.publish(TOPIC, ttl)
         with urllib.request.urlopen(f"http://{gateway}/v1/messages", timeout=60) as answer:
             found = json.load(answer)["messages"]
         assert node.stop() == 0

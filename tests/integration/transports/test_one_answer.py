@@ -21,6 +21,7 @@ import pyarrow as pa
 import pytest
 from archives import archive_of
 from deltalake import write_deltalake
+from plain_stream import Subscribe, subscribe
 from publishing import over_sync_port
 
 from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
@@ -48,8 +49,6 @@ from luxrelay.client import (
     Receipt,
     RelayClient,
     Search,
-    Subscribe,
-    subscribe,
 )
 from luxrelay.client.calls import described
 from luxrelay.errors import SyncRemoteError

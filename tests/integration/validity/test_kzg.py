@@ -14,11 +14,12 @@ from itertools import islice
 
 import grpc
 import pytest
+from plain_stream import Subscribe, subscribe
 from prometheus_client.parser import text_string_to_metric_families
 from tests.conftest import NodeProcess, eventually
 from tests.interop.test_last_release import meshed
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, connect
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -26,7 +27,7 @@ from luxrelay.bus import Code, MsgHeader, SigningKey, lane, topic_namespace
 from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_WIRE_BLOB_BYTES
-from luxrelay.client import Connection, LaneSigner, Message, RelayClient, Subscribe, subscribe
+from luxrelay.client import Connection, LaneSigner, Message, RelayClient
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.errors import PublishError
@@ -98,9 +99,9 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Relay]]:
             node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
             relays.append(start(node, gossip=relays[-1] if relays else None))
         for payloads, kzg in ((PAYLOADS[:1], False), (PAYLOADS[1:4], True), (PAYLOADS[4:], False)):
-            with Publisher(TOPIC, KEY, relay=relays[0].connect(), kzg=kzg) as publisher:
+            with Client(relays[0].connect(), key=KEY, kzg=kzg) as publisher:
                 for payload in payloads:
-                    publisher.send(payload)
+                    publisher.send(TOPIC, payload)
         eventually(relays[-1].is_whole, 60)
         yield relays
     finally:
@@ -113,7 +114,10 @@ def read(
 ) -> tuple[list[bytes], list[tuple[int, int, str]]]:
     """Return so many payloads, and the gaps before them."""
     events: list[object] = []
-    with Subscriber(TOPIC, relay=relay.connect(), on_event=events.append, group=group) as reader:
+    with (
+        Client(relay.connect()) as client,
+        client.subscribe(TOPIC, on_event=events.append, group=group, ack="next") as reader,
+    ):
         found = [(reader.receive(60) or pytest.fail("stalled")).payload for _ in range(count)]
     return found, [(each.first, each.last, each.reason) for each in events if isinstance(each, Gap)]
 
@@ -125,8 +129,8 @@ def test_2_mib_cross_three_relays(chain: list[Relay]) -> None:
 
 
 def test_replicas_sign_for_a_blob_with_proofs(chain: list[Relay]) -> None:
-    with Publisher(OTHER, relay=chain[1].connect(), kzg=True, replicas=2) as publisher:
-        assert len(publisher.publish(LARGE[:60_000]).stored_by) == 2
+    with Client(chain[1].connect(), kzg=True, replicas=2) as publisher:
+        assert len(publisher.publish(OTHER, LARGE[:60_000]).stored_by) == 2
 
 
 def test_a_wrong_proof_is_refused(chain: list[Relay]) -> None:
@@ -178,10 +182,10 @@ def goes_on_and_blames_nobody(node: NodeProcess, peer: Relay, refusal: str) -> N
     eventually(lambda: ("gossip", "ignore", "unsupported_commitment") in verdicts(relay), 60)
     assert all(kind != "reject" for _, kind, _ in verdicts(relay))
     with (
-        Publisher(OTHER, relay=relay.connect(), kzg=True) as publisher,
+        Client(relay.connect(), kzg=True) as publisher,
         pytest.raises(PublishError, match=refusal),
     ):
-        publisher.publish(b"x")
+        publisher.publish(OTHER, b"x")
 
 
 def verdicts(relay: Relay) -> set[tuple[str, str, str]]:

@@ -13,7 +13,7 @@ import pytest
 from archives import archive_of
 from ports import held_port
 
-from luxrelay import Publisher, connect
+from luxrelay import connect
 from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
 from luxrelay._base.proto import relay_node_pb2 as node_pb
 from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
@@ -170,13 +170,11 @@ def test_relays_agree_on_one_of_two_documents_with_one_version(new_node, eventua
     winner, loser = version(2, burst_messages=7), version(2, start_ms=25)
     left.publish(winner, backdate=True)
     right.publish(loser, backdate=True)
-    with Publisher(
-        TOPIC, signing_key(number=8), relay=connect(right.at.gateway, right.token)
-    ) as publisher:
-        assert publisher.publish(b"before").stored
+    with Client(connect(right.at.gateway, right.token), key=signing_key(number=8)) as publisher:
+        assert publisher.publish(TOPIC, b"before").stored
         Relay(new_node("middle"), gossip={"peers": [left.at.gossip[0], right.at.gossip[0]]})
         eventually(lambda: right.enforces(winner))
-        assert publisher.publish(b"after").stored
+        assert publisher.publish(TOPIC, b"after").stored
     with pytest.raises(ClientRefusedError, match="as version 3"):
         right.publish(loser, backdate=True)
     third = version(3, start_ms=now_ms())

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 from forked import run_command
+from plain_stream import PublishStream
 from publishing import gateway_of, with_gateway
 
 from luxrelay._relay.core.access.tokens import TokenFile
@@ -26,16 +27,7 @@ from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli.main import main
 from luxrelay.cli.quotas import read_quotas
-from luxrelay.client import (
-    AsyncRelayClient,
-    Client,
-    LaneSigner,
-    Outgoing,
-    Publisher,
-    PublishStream,
-    RelayClient,
-    connect,
-)
+from luxrelay.client import AsyncRelayClient, Client, LaneSigner, Outgoing, RelayClient, connect
 from luxrelay.errors import LuxRelayError, MessagingError, PublishError, QuotaError
 from luxrelay.keyfile import read_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient
@@ -510,9 +502,9 @@ def test_a_client_and_a_publisher_pay_from_quotas(
     key, relay = read_key_file(tmp_path / "alice.pem"), connect(place.gateway, token)
     with Client(relay, key=key, fee=PrepaidPayer(key, quotas)) as client:
         client.publish(TOPIC, "1")
-        with Publisher(TOPIC, key, relay=relay, fee=PrepaidPayer(key, quotas)) as publisher:
-            publisher.publish("2")
-            publisher.publish("3")
+        with Client(relay, key=key, fee=PrepaidPayer(key, quotas)) as publisher:
+            publisher.publish(TOPIC, "2")
+            publisher.publish(TOPIC, "3")
         with pytest.raises(PublishError, match="no quota covers") as caught:
             client.publish(TOPIC, bytes(101))
         assert (caught.value.verdict_code, caught.value.payloads) == (FEE_TOO_LOW, (bytes(101),))

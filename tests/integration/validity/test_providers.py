@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from forked import run_command
 
-from luxrelay import Publisher, connect
+from luxrelay import Client, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.rows.rules import GOOD, ArchiveRules
 from luxrelay.bus import (
@@ -116,15 +116,15 @@ class Relay:
             "balance", address=address(key), chain_id=1, contract=CONTRACT, amount=amount, **more
         )
 
-    def publisher(self, topic: str, key: SigningKey, fee: FeePayer | None = None) -> Publisher:
+    def publisher(self, key: SigningKey, fee: FeePayer | None = None) -> Client:
         """Open a publisher with default settings."""
-        return Publisher(topic, key, relay=connect(self.place.gateway, token=self.token), fee=fee)
+        return Client(connect(self.place.gateway, token=self.token), key=key, fee=fee)
 
     def publish(self, topic: str, key: SigningKey, *payloads: bytes) -> None:
         """Publish until stored or refused."""
-        with self.publisher(topic, key) as publisher:
+        with self.publisher(key) as publisher:
             for payload in payloads:
-                publisher.send(payload)
+                publisher.send(topic, payload)
 
     def offer(self, *keys: SigningKey) -> list[Receipt]:
         """Send the first message of each key to the gated topic, once and in one request."""
@@ -268,15 +268,15 @@ def test_a_voucher_pays_what_it_promises_up_to_the_deposit(
             until_ms=FAR_MS,
         )
     payer = FeePayer(key, StateChannel(channel_id=channel, cumulative=PRICE), "test")
-    with relays[0].publisher(OPEN, key, payer) as publisher:
-        publisher.publish("one")
+    with relays[0].publisher(key, payer) as publisher:
+        publisher.publish(OPEN, "one")
         with pytest.raises(PublishError, match="voucher is used up"):
-            publisher.publish("two")
+            publisher.publish(OPEN, "two")
         payer.use(StateChannel(channel_id=channel, cumulative=3 * PRICE))
         with pytest.raises(PublishError, match="not confirm a payment channel that covers"):
-            publisher.publish("two")
+            publisher.publish(OPEN, "two")
         payer.use(StateChannel(channel_id=channel, cumulative=2 * PRICE))
-        publisher.publish("two")
+        publisher.publish(OPEN, "two")
     spread(OPEN, key, 2)
 
 

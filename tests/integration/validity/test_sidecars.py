@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
+from plain_stream import PublishStream, Subscribe, subscribe
 from publishing import gateway_of, with_gateway
 
 from luxrelay._base.proto.rpc_pb2 import RPC, Message
@@ -36,17 +37,7 @@ from luxrelay.bus import (
 )
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.cli.main import main
-from luxrelay.client import (
-    NO_RETRY,
-    Checks,
-    LaneSigner,
-    Outgoing,
-    PublishStream,
-    Query,
-    RelayClient,
-    Subscribe,
-    subscribe,
-)
+from luxrelay.client import NO_RETRY, Checks, LaneSigner, Outgoing, Query, RelayClient
 from luxrelay.client import Message as ClientMessage
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import (

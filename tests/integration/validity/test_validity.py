@@ -11,7 +11,7 @@ import pytest
 from archives import archive_of
 from forked import run_command
 
-from luxrelay import Client, Group, Subscriber, connect
+from luxrelay import Client, Group, connect
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
@@ -251,7 +251,10 @@ def test_a_dead_letter_needs_no_fee(new_node, eventually):
     token, _ = TokenFile(node.folder / "data", 8).new("app", ["read", "publish"], now_ms())
     relay = connect(node.start().gateway, token)
 
-    with Subscriber(TOPIC, relay=relay, group=Group("workers", max_attempts=1)) as jobs:
+    with (
+        Client(relay) as bus,
+        bus.subscribe(TOPIC, group=Group("workers", max_attempts=1), ack="next") as jobs,
+    ):
         assert jobs.receive(60)
         jobs.nak()
         with relay.client() as client:

@@ -9,7 +9,8 @@ from wsproto.events import BytesMessage
 
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, _ed25519
 from luxrelay.client import Checks, LaneSigner
-from luxrelay.client.session import StreamSession
+from luxrelay.client._wire.events import EventDecoder
+from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.errors import ClientRemoteError
 
 PARENT = NamespaceId(b"\x21" * 20)
@@ -19,6 +20,12 @@ PARENT = NamespaceId(b"\x21" * 20)
 def signed():
     signer = LaneSigner(SigningKey.generate(), PARENT)
     return [signer.sign(b"%d" % n, 1_700_000_000_000) for n in range(5)]
+
+
+def decoded(data, checks):
+    """Return the events in the bytes of a stream."""
+    socket = WebSocketFrames(data, "relay")
+    return EventDecoder(checks, "relay").decode(filter(None, socket.messages()))
 
 
 def frames(messages):
@@ -35,7 +42,7 @@ def test_one_read_is_one_batch(signed, monkeypatch):
     monkeypatch.setattr(
         _ed25519, "verify_batch", lambda each: sizes.append(len(each)) or real(each)
     )
-    assert len(StreamSession(b"", Checks()).receive(frames(signed))) == 5
+    assert len(decoded(frames(signed), Checks())) == 5
     assert sizes == [5]
 
 
@@ -51,7 +58,7 @@ def test_a_forgery_in_any_row_is_named(signed, row):
     for word, forged in forgeries.items():
         data = frames([*signed[:row], forged, *signed[row + 1 :]])
         with pytest.raises(ClientRemoteError, match=rf"{word}.*sequence {row + 1}"):
-            StreamSession(b"", Checks()).receive(data)
+            decoded(data, Checks())
 
 
 def test_a_subclass_still_sees_each_message(signed):
@@ -61,5 +68,5 @@ def test_a_subclass_still_sees_each_message(signed):
         def check(self, header, blob):
             seen.append((header.seq, blob))
 
-    StreamSession(b"", Stricter()).receive(frames(signed))
+    decoded(frames(signed), Stricter())
     assert seen == [(n + 1, each.blob) for n, each in enumerate(signed)]

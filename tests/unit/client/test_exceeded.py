@@ -1,4 +1,4 @@
-"""A relay's refusals with status 429, as this client and those before 0.3.0 read them."""
+"""A relay's refusals with status 429, as the client reads them."""
 
 import json
 from types import SimpleNamespace
@@ -43,21 +43,7 @@ def read(document):
 def test_the_member_decides_whatever_the_text_says(limit):
     misleading = {"detail": "never fit", "where": "requests_per_s"}
     assert exceeded(read(problem_of(limit) | misleading)) is limit
-
-
-@pytest.mark.parametrize("limit", Exceeded)
-def test_the_words_that_released_clients_look_for_stay(limit):
-    error = read(problem_of(limit))
-    assert ("never fit" in error.what) == (limit is Exceeded.BURST)
-    assert ("requests_per_s" in str(error)) == (limit is Exceeded.REQUESTS)
-
-
-@pytest.mark.parametrize("limit", Exceeded)
-def test_a_relay_without_the_member_is_understood(limit):
-    document = problem_of(limit)
-    del document["exceeded"]
-    assert (exceeded(read(document)) is Exceeded.BURST) == (limit is Exceeded.BURST)
-    assert is_over_budget(read(document)) == (limit is not Exceeded.REQUESTS)
+    assert is_over_budget(read(problem_of(limit))) == (limit is not Exceeded.REQUESTS)
 
 
 @pytest.mark.parametrize("document", [{}, {"exceeded": "a later one"}, {"exceeded": ["burst"]}])

@@ -12,10 +12,11 @@ import trio
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._model.events import Progress
-from luxrelay.client import Beyond, Gap, Head, LaneSigner, Live, Message, Missed, Place
+from luxrelay.client import Beyond, Gap, Head, LaneSigner, Live, Message, Missed
 from luxrelay.client._core.event_log import LINES_MAX, EventLog
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.reader.sweeps import Sweeps
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began, TopicNamed

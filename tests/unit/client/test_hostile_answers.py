@@ -17,9 +17,10 @@ from luxrelay.bus import MessageId, NamespaceId, SigningKey
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, calls
+from luxrelay.client._wire.events import EventDecoder
+from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.client.calls import Call, GatewayResponse, Query
 from luxrelay.client.exchange import Endpoint, Exchanges
-from luxrelay.client.session import StreamSession
 from luxrelay.client.values import Checks, decode_records
 from luxrelay.errors import (
     ClientArgumentError,
@@ -121,7 +122,13 @@ def test_each_member_may_be_anything() -> None:
     for word in WORDS:
         for value in changed(word):
             with suppress(*OWN):
-                StreamSession(b"", Checks()).receive(frames(json.dumps(value)))
+                decoded(frames(json.dumps(value)), Checks())
+
+
+def decoded(data, checks):
+    """Return the events in the bytes of a stream."""
+    socket = WebSocketFrames(data, "relay")
+    return EventDecoder(checks, "relay").decode(filter(None, socket.messages()))
 
 
 def frames(message: bytes | str | None) -> bytes:
@@ -137,9 +144,8 @@ def frames(message: bytes | str | None) -> bytes:
 @given(said=SAID)
 def test_any_message_of_a_stream(said: Any) -> None:
     """A message of any form over a WebSocket is an event or an error of the client."""
-    session = StreamSession(b"", Checks())
     with suppress(*OWN):
-        session.receive(frames(json.dumps(said)))
+        decoded(frames(json.dumps(said)), Checks())
 
 
 @given(data=st.binary(max_size=400))
@@ -147,7 +153,7 @@ def test_any_bytes_of_a_stream(data: bytes) -> None:
     """Frames that are none, and records that are none."""
     for sent in (data, frames(data)):
         with suppress(*OWN):
-            StreamSession(b"", Checks()).receive(sent)
+            decoded(sent, Checks())
 
 
 @given(data=st.binary(max_size=400), cut=st.integers(0, 400))

@@ -73,8 +73,8 @@ async def test_a_lag_is_found_at_the_cost_of_the_changed_lanes(topics, pushes):
 
 
 @virtual
-async def test_relays_of_an_earlier_release_are_compared_page_by_page():
-    relays = [MemoryRelay(is_older=True) for _ in range(2)]
+async def test_relays_that_refuse_to_list_changes_are_compared_page_by_page():
+    relays = [MemoryRelay(refuses_changes=True) for _ in range(2)]
     reader = await reader_of_many_lanes(relays, [TOPIC])
     put(relays[1:], message(b"new"))
     assert (await take(reader, 5 * FAILOVER_S)).payload == b"new"

@@ -464,11 +464,11 @@ async def test_a_policy_of_another_owner_stops_no_reader(has_own, caplog):
 
 
 @virtual
-async def test_older_relays_are_passed_over_or_an_error():
+async def test_relays_without_the_documents_are_passed_over_or_an_error():
     old, new = relays = cluster(2)
     old.lacks_route = True
     old.log += [signed(OUTSIDER, "99"), signed(STAYS, "10")]
-    with pytest.raises(PolicyError, match="release does not serve"):
+    with pytest.raises(ClientRefusedError, match="no such path"):
         async with reading([old]):
             pass
     async with reading(relays) as reader:

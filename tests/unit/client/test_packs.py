@@ -71,8 +71,8 @@ async def test_a_lone_record_is_a_pack_and_waits_for_no_other():
 
 @virtual
 async def test_other_messages_keep_their_place_and_their_form():
-    core, lanes = await opened(relay := Relay())
-    wrapper, lane = PayloadWrapper(core, pack=True), lanes.lane(TOPIC)
+    _, lanes = await opened(relay := Relay())
+    wrapper, lane = PayloadWrapper(pack=True), lanes.lane(TOPIC)
     calls = [
         ({"a": "1"}, None, 0),
         (None, None, 0),

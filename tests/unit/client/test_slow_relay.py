@@ -31,10 +31,10 @@ STALLED = {"publish": {"trouble": "disk-stalled", "reason": "its disk hangs", "r
 class SlowRelay:
     """The client's end of a connection to a relay that is slow to answer ``lanes``."""
 
-    def __init__(self, answer_s, frozen_at=math.inf, stalled_at=math.inf, features=("fitness",)):
+    def __init__(self, answer_s, frozen_at=math.inf, stalled_at=math.inf):
         self._answer_s, self._frozen_at = answer_s, frozen_at
         self._frames, self._due, self._sent = Connection(ConnectionType.SERVER), [], trio.Event()
-        self._say(0, type="hello", features=list(features))
+        self._say(0, type="hello")
         self._say(stalled_at, type="fitness", impaired=STALLED)
 
     def _say(self, at, **frame):
@@ -97,9 +97,8 @@ def outcome(*, turn_s=0, **relay):
         ({"answer_s": 18, "frozen_at": 0.001}, False, 6),
         ({"answer_s": 18, "frozen_at": 8}, False, 14),
         ({"answer_s": 18, "stalled_at": 10}, False, 10),
-        ({"answer_s": 18, "features": ()}, False, 5),
     ],
-    ids=["slow", "stuck", "frozen", "freezes later", "stalled disk", "reports no stalled disk"],
+    ids=["slow", "stuck", "frozen", "freezes later", "stalled disk"],
 )
 def test_only_a_relay_that_shows_that_it_works_is_waited_for(relay, answered, ends_s):
     assert outcome(**relay) == (answered, pytest.approx(ends_s, abs=2))

@@ -7,10 +7,11 @@ import trio
 
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.verdict import Receipt
+from luxrelay.client import PublisherConfig
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client.publisher import PublisherConfig, _sender
+from luxrelay.client._sender import make_sender
 from luxrelay.errors import PublishError
 
 from .virtual import MemoryRelay, VirtualRuntime, in_virtual_time, opened, true_ms
@@ -137,7 +138,7 @@ def test_a_lane_signs_nothing_before_it_knows_the_network():
         relay = MemoryRelay(up=False, document={"network": "ours", "signing": "bound"})
         core = ClientCore(VirtualRuntime(0), RelayChoice([relay], ["relay"]))
         lanes = PublishLaneTable(
-            core, _sender(SigningKey.generate(), PublisherConfig(clock_ms=true_ms))
+            core, make_sender(SigningKey.generate(), PublisherConfig(clock_ms=true_ms))
         )
         await lanes.lane(TOPIC).send(b"queued")
         assert (await timed_out(lanes, b"withdrawn")).withdrawn

@@ -5,11 +5,8 @@ from typing import Any
 
 import pytest
 from ports import held_port  # in tests/support
-from wsproto.connection import Connection, ConnectionType
-from wsproto.events import Ping, TextMessage
 
-from luxrelay.bus import NamespaceId
-from luxrelay.client import Checks, RelayClient, Retry, Subscribe, subscribe
+from luxrelay.client import RelayClient, Retry, subscribe_blocks
 from luxrelay.client._io.waiting import (
     BYTES_PER_S,
     LOOKUPS_MAX,
@@ -18,8 +15,6 @@ from luxrelay.client._io.waiting import (
     StallLimit,
     addresses_of,
 )
-from luxrelay.client._wire.events import Began
-from luxrelay.client.session import StreamSession
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 
@@ -111,21 +106,6 @@ def test_a_resolver_that_hangs_is_left_and_there_is_an_end_to_that() -> None:
         pytest.fail("the places do not come back")
 
 
-def test_pings_are_no_answer_to_a_subscription() -> None:
-    """Once it was answered, they are signs of life."""
-    node = Connection(ConnectionType.SERVER)
-    session = StreamSession(b"", Checks(), "node:1")
-    session.subscribe(Subscribe(namespaces=[NamespaceId(bytes(20))]), {})
-
-    session.receive(node.send(Ping()))
-    assert session.progress == 0
-    (began,) = session.receive(node.send(TextMessage('{"type": "subscribed", "positions": {}}')))
-    assert began == Began({})
-    assert session.progress == 1
-    session.receive(node.send(Ping()))
-    assert session.progress == 2
-
-
 def test_a_subscription_that_never_comes_about_is_given_up() -> None:
     """After its time for the first contact, however often it was tried."""
     address = f"127.0.0.1:{held_port()}"  # nobody is there
@@ -137,9 +117,8 @@ def test_a_subscription_that_never_comes_about_is_given_up() -> None:
             raise AssertionError("it goes on for ever") from error
 
     retry = Retry(first_s=0.001, most_s=0.001, first_contact_s=0.05)
-    wanted = Subscribe(namespaces=[NamespaceId(bytes(20))])
     with RelayClient(address) as client, pytest.raises(ClientUnreachableError):
-        list(subscribe(client, wanted, retry=retry, lost=lost))
+        list(subscribe_blocks(client, retry=retry, lost=lost))
 
 
 def test_the_stall_limit_doubles_and_comes_back() -> None:

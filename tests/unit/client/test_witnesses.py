@@ -23,7 +23,7 @@ from luxrelay.client import LaneSigner, Message, SubscriberConfig, Withheld
 from luxrelay.client._core.history import read_history
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
-from luxrelay.client._wire.events import Began, HeadsReported, Receipts
+from luxrelay.client._wire.events import Began, GroupEvent, HeadsReported
 from luxrelay.client.subscriber import _reader
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
@@ -479,7 +479,7 @@ async def test_a_start_that_is_dated_tomorrow_hides_nothing(lie):
 @virtual
 async def test_a_relay_that_never_begins_the_stream_is_left():
     relays = cluster(2, ScriptedRelay)
-    relays[0].began = Receipts([])
+    relays[0].began = GroupEvent()
     core, _ = await opened(*relays)
     with trio.fail_after(TURN_S + 2 * PERIOD_S):
         async with reading(core):

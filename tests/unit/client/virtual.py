@@ -15,15 +15,15 @@ from luxrelay.bus._model.topics import ChangedLanes, ReportedHead
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client import Checks, Message, Page
+from luxrelay.client import Checks, Message, Page, PublisherConfig
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.ports import LaneStatus, Limits
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.client._sender import make_sender
 from luxrelay.client._wire.events import Began, HeadsReported
 from luxrelay.client._wire.groups import JobDelivered, Joined, Saved
-from luxrelay.client.publisher import PublisherConfig, _sender
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 EPOCH_MS = 1_800_000_000_000
@@ -68,8 +68,7 @@ class MemoryRelay:
     checks: Checks = field(default_factory=Checks)
     posts_repeated: int = 0
     lanes_listed: int = 0
-    is_older: bool = False
-    """It has no log of changes, as before 0.3.0."""
+    refuses_changes: bool = False
     pushes_heads: bool = False
     shows: object = lambda _: True
     """Says of each message whether a subscription gets it."""
@@ -140,7 +139,7 @@ class MemoryRelay:
 
     async def changed_lanes(self, parents, cursor):
         await self._call("changes")
-        if self.is_older:
+        if self.refuses_changes:
             raise ClientRefusedError("no such route")
         new = [x.header for x in reversed(self.log[int(cursor or 0) :]) if x.parent in parents]
         heads = (self._head(each.namespace_id) for each in new[:100])
@@ -286,4 +285,6 @@ async def opened(*relays, seed=0, clock_ms=true_ms, replicas=1, **limits):
     core = ClientCore(VirtualRuntime(seed), choice, connect_s=5.0)
     await core.open()
     config = PublisherConfig(clock_ms=clock_ms, **limits)
-    return core, PublishLaneTable(core, _sender(SigningKey.generate(), config, replicas=replicas))
+    return core, PublishLaneTable(
+        core, make_sender(SigningKey.generate(), config, replicas=replicas)
+    )

@@ -33,8 +33,8 @@ from luxrelay.client._core.activity import Receiving
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
+from luxrelay.client._sender import sender_key
 from luxrelay.client.connection import Connection
-from luxrelay.client.publisher import sender_key
 from luxrelay.client.running import AsyncForm, stop_async_iteration, stop_iteration
 from luxrelay.errors import MessagingError, PublishError
 

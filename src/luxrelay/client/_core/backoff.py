@@ -36,6 +36,8 @@ class Retry:
         return jittered(doubled(self.first_s, attempt, self.most_s), rng)
 
 
+NO_RETRY: Final = Retry(attempts_max=1)
+"""Give up at the first failure."""
 RETRY: Final = Retry(most_s=2.0)
 """Pauses between attempts where the relay names none."""
 

@@ -19,8 +19,6 @@ from luxrelay.bus._pack import (
     rows_of,
 )
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.client import ClientCore
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 
 _RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - FIXED_BYTES - 2 * END_BYTES
@@ -29,8 +27,8 @@ _RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - FIXED_BYTES - 2 * END_BYTES
 class PayloadWrapper:
     """Makes the blobs of one client's messages; any thread may call it."""
 
-    def __init__(self, core: ClientCore[Any], *, pack: bool = False) -> None:
-        self._core, self._packs, self._warned = core, pack, False
+    def __init__(self, *, pack: bool = False) -> None:
+        self._packs = pack
 
     def queued(
         self,
@@ -66,16 +64,7 @@ class PayloadWrapper:
         envelope = MessageEnvelope({} if attributes is None else attributes, job_id, delay_ms)
         if envelope == MessageEnvelope():
             return with_attributes(payload, None)
-        if job_id is not None or delay_ms:
-            self._warn_of_earlier_relay()
         return enveloped(payload, envelope)
-
-    def _warn_of_earlier_relay(self) -> None:
-        # No refusal: an application must be able to publish while its relays are rolled back.
-        core = self._core
-        if core.is_open and not self._warned and not core.first_limits.document.get("envelopes"):
-            self._warned = True
-            LOG.warning("the relay is of an earlier release: its groups ignore ids and delays")
 
 
 def with_attributes(payload: bytes, attributes: Mapping[str, str] | None) -> bytes:

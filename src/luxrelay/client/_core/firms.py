@@ -51,7 +51,7 @@ class _FirmStatement(NamedTuple):
     """What ``/v1/limits`` says of a relay's firm."""
 
     firm: str | None
-    """Empty without a roster; None from a release before 0.7.0."""
+    """Empty without a roster; None if the caller may not ask."""
     peer_id: str
     cluster: frozenset[str]
     limits: PatternIndex[tuple[TopicPattern, frozenset[str]]]
@@ -200,7 +200,7 @@ class ListedFirms:
             return
         await self._refresh(index)
         await self._learn([0])
-        # It has no partners, or is of a release that cannot say so and is believed as before.
+        # It has no partners, as far as any relay says.
         is_alone = self._said[0] is None and not self._firm(index)
         if not (is_alone or self._are_of_one_firm(0, index)):
             what = "the relay may be of another firm than the first one, and speaks for its own"

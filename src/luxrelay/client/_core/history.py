@@ -30,7 +30,6 @@ from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import (
     FAULTS,
     NotCarriedError,
-    OlderRelayError,
     RelayChoice,
 )
 from luxrelay.client._core.subscriptions.fetcher import with_payload
@@ -183,7 +182,7 @@ async def _best_page(
         try:
             found = await ask(other)
         except FAULTS as fault:
-            is_confirmed |= isinstance(fault, NotCarriedError | OlderRelayError)
+            is_confirmed |= isinstance(fault, NotCarriedError)
             continue
         if found.messages:
             return found
@@ -199,11 +198,9 @@ async def _page(
     try:
         page = await relay.history(topic, limit, before or "")
     except ClientRefusedError as error:
-        if error.status != 404 or "code" not in error.problem:
-            raise
-        if topic.hex() in error.where:
+        if error.status == 404 and "code" in error.problem:  # else a proxy has answered
             raise NotCarriedError.of(frozenset([topic])) from error
-        raise OlderRelayError.of(error, "pages of history", place) from error
+        raise
     for message in page.messages:
         topics.of(message)
     cursors = [*(cursor_of(each.header) for each in page.messages), before or "g"]

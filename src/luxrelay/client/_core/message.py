@@ -183,7 +183,7 @@ class _Done:
         yield from ()
 
     def __bool__(self) -> bool:
-        return False  # as the None of earlier releases
+        return False  # it stands in for None
 
 
 DONE: Final = _Done()

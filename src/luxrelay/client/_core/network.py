@@ -74,7 +74,7 @@ class NetworkIdentity:
     def differs(self, other: NetworkIdentity) -> bool:
         """Return whether two relays are certainly of different networks.
 
-        A relay without an id may be an earlier release within a network that has one.
+        The id is optional, and is set at one relay after another.
         """
         pairs = (self.name, other.name), (self.id, other.id)
         return any(ours and theirs and ours != theirs for ours, theirs in pairs)

@@ -20,9 +20,9 @@ from luxrelay.client._core.reader.actions import FetchRanges
 from luxrelay.client._core.reader.verdicts import RangeAnswer, judge
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
 from luxrelay.client._core.subscriptions.fetcher import RangeFetcher
+from luxrelay.client._core.subscriptions.place import LANES_MAX
 from luxrelay.client._core.subscriptions.relay_heads import RelayHeads
 from luxrelay.client._core.topics import Topics
-from luxrelay.client.session import LANES_MAX
 from luxrelay.client.values import Message
 
 _Holes = dict[NamespaceId, list[tuple[int, int]]]

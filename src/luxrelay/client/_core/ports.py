@@ -33,15 +33,11 @@ class Flag(Protocol):
         """Return whether it is set in time; this costs less than `Runtime.timeout`."""
 
 
-class Cancellable(Protocol):
+class Task(Protocol):
     """A job that runs beside its starter."""
 
     def cancel(self) -> None:
         """End it at its next wait."""
-
-
-class Task(Cancellable, Protocol):
-    """A job whose end can be awaited."""
 
     async def ended(self) -> None:
         """Return when it has ended, also in a task that is cancelled."""
@@ -61,9 +57,6 @@ class BasicRuntime(Protocol):
 
     async def sleep(self, seconds: float) -> None:
         """Wait; with 0, let the other tasks run."""
-
-    def spawn(self, job: Job[None]) -> Cancellable:
-        """Start a job that raises no `Exception`."""
 
 
 class Runtime(BasicRuntime, Protocol):
@@ -146,7 +139,6 @@ class RelayHead(NamedTuple):
     head: Head
     ready: bool
     peer_id: str
-    """Empty from a relay before 0.5.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,21 +64,6 @@ class NotCarriedError(ClientRefusedError):
         return error
 
 
-class OlderRelayError(ClientRefusedError):
-    """A relay of an earlier release lacks a feature."""
-
-    @classmethod
-    def of(cls, refusal: ClientRefusedError, feature: str, place: str) -> OlderRelayError:
-        """Return the error that explains a refusal."""
-        error = cls(
-            f"the relay is of an earlier release, without {feature}",
-            where=place,
-            hint="upgrade it, or list a newer relay as well",
-        )
-        error.status, error.problem = refusal.status, refusal.problem
-        return error
-
-
 def may_retry(error: Exception, *, known: bool = False) -> bool:
     """Return True when another try makes sense: away, busy, too fast, or a token that is late.
 
@@ -122,13 +107,11 @@ def may_have_stored(fault: Fault) -> bool:
 
 def _another_may_serve(error: Fault, *, shares_token: bool) -> bool:
     """Return whether the fault is the relay's and not the request's."""
-    if not isinstance(error, ClientRefusedError) or isinstance(
-        error, NotCarriedError | OlderRelayError
-    ):
+    if not isinstance(error, ClientRefusedError) or isinstance(error, NotCarriedError):
         return True
     if error.status == _NOT_CARRIED and "subscribe.patterns" in error.where:
         return True
-    if "replicas" in error.where:  # it is of an earlier release, or has too few peers
+    if "replicas" in error.where:  # it has too few peers
         return True
     if shares_token and error.problem.get("where") == REVOKED_USER:
         return False  # or a dead relay would hide the reason

@@ -10,12 +10,12 @@ from typing import Final
 from urllib.parse import urlencode
 
 from luxrelay._base.parsing.text import is_text
-from luxrelay.bus._model.resolution import OLDER_RELAY, Resolution, topic_or_pattern
+from luxrelay.bus._model.resolution import Resolution, topic_or_pattern
 from luxrelay.bus._model.verdict import PeriodQuestion, judge
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.client._core.ports import BasicRuntime
 from luxrelay.client._core.subscriptions.start import unix_ms
-from luxrelay.client.calls import Call, GatewayResponse, refused
+from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.errors import (
     BusArgumentError,
     ClientArgumentError,
@@ -44,7 +44,7 @@ def resolved_call(
     if (names := None if members is None else _names(members)) is not None:
         fields["members"] = ",".join(names)
     target = f"/v1/resolved?{urlencode(fields)}"
-    call = Call(target=target, read=_read, taken=frozenset({200, 404}))
+    call = Call(target=target, read=_read)
     return call, PeriodQuestion(since_ms, until_ms, names)
 
 
@@ -54,7 +54,7 @@ def is_unknown(answer: Resolution) -> bool:
 
 
 def judged(topic: str, question: PeriodQuestion, answers: Mapping[str, Resolution]) -> Resolution:
-    """Return the answer that has decided the verdict; release 0.6.0 does not repeat the period."""
+    """Return the answer that has decided the verdict."""
     verdict = judge(question, {topic: answers})
     found = min(answers.values(), key=lambda each: each.state != verdict.state)
     return replace(
@@ -62,8 +62,6 @@ def judged(topic: str, question: PeriodQuestion, answers: Mapping[str, Resolutio
         state=verdict.state,
         losses=verdict.losses,
         reason=found.reason or verdict.reason,
-        since_ms=question.since_ms,
-        until_ms=question.until_ms,
     )
 
 
@@ -84,11 +82,7 @@ def _names(members: object) -> list[str]:
 
 
 def _read(answer: GatewayResponse) -> Resolution:
-    if answer.status == 200:
-        return Resolution.of(json.loads(answer.body))
-    if "code" not in (error := refused(answer)).problem:  # it is of a proxy
-        raise error
-    return OLDER_RELAY
+    return Resolution.of(json.loads(answer.body))
 
 
 async def until_closed(

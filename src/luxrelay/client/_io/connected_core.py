@@ -10,7 +10,7 @@ from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.owners.watch import PolicyWatch
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._io.failover import relays_of
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay, SocketUse, WitnessRelay
+from luxrelay.client._io.multiplexed_relay import MultiplexedRelay, WitnessRelay
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client.connection import Connection, explain_token
 from luxrelay.client.http import AsyncRelayClient
@@ -18,9 +18,9 @@ from luxrelay.errors import ClientRefusedError
 
 
 class ConnectedCore(ClientCore[ReadRelay]):
-    """Connects at its first call; ``use`` says when it keeps a WebSocket to a relay."""
+    """Connects at its first call, and keeps a WebSocket to each relay in use."""
 
-    def __init__(self, relay: Connection, use: SocketUse) -> None:
+    def __init__(self, relay: Connection) -> None:
         self.client = relay.async_client()
         """For single calls."""
         self.sockets: list[MultiplexedRelay] = []
@@ -31,7 +31,7 @@ class ConnectedCore(ClientCore[ReadRelay]):
             if client in choice.probes:
                 self._witnesses.append(witness := WitnessRelay(client, runtime))
                 return witness
-            self.sockets.append(found := MultiplexedRelay(client, runtime, use))
+            self.sockets.append(found := MultiplexedRelay(client, runtime))
             return found
 
         self._withholds = relay.withhold_topics

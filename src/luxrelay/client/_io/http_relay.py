@@ -1,15 +1,15 @@
-"""`HttpRelay`: a relay by the routes that every release has, with a socket for each stream."""
+"""`HttpRelay`: a relay by its HTTP routes, which serve everything but streams."""
 
 from __future__ import annotations
 
 import copy
 import math
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Self
+from typing import Final, Self
 
 import anyio
 
@@ -30,20 +30,15 @@ from luxrelay.client._core.ports import (
     ReplicaRequirement,
     Result,
     Runtime,
-    Stream,
 )
 from luxrelay.client._core.relay_choice import FAULTS
 from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._io.probe import HttpProbe
 from luxrelay.client._io.waiting import LateError
-from luxrelay.client._io.websocket import SocketStream, upgrade
 from luxrelay.client._wire import directory, lanes
-from luxrelay.client._wire.events import StreamEvent
-from luxrelay.client._wire.groups import decoder_for
-from luxrelay.client._wire.patterns import in_parts
+from luxrelay.client._wire.release import require_release
 from luxrelay.client.calls import Call, Query
 from luxrelay.client.http import LINES_MAX, AsyncRelayClient
-from luxrelay.client.session import StreamSession
 from luxrelay.client.values import Checks, CountedQuota, Outgoing, Page
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, ReplicationError
 
@@ -67,7 +62,7 @@ def _is_impaired(error: ClientRefusedError | ReplicationError) -> bool:
 
 
 class HttpRelay(HttpProbe):
-    """Implements `ports.ReadRelay`. All users together make up to `LINES_MAX` calls at once."""
+    """Implements `ports.LaneRelay`. All users together make up to `LINES_MAX` calls at once."""
 
     def __init__(self, client: AsyncRelayClient, runtime: Runtime) -> None:
         self._shared = self._client = client
@@ -151,6 +146,7 @@ class HttpRelay(HttpProbe):
     async def limits(self) -> Limits:
         """Return what the relay says of itself."""
         limits = await self._limits()
+        require_release(limits.document, self._shared.endpoint.place)
         if (listed := self._shared._listed) is not None:  # noqa: SLF001
             listed[0].note(listed[1], limits.document)
         if self._shared._stall is None and limits.cluster_size > 1:  # noqa: SLF001
@@ -210,13 +206,7 @@ class HttpRelay(HttpProbe):
         """Return a page of history, with its displaced messages if it says that it has some."""
         if not (page := await self._call(call())).contested:
             return page
-        try:
-            return await self._patiently(partial(self._call, call(displaced=True)))
-        except ClientRefusedError as error:
-            if error.status != 400:
-                raise
-        # A balancer has passed the second request to an earlier release.
-        return replace(page, impaired="a relay at this address omits displaced messages")
+        return await self._patiently(partial(self._call, call(displaced=True)))
 
     async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
         """Get signed documents."""
@@ -301,65 +291,3 @@ class HttpRelay(HttpProbe):
         if is_long:  # if it has grown too old on the way, its caller waits for the next attempt
             uplink.moved_at = max(uplink.moved_at, now)
         return receipts
-
-    async def open_stream(self, request: Mapping[str, Any]) -> Stream:
-        """Open a stream; if the relay refuses the token's scope, a callback is asked once."""
-        await self._require_within_limits(request.get("patterns", ()))
-        if not self._credentials.renewed_token:
-            return await self._open_in_parts(request)
-
-        async def attempt() -> Stream:
-            stream = await self._open_in_parts(request)
-            try:
-                while not (first := await stream.receive()):
-                    pass
-            except BaseException:
-                await stream.aclose()
-                raise
-            return _Begun(stream, first)
-
-        return await self._credentials.run_async(attempt)
-
-    async def _open_in_parts(self, request: Mapping[str, Any]) -> Stream:
-        first, *rest = in_parts(request)
-        stream = await self._open_stream(first)
-        try:
-            for frame in rest:
-                await stream.send(frame)
-        except BaseException:
-            await stream.aclose()
-            raise
-        return stream
-
-    async def _open_stream(self, request: Mapping[str, Any]) -> Stream:
-        socket = await upgrade(self._shared, self._credentials.topics_header(self._topics))
-        place = self._shared.endpoint.place
-        session = StreamSession(socket.received, self.checks, place, decoder_for(request))
-        stream = SocketStream(socket.line, session)
-        stream.request(request)
-        return stream
-
-
-class _Begun:
-    """A stream with a renewable token, whose first events have been read."""
-
-    def __init__(self, stream: Stream, first: Sequence[StreamEvent]) -> None:
-        self._stream, self._first = stream, first
-
-    @property
-    def received_bytes(self) -> int:
-        return self._stream.received_bytes
-
-    async def receive(self) -> Sequence[StreamEvent]:
-        first, self._first = self._first, ()
-        try:
-            return first or await self._stream.receive()
-        except ClientRefusedError as error:
-            error.renewable = error.status == 401  # the next stream asks for another token
-            raise
-
-    async def send(self, frame: Mapping[str, Any]) -> None:
-        await self._stream.send(frame)
-
-    async def aclose(self) -> None:
-        await self._stream.aclose()

@@ -10,8 +10,8 @@ the request has arrived, and a second pong that no answer has left. While a pong
 count as progress. Time for which this process's own loop is late does not count either.
 
 A relay that answers pings is busy and not dead, and the next one would get the same work. So a
-request has `_LIVE_FACTOR` times the limit of a silent relay, provided that this one would report a
-stalled disk, and has not.
+request has `_LIVE_FACTOR` times the limit of a silent relay, unless this one has reported a stalled
+disk.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from luxrelay.client._wire.events import StreamEvent
 from luxrelay.client._wire.fitness import Impairments
 from luxrelay.client._wire.groups import decoder_for
 from luxrelay.client._wire.multiplexing import Multiplexer, PendingRequest
+from luxrelay.client._wire.release import require_release
 from luxrelay.client.calls import GatewayResponse
 from luxrelay.client.http import AsyncRelayClient
 from luxrelay.errors import ClientUnreachableError, LuxRelayError
@@ -48,7 +49,7 @@ _LIVE_FACTOR: Final = 4
 
 
 class MultiplexedSocket:
-    """Call `greet` and `start` first. Unused for ``idle_s`` seconds, it ends with the next ping."""
+    """Call `greet` and `start` first."""
 
     def __init__(
         self,
@@ -56,13 +57,11 @@ class MultiplexedSocket:
         client: AsyncRelayClient,
         runtime: Runtime,
         uplink: Uplink,
-        idle_s: float = math.inf,
     ) -> None:
         self._uplink, self._window = uplink, uplink.window
         self._heard_at, self._heard_bytes = runtime.now(), 0
         self._marked_at = -math.inf
         self._ponged = Signal(runtime)
-        self._idle_s, self._used_at = idle_s, runtime.now()
         self._line, self._client, self._runtime = socket.line, client, runtime
         self._where = client.endpoint.place
         self._mux = Multiplexer(socket.received, self._where)
@@ -78,8 +77,6 @@ class MultiplexedSocket:
         self._reserving = 0
         """Requests that wait for such bytes."""
         self._to_write, self._freed = Signal(runtime), Signal(runtime)
-        self._is_watched = False
-        """The relay reports when it becomes impaired."""
         self._on_impaired: Callable[[], None] | None = None
         self._reader: Task | None = None
         self._writer: Task | None = None
@@ -104,7 +101,7 @@ class MultiplexedSocket:
         stall, timeout_s = self._client._stall, self._client._timeout_s  # noqa: SLF001
         if stall is None:
             return timeout_s
-        return min(timeout_s, stall.seconds() * (_LIVE_FACTOR if self._is_watched else 1))
+        return min(timeout_s, stall.seconds() * _LIVE_FACTOR)
 
     async def greet(self) -> None:
         """Wait for the relay's ``hello``; errors are those of a call."""
@@ -114,10 +111,11 @@ class MultiplexedSocket:
             while (hello := self._mux.hello) is None:
                 self._mux.frames.receive(await self._line.receive())
                 self._mux.receive()
+            self.limits = hello["limits"] if isinstance(hello.get("limits"), dict) else None
+            require_release(self.limits or {}, self._where)
         except BaseException:
             await self._line.aclose()
             raise
-        self.limits = hello["limits"] if isinstance(hello.get("limits"), dict) else None
         self.greeted_ms = hello["time"] if isinstance(hello.get("time"), int) else None
         requests_max = min(_REQUESTS_MAX, Limits(hello).number("requestsMax", _REQUESTS_MAX))
         self._slots = FairSemaphore(self._runtime, int(requests_max))
@@ -128,7 +126,7 @@ class MultiplexedSocket:
         """Begin to read, and to measure the link; an earlier socket of it must have ended."""
         self._window.restart()
         if self._client._stall is not None:  # noqa: SLF001  it is one of several relays
-            self._is_watched = self._mux.watch()
+            self._mux.watch()
             self._flush()
         self._reader = self._runtime.spawn(self._run)
         self._mark()  # measures the round trip while nothing is ahead
@@ -162,11 +160,6 @@ class MultiplexedSocket:
             if data:
                 self._heard_at = self._runtime.now()
                 self._heard_bytes += len(data)
-            if not self._mux.is_idle:
-                self._used_at = self._runtime.now()
-            elif self._runtime.now() - self._used_at > self._idle_s:
-                self.end("the connection was idle")  # at once, so that nobody chooses it any more
-                return
             any_came = self._mux.receive()
             if self._mux.impaired and self._on_impaired is not None:
                 self._on_impaired()

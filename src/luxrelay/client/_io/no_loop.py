@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import random
 import sys
-import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from contextlib import suppress
 
-from luxrelay.client._core.ports import Job, Result
+from luxrelay.client._core.ports import Result
 
 
 def result_of(steps: Awaitable[Result]) -> Result:
@@ -45,39 +44,8 @@ def iterate(items: AsyncGenerator[Result, None]) -> Generator[Result, None, None
         result_of(items.aclose())
 
 
-class _Cancelled(BaseException):
-    """Ends the job of a `_ThreadTask`."""
-
-
-class _ThreadTask(threading.Thread):
-    """Implements `ports.Cancellable`; under gevent it is a greenlet."""
-
-    def __init__(self, job: Job[None]) -> None:
-        super().__init__(name="luxrelay-task", daemon=True)
-        self._job = job
-        self.cancelled = threading.Event()
-
-    def run(self) -> None:
-        with suppress(_Cancelled):
-            result_of(self._job())
-
-    def cancel(self) -> None:
-        self.cancelled.set()
-
-
-def in_spawned_task() -> bool:
-    """Return whether the caller is a job of `BlockingRuntime.spawn`."""
-    return isinstance(threading.current_thread(), _ThreadTask)
-
-
-def end_if_cancelled() -> None:
-    """End the caller if it is a spawned job that was cancelled; a blocking call cannot be."""
-    if isinstance(task := threading.current_thread(), _ThreadTask) and task.cancelled.is_set():
-        raise _Cancelled
-
-
 class BlockingRuntime:
-    """Implements `ports.BasicRuntime` with threads."""
+    """Implements `ports.BasicRuntime` in the calling thread."""
 
     def __init__(self) -> None:
         self.rng = random.Random()  # noqa: S311  it spreads load, it hides nothing
@@ -89,14 +57,5 @@ class BlockingRuntime:
     monotonic = now
 
     async def sleep(self, seconds: float) -> None:
-        """Block; a spawned job ends here when it is cancelled."""
-        if not isinstance(task := threading.current_thread(), _ThreadTask):
-            time.sleep(seconds)  # noqa: ASYNC251  there is no loop to hold up
-        elif task.cancelled.wait(seconds):
-            raise _Cancelled
-
-    def spawn(self, job: Job[None]) -> _ThreadTask:
-        """Run a job in a daemon thread."""
-        task = _ThreadTask(job)
-        task.start()
-        return task
+        """Block."""
+        time.sleep(seconds)  # noqa: ASYNC251  there is no loop to hold up

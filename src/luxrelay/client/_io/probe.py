@@ -13,7 +13,7 @@ from luxrelay.client import calls
 from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.ports import Result, Stream
 from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._io.no_loop import end_if_cancelled, result_of
+from luxrelay.client._io.no_loop import result_of
 from luxrelay.client._wire import directory, lanes
 from luxrelay.client._wire.fitness import Impairments
 from luxrelay.client.calls import Call
@@ -59,14 +59,13 @@ class HttpProbe(ABC):
         return await self._call(directory.changed_lanes(scope, cursor))
 
 
-class BlockingProbe(HttpProbe):
+class _BlockingProbe(HttpProbe):
     """Its coroutines block and never suspend; see `no_loop`."""
 
     def __init__(self, client: RelayClient) -> None:
         self._client = client
 
     async def _call(self, call: Call[Result]) -> Result:
-        end_if_cancelled()  # the client may be closed by now, and a call would connect again
         return self._client.call(call)
 
 
@@ -80,7 +79,7 @@ class _AsyncProbe(HttpProbe):
 
 def leave_impaired(relays: RelayChoice[RelayClient]) -> None:
     """Leave the current relay if it is impaired and another is not; blocks."""
-    probes = relays.map(BlockingProbe)
+    probes = relays.map(_BlockingProbe)
     result_of(leave_if_impaired(probes, probes.current))
 
 

@@ -96,8 +96,6 @@ class PublishFrames:
         self._socket, self._runtime, self._where = socket, runtime, where
         limits = Limits(socket.limits or {})
         self._messages_max = min(_MESSAGES_MAX, limits.number("publishItemsMax", _MESSAGES_MAX))
-        features = socket.hello.get("features")
-        self._proof = {"proof": True} if isinstance(features, list) and "proof" in features else {}
         self._affordable = self._messages_max
         self._bytes_max = min(_BYTES_MAX, limits.number("bodyBytesMax", 2 * _BYTES_MAX) / 2)
         self._queues: dict[tuple[ReplicaRequirement | None, bool], _Queue] = {}
@@ -177,7 +175,7 @@ class PublishFrames:
             fields |= {"replicas": wanted.replicas, "nonce": wanted.nonce.hex()}
             fields |= {"timeoutMs": wanted.timeout_ms}
             fields |= {"relays": list(wanted.relays)} if wanted.relays else {}
-            fields |= self._proof
+            fields |= {"proof": True}
         body = [part for each in messages for part in each._parts()]  # noqa: SLF001
         answered = await self._socket.exchange(fields, body, size_bytes)
         assert answered.answer is not None

@@ -27,13 +27,13 @@ _HEDGE_AFTER_S: Final = 0.0, 5.0, 10.0
 
 
 async def first_greeted(
-    runtime: Runtime, greeted: Callable[[], Awaitable[MultiplexedSocket | None]]
-) -> MultiplexedSocket | None:
+    runtime: Runtime, greeted: Callable[[], Awaitable[MultiplexedSocket]]
+) -> MultiplexedSocket:
     """Return the result of a handshake, or of a further one that succeeds before it ends.
 
     A balancer without health checks passes connections to a frozen relay, whose kernel takes them.
     """
-    found: list[MultiplexedSocket | None] = []
+    found: list[MultiplexedSocket] = []
 
     async def attempt(after_s: float) -> None:
         await runtime.sleep(after_s)
@@ -48,7 +48,7 @@ async def first_greeted(
         await runtime.race([partial(attempt, each) for each in _HEDGE_AFTER_S])
         return found.pop(0)
     finally:
-        for spare in filter(None, found):
+        for spare in found:
             with runtime.timeout(_FIRST_WAIT_S, shield=True):
                 await spare.aclose()
 
@@ -59,7 +59,7 @@ class Relocation:
     Args:
         socket: The one in use.
         runtime: Time and tasks.
-        greeted: Opens another, up to its greeting; None if the relay does not multiplex.
+        greeted: Opens another, up to its greeting.
         replace: Puts that in place of ``socket``, unless it returns False.
     """
 
@@ -67,7 +67,7 @@ class Relocation:
         self,
         socket: MultiplexedSocket,
         runtime: Runtime,
-        greeted: Callable[[], Awaitable[MultiplexedSocket | None]],
+        greeted: Callable[[], Awaitable[MultiplexedSocket]],
         replace: Callable[[MultiplexedSocket], Awaitable[bool]],
     ) -> None:
         self._socket, self._runtime = socket, runtime
@@ -108,8 +108,7 @@ class Relocation:
             self._tried.set()
 
     async def _attempt(self, reason: str) -> None:
-        if (other := await self._greeted()) is None:
-            return
+        other = await self._greeted()
         own_id, other_id = (Limits(x.limits or {}).peer_id for x in (self._socket, other))
         if other_id != own_id and not _impairment(other) and await self._replace(other):
             LOG.warning("relay %.60s: %s; continuing at %.60s", own_id, reason, other_id)

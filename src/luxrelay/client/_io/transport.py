@@ -163,25 +163,11 @@ class Line:
         self.patience.received(len(data))
         return data
 
-    def receive_frames(self) -> bytes | None:
-        """Return what comes next on a stream, or None when it is time to ping the relay."""
-        if quiet_s := self.patience.quiet_s():
-            self._require_own()
-            buffered = isinstance(self._stream, ssl.SSLSocket) and self._stream.pending()
-            if not buffered and not _readable(self._stream.fileno(), quiet_s):
-                self.patience.pinged(quiet_s)
-                return None
-        return self.receive()
-
-    def interrupt(self) -> None:
-        """End the connection from another thread; its user sees the end and closes it."""
+    def close(self) -> None:
+        """The connection is closed; whoever waits for it in another thread is woken."""
         if self._pid == os.getpid():  # a shutdown would end the parent's connection too
             with suppress(OSError):
                 self._stream.shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        """The connection is closed; whoever waits for it in another thread is woken."""
-        self.interrupt()
         with suppress(OSError):
             self._stream.close()
 
@@ -199,33 +185,24 @@ class BlockingLine:
 
     def __init__(self, line: Line) -> None:
         self._line = line
-        self.patience, self.interrupt = line.patience, line.interrupt
 
     async def run(self, steps: Steps[Result], least_s: float = 0.0) -> Result:
         """See `Line.run`."""
         return self._line.run(steps, least_s)
-
-    async def send(self, data: bytes) -> None:
-        """See `Line.send`."""
-        self._line.send(data)
-
-    async def receive_frames(self) -> bytes | None:
-        """See `Line.receive_frames`."""
-        return self._line.receive_frames()
 
     async def aclose(self) -> None:
         """See `Line.close`."""
         self._line.close()
 
 
-def _readable(descriptor: int, within_s: float = 0.0) -> bool:
+def _readable(descriptor: int) -> bool:
     if descriptor < 0:
         return True
     if not hasattr(select, "poll"):  # Windows, whose select takes descriptors of any number
-        return bool(select.select([descriptor], [], [], within_s)[0])
+        return bool(select.select([descriptor], [], [], 0)[0])
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
-    return bool(poll.poll(1000 * within_s))
+    return bool(poll.poll(0))
 
 
 def _dialled(endpoint: Endpoint, patience: Patience) -> socket.socket:

@@ -1,17 +1,15 @@
-"""Opens the connection of a stream, and runs one stream on a WebSocket of its own."""
+"""Opens the connection of a stream, and the WebSocket."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from luxrelay.client._core.ports import Result
 from luxrelay.client._io.transport import AsyncLine, BlockingLine
 from luxrelay.client._io.waiting import Patience
-from luxrelay.client._wire.events import StreamEvent
 from luxrelay.client.exchange import Exchanges, Steps
-from luxrelay.client.session import StreamSession
 from luxrelay.errors import ClientUnreachableError
 
 if TYPE_CHECKING:
@@ -73,11 +71,6 @@ async def open_blocking_line(
     return client._credentials.run(attempt)  # noqa: SLF001
 
 
-def upgrade_steps(http: Exchanges, headers: Mapping[str, str] | None = None) -> Steps[bytes]:
-    """Return the handshake of a WebSocket; its result is what came behind it."""
-    return http.upgrade(_STREAM_PATH, os.urandom(_KEY_BYTES), headers)
-
-
 async def upgrade(
     client: AsyncRelayClient, headers: Mapping[str, str], timeout_s: float | None = None
 ) -> Upgraded:
@@ -87,7 +80,7 @@ async def upgrade(
     def handshake(http: Exchanges) -> Steps[bytes]:
         nonlocal token
         token = client._credentials.renewed_token  # noqa: SLF001
-        return upgrade_steps(http, headers)
+        return http.upgrade(_STREAM_PATH, os.urandom(_KEY_BYTES), headers)
 
     line, http, received = await open_line(client, handshake, timeout_s)
     line.patience = Patience(client._timeout_s, client.endpoint.route, stall=client._stall)  # noqa: SLF001
@@ -98,49 +91,3 @@ def awaited_answer(request: Mapping[str, Any]) -> str:
     """Return what a timeout calls the answer to a ``subscribe`` or a ``join``."""
     joins = request["type"] == "join"
     return "the response to joining the group" if joins else "the response to the subscription"
-
-
-class SocketStream:
-    """Implements `ports.Stream`; TCP is its flow control."""
-
-    def __init__(self, line: AsyncLine | BlockingLine, session: StreamSession) -> None:
-        self._line, self._session = line, session
-        self._sending = False
-        self.received_bytes = 0
-
-    def request(self, frame: Mapping[str, Any], *rest: Mapping[str, Any]) -> None:
-        """Queue the frames of a ``subscribe`` or a ``join``; start the timeout of its answer."""
-        self._session.request(frame)
-        for each in rest:
-            self._session.send(each)
-        self._line.patience.begin(awaited_answer(frame))
-
-    async def receive(self) -> Sequence[StreamEvent]:
-        """Send the request or a pong if one waits, then read once."""
-        self._session._raise_if_closed()  # noqa: SLF001
-        await self._flush()
-        before = self._session.progress
-        found = self._session.receive(data := await self._line.receive_frames())
-        self.received_bytes += len(data or b"")
-        if self._session.progress != before:
-            self._line.patience.begin(FRAME, SILENCE_S)
-        return found
-
-    async def send(self, frame: Mapping[str, Any]) -> None:
-        """Send a frame; another task may be in `receive`."""
-        self._session.send(frame)
-        await self._flush()
-
-    async def _flush(self) -> None:
-        if self._sending:  # that task sends the rest too
-            return
-        self._sending = True
-        try:
-            while data := self._session.data():
-                await self._line.send(data)
-        finally:
-            self._sending = False
-
-    async def aclose(self) -> None:
-        """Close the socket."""
-        await self._line.aclose()

@@ -27,7 +27,6 @@ from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import SenderContext, guards_sequences
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
-from luxrelay.client._io.multiplexed_relay import SocketUse
 from luxrelay.client._logs.batch import BatchRecorder, SpoolBatch
 from luxrelay.client._logs.destination import LogDestination
 from luxrelay.client._logs.records import as_repeated, drop_notice, dropped_in
@@ -250,7 +249,7 @@ class LogShipper:
     def _open_lane(self) -> PublishLane:
         if self._lane is None:
             route, sender, topic = self._route, self._sender, self._route.destination.topic
-            self._core = self._core or ConnectedCore(route.connection, SocketUse.ALWAYS)
+            self._core = self._core or ConnectedCore(route.connection)
             if not route.destination.sender:
                 sender.key = self._spool_key()
             sender.config = PublisherConfig(wait_s=_STUCK_S, remember=self._turn is not None)

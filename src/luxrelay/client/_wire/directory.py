@@ -12,12 +12,10 @@ from luxrelay.bus._model.topics import ChangedLanes, TopicInfo
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.answers import Head
 from luxrelay.client import calls
-from luxrelay.client._core.relay_choice import OlderRelayError
-from luxrelay.client.calls import Call, GatewayResponse, refused
+from luxrelay.client.calls import Call
 from luxrelay.errors import (
     BusArgumentError,
     ClientArgumentError,
-    ClientRefusedError,
     ClientRemoteError,
 )
 
@@ -26,11 +24,6 @@ TOPICS_MAX: Final = 2_000_000
 _PAGE: Final = 1000
 
 Result = TypeVar("Result")
-
-
-def no_patterns(refusal: ClientRefusedError, place: str = "") -> OlderRelayError:
-    """Return what a refusal means by a relay that does not know the names of topics."""
-    return OlderRelayError.of(refusal, "patterns and lists of topics", place)
 
 
 def checked_pattern(text: object) -> TopicPattern:
@@ -42,13 +35,7 @@ def checked_pattern(text: object) -> TopicPattern:
 
 
 def _get(path: str, read: Callable[[Any], Result], fields: Mapping[str, object]) -> Call[Result]:
-    def result(answer: GatewayResponse) -> Result:
-        if answer.status == 200:
-            return read(json.loads(answer.body))
-        error = refused(answer)
-        raise no_patterns(error) if "code" in error.problem else error  # else it is a proxy
-
-    return Call(target=f"{path}?{urlencode(fields)}", read=result, taken=frozenset({200, 404}))
+    return Call(target=f"{path}?{urlencode(fields)}", read=lambda x: read(json.loads(x.body)))
 
 
 def heads(scope: NamespaceId | str, cursor: str, limit: int) -> Call[tuple[list[Head], str]]:

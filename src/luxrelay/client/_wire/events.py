@@ -1,4 +1,4 @@
-"""`EventDecoder`: the events in the messages of one stream, which both subprotocols share."""
+"""`EventDecoder`: the events in the messages of one stream."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ from luxrelay.bus._model.events import (
 )
 from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Gap
-from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import GatewayResponse, refused
 from luxrelay.client.values import Checks, Event, Message, _unchecked_records
 from luxrelay.errors import ClientRemoteError
@@ -44,7 +43,7 @@ class Began:
     since_ms: int = 0
     """After a start at the last messages or at a time, what to resume with in its place."""
     now_ms: int = 0
-    """The relay's clock. This and the rest are 0 from a relay that sends no `Progress`."""
+    """The relay's clock."""
     horizon_ms: int = 0
     expired_ms: int = 0
     """Messages dated up to here have expired."""
@@ -58,13 +57,6 @@ class Began:
     def gone_ms(self) -> int:
         """A new reader misses nothing that arrived up to here, for that is gone already."""
         return max(1, self.expired_ms, self.forgotten_ms)
-
-
-@dataclass(frozen=True, slots=True)
-class Receipts:
-    """The answer to a publish message."""
-
-    receipts: Sequence[Receipt]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +81,7 @@ class GroupEvent:
     __slots__ = ()
 
 
-StreamEvent = Event | Began | Progress | Receipts | GroupEvent | TopicNamed | HeadsReported
+StreamEvent = Event | Began | Progress | GroupEvent | TopicNamed | HeadsReported
 
 
 _FORMAT_ERRORS: Final = (
@@ -130,8 +122,6 @@ class EventDecoder:
     def __init__(self, checks: Checks, where: str) -> None:
         self._checks = checks
         self._where = where
-        self.unanswered = 0
-        """Requests whose answer has not come."""
         self._began: Began | None = None
         """Its positions go on in further frames."""
         self._positions: dict[NamespaceId, int] = {}
@@ -175,9 +165,6 @@ class EventDecoder:
                 return HeadsReported(
                     [*map(ReportedHead.of, value["heads"])], str(value.get("cursor", ""))
                 )
-            case "receipts":
-                self.unanswered -= 1
-                return Receipts([Receipt.of(each) for each in value["receipts"]])
             case "error":
                 raise refused(answer_of(value["problem"]))
         return _notice(value)
@@ -203,7 +190,6 @@ class EventDecoder:
             return None
         began = replace(self._began, positions=self._positions, timestamps=self._timestamps)
         self._began, self._positions, self._timestamps = None, {}, {}
-        self.unanswered -= 1
         return began
 
 
@@ -213,7 +199,7 @@ def _notice(value: dict[str, Any]) -> Notice | Missed | None:
         case "gap":
             return replace(Gap.of(value), namespace_id=_namespace(value["namespaceId"]))
         case "dropped":
-            return Dropped(int(value["lanes"]), int(value["late"]), int(value.get("blobs", 0)))
+            return Dropped(int(value["lanes"]), int(value["late"]), int(value["blobs"]))
         case "missed":
             return Missed(max(0, int(value["sinceMs"])), clean(str(value["source"]), 80))
         case "beyond":

@@ -8,7 +8,7 @@ from typing import Any, Final
 from luxrelay.bus._model.fitness import Service
 
 Impairments = Mapping[Service, str]
-"""Why each is; empty for a healthy relay, and for one of an earlier release."""
+"""Why each is; empty for a healthy relay."""
 _REASON_CHARS_MAX: Final = 200
 
 

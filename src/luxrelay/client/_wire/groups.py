@@ -13,7 +13,6 @@ from luxrelay.bus._model.groups import Blocked, JoinRequest, MemberReport
 from luxrelay.client._wire.events import EventDecoder, GroupEvent, StreamEvent
 from luxrelay.client._wire.patterns import PatternDecoder
 from luxrelay.client.values import Checks, Message
-from luxrelay.errors import ClientRefusedError
 
 _DETAIL_CHARS_MAX: Final = 400
 
@@ -28,10 +27,8 @@ class Joined(GroupEvent):
     dead_letters: str
     previous: Mapping[str, object] = field(default_factory=dict)
     """The settings that this join has changed, by their names in the frame, as they were."""
-    counts_gaps: bool = False
-    """The relay takes `MemberReport.gaps`."""
-    generation: int | None = None
-    """Rises with each reset and deletion of the group; None from a relay before 0.7.0."""
+    generation: int = 0
+    """Rises with each reset and deletion of the group."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +61,8 @@ class JobDelivered(GroupEvent):
     attempt: int
 
 
-class NoGroupsError(ClientRefusedError):
-    """The relay is of a release without groups."""
-
-    status = 501
-
-
 def join_frame(request: JoinRequest) -> dict[str, Any]:
-    """Return a join. What is not asked for is left out, since older relays refuse it."""
+    """Return a join. A setting that is left out stays as the group has it."""
     optional = {
         "ordered": request.ordered,
         "ackWaitMs": request.ack_wait_ms,
@@ -123,12 +114,10 @@ class GroupDecoder(EventDecoder):
     def _event_of(self, value: dict[str, Any]) -> StreamEvent | None:
         match value["type"]:
             case "joined":
-                self.unanswered = 0
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
-                generation = int(value["generation"]) if "generation" in value else None
-                newer = bool(value.get("countsGaps")), generation
-                return Joined(*numbers, int(value["maxAttempts"]), letters, previous, *newer)
+                generation = int(value["generation"])
+                return Joined(*numbers, int(value["maxAttempts"]), letters, previous, generation)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":
@@ -141,12 +130,6 @@ class GroupDecoder(EventDecoder):
             case "attempts":
                 self._attempts = {_content_id(x): int(n) for x, n in value["attempts"].items()}
                 return None
-            case "error" if self.unanswered and value["problem"].get("where") == "type":
-                raise NoGroupsError(
-                    "the relay is of a release without consumer groups",
-                    where=self._where,
-                    hint="upgrade the relay, or subscribe without a group",
-                )
         return super()._event_of(value)
 
 

@@ -41,8 +41,7 @@ def relay_head(lane: NamespaceId) -> Call[RelayHead]:
 
     def read(answer: GatewayResponse) -> RelayHead:
         parsed = json.loads(answer.body)
-        ready = bool(parsed.get("ready", True))  # earlier releases do not say
-        return RelayHead(Head.of(parsed), ready, peer_id_of(parsed))
+        return RelayHead(Head.of(parsed), bool(parsed["ready"]), peer_id_of(parsed))
 
     return Call(target=calls.head(lane).target, read=read)
 

@@ -27,8 +27,7 @@ from luxrelay.client.calls import GatewayResponse, refused
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError, LuxRelayError
 
 SUBPROTOCOL: Final = "luxrelay.v2"
-OFFERED: Final = f"{SUBPROTOCOL}, luxrelay.v1"
-WITNESS_OFFERED: Final = f"{OFFERED}, luxrelay.witness"
+WITNESS_OFFERED: Final = f"{SUBPROTOCOL}, luxrelay.witness"
 """With it the socket takes only a slot that no subscriber needs."""
 CREDIT_BYTES: Final = 1024 * 1024
 _UNREAD_BYTES_MAX: Final = 80 * 1024 * 1024
@@ -90,16 +89,13 @@ class Multiplexer:
             head = encode_json({**frame, "id": number}).encode()
             self.frames.send_bytes((len(head).to_bytes(4, "big"), head, *body))
 
-    def watch(self) -> bool:
-        """Ask the relay to report each change of `impaired`; return whether it supports that."""
+    def watch(self) -> None:
+        """Ask the relay to report each change of `impaired`."""
 
         def answered() -> None:
             self.impaired = impairments_of(pending.members)
 
-        features = (self.hello or {}).get("features")
-        if supported := isinstance(features, list) and "fitness" in features:
-            self.request({"type": "watch"}, None, pending := PendingRequest(answered))
-        return supported
+        self.request({"type": "watch"}, None, pending := PendingRequest(answered))
 
     def pad(self, size_bytes: int) -> None:
         """Send a ping padded to ``size_bytes``; the answer is ignored."""

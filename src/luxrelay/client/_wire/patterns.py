@@ -7,9 +7,7 @@ from itertools import islice
 from typing import Any
 
 from luxrelay.bus.seq_ranges import NAMED_MAX
-from luxrelay.client._wire.directory import no_patterns
-from luxrelay.client._wire.events import EventDecoder, StreamEvent, TopicNamed, answer_of
-from luxrelay.client.calls import refused
+from luxrelay.client._wire.events import EventDecoder, StreamEvent, TopicNamed
 
 
 class PatternDecoder(EventDecoder):
@@ -18,12 +16,6 @@ class PatternDecoder(EventDecoder):
     def _event_of(self, value: dict[str, Any]) -> StreamEvent | None:
         if value["type"] == "topic":
             return TopicNamed(str(value["topic"]))
-        problem = value["problem"] if value["type"] == "error" else {}
-        # A relay that knows patterns but no progress is asked again without that.
-        if "unknown member" in problem.get("detail", "") and "progress" not in problem.get(
-            "where", ""
-        ):
-            raise no_patterns(refused(answer_of(problem)), self._where)
         return super()._event_of(value)
 
 
@@ -39,6 +31,5 @@ def in_parts(request: Mapping[str, Any]) -> list[Mapping[str, Any]]:
             {"type": "positions", "positions": part, "timestamps": timestamps, "more": True}
         )
     frames[-1]["more"] = False
-    # The request itself has none, so that an older relay reads it, and says what it lacks.
     first = {name: value for name, value in request.items() if name != "timestamps"}
     return [{**first, "positions": {}, "more": True}, *frames]

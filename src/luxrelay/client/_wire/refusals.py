@@ -1,7 +1,4 @@
-"""Reads why a relay has refused a request.
-
-An error's text is for people. Only this file reads it, for what earlier releases say nowhere else.
-"""
+"""Reads why a relay has refused a request."""
 
 from __future__ import annotations
 
@@ -13,19 +10,4 @@ def exceeded(error: ClientRefusedError) -> Exceeded | None:
     """Return what a request has exceeded; None if that is not stated, or is new to this client."""
     if error.status != 429:
         return None
-    problem = error.problem
-    if "exceeded" in problem:
-        return next((each for each in Exceeded if each == problem["exceeded"]), None)
-    # Relays before 0.3.0 lack the member.
-    if "never fit" in str(problem.get("detail")):
-        return Exceeded.BURST
-    if "requests_per_s" in f"{problem.get('where')} {problem.get('detail')}":
-        return Exceeded.REQUESTS
-    return None
-
-
-def lacks_stored_start(error: ClientRefusedError) -> bool:
-    """Return whether the relay is too old to start at the last messages or at a time."""
-    # Later releases name the same members when their values are out of range.
-    named = error.where.endswith(("subscribe.last", "subscribe.since"))
-    return named and "unknown" in error.what
+    return next((each for each in Exceeded if each == error.problem.get("exceeded")), None)

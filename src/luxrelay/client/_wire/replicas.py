@@ -19,7 +19,7 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
 from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.values import Outgoing
-from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
+from luxrelay.errors import ClientArgumentError, ClientRemoteError
 
 
 def checked_request(
@@ -55,14 +55,12 @@ def publish(messages: Sequence[Outgoing], request: ReplicaRequest | None) -> Cal
         fields["relays"] = ",".join(request.relays)
 
     def read(answer: GatewayResponse) -> list[Receipt]:
-        if answer.status == 400:
-            raise _explained(calls.refused(answer))
         if "receipts" not in (members := json.loads(answer.body)):
             raise calls.refused(answer)
         return verified_receipts(members, messages, request)
 
     target = f"{plain.target}?{urlencode(fields)}"
-    return replace(plain, target=target, read=read, taken=plain.taken | {400})
+    return replace(plain, target=target, read=read)
 
 
 def verified_receipts(
@@ -91,16 +89,3 @@ def verified_receipts(
         relays=list(map(str, members["relays"])),
         shortfall=str(members["where"]) if members.get("code") == "gateway.replicas" else "",
     ).verified(request, [each.header for each in messages])
-
-
-def _explained(error: ClientRefusedError) -> ClientRefusedError:
-    """Name the cause when a relay refuses the parameter itself, as earlier releases do."""
-    if error.where != "query 'replicas'":
-        return error
-    older = ClientRefusedError(
-        "the relay is of a release without replicas; nothing was published",
-        where="replicas",
-        hint="upgrade the relay, or publish without replicas",
-    )
-    older.status, older.problem = error.status, error.problem
-    return older

@@ -14,6 +14,7 @@ from luxrelay.bus._model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
 from luxrelay.client._core.reader import handled, saved
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
+from luxrelay.client._core.subscriptions.position_formats import load_position
 from luxrelay.client._state import position_log, state_file
 from luxrelay.errors import ClientUnreachableError
 
@@ -259,9 +260,9 @@ async def test_the_lag_grows_behind_a_queue_that_is_full_of_notices():
         assert reading.reader.lag_ms() == 0
 
 
-def test_a_doubt_that_release_0_5_saved_counts_as_unread():
+def test_a_doubt_saved_without_its_unread_end_counts_as_unread():
     position, name = SubscriberPosition([]), LANE.hex()
-    position.restore({"positions": {name: 8}, "gaps": [], "doubts": {name: [5, T]}}, [])
+    load_position(position, {"positions": {name: 8}, "gaps": [], "doubts": {name: [5, T]}}, [])
     assert position.lanes[LANE].doubt == saved.Doubt(5, T, unread_to=5)
 
 

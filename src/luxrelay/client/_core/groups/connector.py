@@ -27,7 +27,7 @@ from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
 from luxrelay.client._core.status import impairment_at
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import StreamEvent
-from luxrelay.client._wire.groups import Joined, NoGroupsError, join_frame
+from luxrelay.client._wire.groups import Joined, join_frame
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 _LIMITS: Final = {"gateway.groups_max", "gateway.user_groups_max", "gateway.group_members_max"}
@@ -37,7 +37,6 @@ _REJOIN_PERIODS: Final = 0.2
 """A fraction of ``failover_s``: enough to reconnect, and little delay if the relay is frozen."""
 _DISTRUST_S: Final = 300.0
 """How long a relay that has forged a job is avoided; the cause may have been a proxy's fault."""
-_NEWER_FIELDS: Final = {"join.member", "join.holding", "join.timers"}
 
 
 @dataclass(slots=True)
@@ -49,8 +48,6 @@ class JoinedStream:
     joined: Joined
     first: Sequence[StreamEvent]
     """The events that arrived with the confirmation."""
-    knows_jobs: bool
-    """The relay takes progress, rejections and their reasons."""
 
 
 class GroupConnector:
@@ -251,22 +248,12 @@ class GroupConnector:
         # The group may exist at an earlier relay, with messages that it has not handled.
         latest = self._request.latest and relay is self._relays.clients[0]
         request = replace(self._request, latest=latest, holding=self._holding())
-        try:
-            return await self._ask(relay, request)
-        except ClientRefusedError as error:
-            if error.where not in _NEWER_FIELDS:
-                raise
-        return await self._ask(relay, replace(request, member="", holding=(), job_timers=False))
-
-    async def _ask(self, relay: ReadRelay, request: JoinRequest) -> JoinedStream:
         stream = await relay.open_stream(join_frame(request))
         try:
             while True:
                 events = await stream.receive()
                 if joined := next((each for each in events if isinstance(each, Joined)), None):
-                    return JoinedStream(
-                        relay, stream, joined, events, knows_jobs=bool(request.member)
-                    )
+                    return JoinedStream(relay, stream, joined, events)
         except BaseException:
             await stream.aclose()
             raise
@@ -278,7 +265,7 @@ def _is_impaired(fault: Fault) -> bool:
 
 def _is_local(fault: Fault) -> bool:
     """Return whether a fault is one relay's; after any other, a second group would be no help."""
-    if not isinstance(fault, ClientRefusedError) or isinstance(fault, NoGroupsError):
+    if not isinstance(fault, ClientRefusedError):
         return True
     refused = fault.problem.get("code") in {"gateway.scope", "gateway.request", "gateway.rate"}
     return not refused and fault.where not in _LIMITS

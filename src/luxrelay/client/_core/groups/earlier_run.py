@@ -29,13 +29,6 @@ class EarlierRun:
         """Return whether a group has replaced the saved one without a deletion, and warn if so."""
         if not 0 < self.created_ms < joined.created_ms:
             return False
-        if joined.generation is None:
-            LOG.warning(
-                "the group %s was deleted or lost since this worker's last run, and may have "
-                "skipped jobs; if it was lost, run `luxrelay group reset --to earliest`",
-                self._group,
-            )
-            return False
         # A group that follows a deletion has a higher generation than the deleted one.
         if is_lost := joined.generation in {0, self._generation}:
             LOG.warning(
@@ -47,4 +40,4 @@ class EarlierRun:
 
     def save(self, joined: Joined) -> None:
         """Save the group for the next run."""
-        self._memory.remember(self._key, f"{joined.created_ms} {joined.generation or 0}")
+        self._memory.remember(self._key, f"{joined.created_ms} {joined.generation}")

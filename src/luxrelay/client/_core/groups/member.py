@@ -394,7 +394,7 @@ class GroupMember(Activity):
     async def _serve(self, link: JoinedStream) -> JoinedStream | None:
         """Use a link until it is lost, or until there is a better one, which is returned."""
         self._link, self.ack_wait_s = link, link.joined.ack_wait_s
-        self._reports.gaps = 0 if link.joined.counts_gaps else None
+        self._reports.gaps = 0
         self._changes.notify()
         jobs = [partial(job, link) for job in (self._read, self._write, self._fetch)]
         try:
@@ -484,7 +484,7 @@ class GroupMember(Activity):
             linger_until = min(linger_until, now + LINGER_S) if reports.acks else math.inf
             if self._is_report_due() or linger_until <= now:
                 linger_until = math.inf
-                frame = reports.next_frame(self._wanted_window(), knows_jobs=link.knows_jobs)
+                frame = reports.next_frame(self._wanted_window())
                 await link.stream.send(frame)
                 continue
             check_s = state.hold_s(self.ack_wait_s) / 2 if state.wants_messages else math.inf

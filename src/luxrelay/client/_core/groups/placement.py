@@ -1,9 +1,9 @@
 """`Placement`: finds a better relay for a member of a group than the one that it has.
 
-Relays pass their members on to one of them, unless they cannot reach each other or are of an
-earlier release. For those cases all members follow one rule, whatever each has met before: use the
-first relay of the list that is neither impaired nor behind. Of two that each lack messages of the
-other, neither is behind. Unlike other clients, a member therefore returns to an earlier relay.
+Relays pass their members on to one of them, unless they cannot reach each other. For that case all
+members follow one rule, whatever each has met before: use the first relay of the list that is
+neither impaired nor behind. Of two that each lack messages of the other, neither is behind. Unlike
+other clients, a member therefore returns to an earlier relay.
 
 The client's witness reports heads, so a member at the first relay asks nothing while it is idle.
 Heads are only claims: a relay is behind if another shows a verified message that it lacks, and has

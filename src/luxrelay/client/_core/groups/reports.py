@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -44,8 +43,8 @@ class Reports:
         """The same from the application's threads."""
         self.window = 0
         """The window that was last reported to the relay."""
-        self.gaps: int | None = None
-        """How many have come on this stream; None if its relay would refuse the count."""
+        self.gaps = 0
+        """How many have come on this stream."""
         self._sent_acks: deque[tuple[int, ContentId]] = deque(maxlen=REPORTED_MAX)
         """Unconfirmed, with the ids of their reports."""
         self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WINDOW_MAX)
@@ -90,28 +89,27 @@ class Reports:
         """Count unconfirmed rejections as unsent, so that the next join names their jobs."""
         self.failures.extend(failure for _, failure in drain(self._sent_rejections))
 
-    def next_frame(self, window: int, *, knows_jobs: bool) -> Mapping[str, Any]:
-        """Return a report, which counts as sent; without ``knows_jobs``, every failure is a nak."""
+    def next_frame(self, window: int) -> Mapping[str, Any]:
+        """Return a report, which counts as sent."""
         acks, report_id = list(islice(drain(self.acks), REPORTED_MAX)), None
         failures = list(islice(drain(self.failures), REPORTED_MAX))
-        rejections = [each for each in failures if each.delay_ms is None and knows_jobs]
+        rejections = [each for each in failures if each.delay_ms is None]
         if acks or rejections or self._sync:
             report_id = self._last_id = self._last_id + 1
             self._sent_acks.extend((self._last_id, each) for each in acks)
             self._sent_rejections.extend((self._last_id, each) for each in rejections)
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
         self.releases |= dict.fromkeys(drain(self.returned), 0)
-        report = MemberReport(ack=acks, release=self.releases, window=window, gaps=self.gaps)
-        if knows_jobs:
-            report = replace(
-                report,
-                nak={x.content_id: x.delay_ms for x in failures if x.delay_ms is not None},
-                reject=[x.content_id for x in rejections],
-                errors={x.content_id: x.error for x in failures if x.error},
-                progress=progress,
-            )
-        else:
-            report = replace(report, nak={x.content_id: x.delay_ms or 0 for x in failures})
+        report = MemberReport(
+            ack=acks,
+            release=self.releases,
+            window=window,
+            gaps=self.gaps,
+            nak={x.content_id: x.delay_ms for x in failures if x.delay_ms is not None},
+            reject=[x.content_id for x in rejections],
+            errors={x.content_id: x.error for x in failures if x.error},
+            progress=progress,
+        )
         frame = report_frame(report, report_id, sync=self._sync)
         self.releases, self.window, self._sync = {}, window, False
         return frame

@@ -514,7 +514,7 @@ class Courier:
     async def _follow_quotas(self) -> None:
         if isinstance(fee := self._sender.fee, PrepaidPayer):
             for quota in fee.quotas:
-                with suppress(ClientRefusedError):  # a relay of the first release does not say
+                with suppress(ClientRefusedError):  # the token may not read it
                     use = await self._relay.quota(quota.account)
                     fee.follow(quota.account, use.messages_used, use.bytes_used)
         self._sender.quotas_followed = True

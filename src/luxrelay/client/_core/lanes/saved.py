@@ -14,7 +14,7 @@ from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.errors import HeaderError, LuxRelayError
 
 _KZG: Final = "kzg:"
-"""Marks a saved payload that has proofs; it is not base64, so older code refuses the file."""
+"""Marks a saved payload that has proofs; base64 has no colon."""
 
 
 def encode_state(next_seq: int, messages: Iterable[QueuedMessage]) -> dict[str, Any]:

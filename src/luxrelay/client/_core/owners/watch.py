@@ -137,7 +137,7 @@ class PolicyWatch(Activity):
         """Return after a round that began at a time or later, if `policy` is then fresh.
 
         Raises:
-            PolicyError: no relay is new enough, or the policy cannot be judged.
+            PolicyError: the policy cannot be judged.
             LuxRelayError: no relay has answered; the error is that of a call.
         """
         called_at = self._runtime.now()
@@ -254,12 +254,6 @@ class PolicyWatch(Activity):
             with self._runtime.timeout(WAIT_S):
                 return await patiently(self._runtime, ask)
         except ClientRefusedError as error:
-            if error.status == 404 and error.where.startswith("/"):  # it does not know the path
-                raise PolicyError(
-                    "`owners` needs signed policies, which the relay's release does not serve",
-                    where=place,
-                    hint="upgrade it, or list a relay of 0.5.0 or later as well",
-                ) from error
             error.where = f"{self.name} at {place}"
             raise
         raise ClientUnreachableError("no answer in time", where=place)

@@ -135,8 +135,7 @@ class Reader:
         if 0 < table.complete_ms < began.forgotten_ms:
             self._emit(Missed(table.complete_ms))
             self._emit(Progress(began.forgotten_ms, 0))  # so that it is reported once
-        if began.now_ms:
-            table.complete_ms = max(table.complete_ms or began.gone_ms, began.forgotten_ms)
+        table.complete_ms = max(table.complete_ms or began.gone_ms, began.forgotten_ms)
 
     def _progress(self, progress: Progress) -> None:
         table, began = self.table, self.search.stream.began
@@ -175,7 +174,6 @@ class Reader:
         table.senders.wants(message)  # which tells whose lane a hole is in
         if message.contested and not table.peek(name).seq:
             return None  # a relay may send it before the lane has begun
-        self._enter(name, seq - 1)
         is_anew = table.restart(message, fetched=False)
         found = yield from self._skipped(name, seq - 1, message.parent)
         if not is_anew:
@@ -198,17 +196,10 @@ class Reader:
             table.complete_ms = complete_ms
             self._emit(Progress(complete_ms, 0))
 
-    def _enter(self, name: NamespaceId, seq: int) -> None:
-        """Begin a lane where the stream does, if its relay is too old to name all its starts."""
-        table, stream = self.table, self.search.stream
-        if stream.has_start and not stream.began.now_ms and seq > 0 and not table.find(name):
-            self._emit(table.start(name, seq, 0, table.clock_ms))
-
     def _reach(self, positions: Mapping[NamespaceId, int]) -> Steps[None]:
         """Take sequences up to which the relay says that it has sent everything."""
         source = self.search.stream.relay
         for name, seq in positions.items():
-            self._enter(name, min(seq, MAX_U64))
             lane = self.table.find(name)
             if seq > lane.seq if lane else seq > 0 and not self.search.has_forgotten:
                 found = yield from self._skipped(name, min(seq, MAX_U64), None)
@@ -222,7 +213,6 @@ class Reader:
             return
         if not 0 < (first := gap.first) <= (last := min(gap.last, MAX_U64)):
             return
-        self._enter(name, first - 1)
         skipped = yield from self._skipped(name, first - 1, gap.parent_id)
         lane = table.get(name, gap.parent_id)
         # A relay's date cannot overrule a signed one, nor lie in the future.

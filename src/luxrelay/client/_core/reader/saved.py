@@ -113,7 +113,7 @@ class RetiredLanes:
 
     def snapshot(self) -> list[Any]:
         """Return the state, as JSON."""
-        ends = self._ends.items()  # earlier releases have saved any number that a relay sent
+        ends = self._ends.items()  # a position file may have any number that a relay sent
         rows = (_ROW.pack(key, *(min(max(0, x), MAX_U64) for x in end)) for key, end in ends)
         return [self.forgotten_ms, b64encode(b"".join(rows)).decode()]
 

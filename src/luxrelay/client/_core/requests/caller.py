@@ -92,20 +92,19 @@ class ServiceCaller(Activity):
     async def request(
         self,
         payload: bytes,
-        left_s: float,
         timeout_s: float,
         ciphertext: TFHECiphertext | None = None,
     ) -> Reply:
-        """Return the first reply within ``left_s``; errors name ``timeout_s``.
+        """Return the first reply within ``timeout_s``.
 
         ``payload`` includes the request's envelope, if it has one.
         """
         request_id, stored = self._runtime.token_hex(ID_BYTES), False
-        until = self._runtime.now() + left_s
+        until = self._runtime.now() + timeout_s
         pending = self._pending[request_id] = _Pending(self._runtime.flag())
         self.calls += 1
         try:
-            with self._runtime.timeout(left_s):
+            with self._runtime.timeout(timeout_s):
                 await self._core.open([self._topic])
                 # By the relay's time, which a responder uses too: their own clocks may differ.
                 left_ms = math.ceil(1000 * (until - self._runtime.now()))
@@ -124,7 +123,7 @@ class ServiceCaller(Activity):
         if (reply := pending.reply) is None:
             if self.failure is not None or self.closed:
                 raise self.failure or not_open(self._topic)
-            raise timed_out(self._topic, timeout_s, stored=stored, hint=self._advice)
+            raise _timed_out(self._topic, timeout_s, stored=stored, hint=self._advice)
         if payload.startswith(MARKER):
             reply = unwrapped(reply)
         if not pending.ok:
@@ -201,7 +200,7 @@ class Callers:
                 reply_topic=reply_topic,
             )
         self._callers[name] = caller
-        return await caller.request(payload, timeout_s, timeout_s, ciphertext)
+        return await caller.request(payload, timeout_s, ciphertext)
 
     async def stop(self) -> None:
         """End the streams, and the calls that wait."""
@@ -217,7 +216,9 @@ def checked_timeout(timeout_s: object) -> float:
     return timeout_s
 
 
-def timed_out(topic: str, timeout_s: float, *, stored: bool, hint: str = "") -> RequestTimeoutError:
+def _timed_out(
+    topic: str, timeout_s: float, *, stored: bool, hint: str = ""
+) -> RequestTimeoutError:
     """Return the error of a call without a reply."""
     what = f"no reply within {timeout_s:g} s"
     if stored:

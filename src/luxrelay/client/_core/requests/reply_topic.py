@@ -14,10 +14,9 @@ from luxrelay.client._core.owners.check import OwnerCheck
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import NotCarriedError
 from luxrelay.client._core.requests.envelopes import reply_prefix
-from luxrelay.client._core.subscriptions.follow import follow
+from luxrelay.client._core.requests.reply_stream import follow
+from luxrelay.client._core.subscriptions.request import LATEST, Subscribe
 from luxrelay.client._core.topics import Topics
-from luxrelay.client._core.witnesses.lag_check import LagCheck
-from luxrelay.client.session import LATEST, Place, Subscribe
 from luxrelay.client.values import Message
 from luxrelay.errors import (
     ClientArgumentError,
@@ -70,12 +69,8 @@ class ReplyTopic:
             gap_wait_ms=0,  # a reply does not depend on the one before it
         )
         retry = replace(RETRY, first_contact_s=self._core.connect_s or RETRY.first_s)
-        relays = self._core.relays_for([self.name])
-        core, place, is_open = self._core, Place(), False
-        check = LagCheck(core.runtime, relays, core.witnesses, wanted, place.position)
-        events = follow(
-            core.runtime, relays, wanted, place, retry=retry, lost=self._lost, check=check
-        )
+        events = follow(self._core, self.name, wanted, retry=retry, lost=self._lost)
+        is_open = False
         try:
             async with aclosing(events):
                 async for event in events:
@@ -89,8 +84,7 @@ class ReplyTopic:
                         yield None
                     # The relay's filters only save traffic; they are not trusted.
                     elif (
-                        isinstance(event, Message)
-                        and wanted.wants(event)
+                        wanted.wants(event)
                         and self._topics.find(event) is not None
                         and await self._counts(self._topics.checked(event))
                     ):

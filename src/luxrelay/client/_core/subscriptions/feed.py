@@ -41,14 +41,14 @@ from luxrelay.client._core.reader.verdicts import RangeAnswer
 from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, may_retry
 from luxrelay.client._core.status import impairment_at
 from luxrelay.client._core.subscriptions.fetcher import RangeFetcher, lacks_payload, with_payload
-from luxrelay.client._core.subscriptions.follow import Reconnection
 from luxrelay.client._core.subscriptions.opening import FeedOpening
+from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
+from luxrelay.client._core.subscriptions.reconnection import Reconnection
 from luxrelay.client._core.witnesses.lag_check import LagCheck
 from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client._wire.events import Began, StreamEvent, TopicNamed
 from luxrelay.client.calls import Query
-from luxrelay.client.session import Place
 from luxrelay.client.values import Event, Message, Reconnected
 from luxrelay.errors import ClientRemoteError
 
@@ -133,7 +133,6 @@ class StreamFeed:
             spawn(partial(self._watch.run, self._check))
         opening = self._opening
         again = Reconnection(self._relays, RETRY, opening.lost, self._runtime, opening.patterns)
-        again.optional |= {"blobs"}  # the first release delivers no late payloads; they are fetched
         try:
             while True:
                 await self._runtime.sleep(await self._subscribe(again))
@@ -157,7 +156,7 @@ class StreamFeed:
                 self._watch.opened(relay, stream)
                 self._received = stream.received_bytes
                 del request
-                if not again.is_reconnecting or await self._has_resumed(again, relay):
+                if not again.attempts or await self._has_resumed(again, relay):
                     await self._read(again, relay, stream)
         except FAULTS as fault:
             since_ms = self.outage.since_ms if self.outage else self._runtime.wall_ms()

@@ -18,13 +18,14 @@ from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, LaneTable, Reader
 from luxrelay.client._core.reader.machine import Reader, Settings
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.relay_choice import may_retry
+from luxrelay.client._core.subscriptions.place import LANES_MAX
 from luxrelay.client._core.subscriptions.position import SubscriberPosition, TopicProgress
 from luxrelay.client._core.subscriptions.relay_heads import Heads, RelayHeads
+from luxrelay.client._core.subscriptions.request import LATEST, Subscribe
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._core.witnesses.claims import HeadClaims
 from luxrelay.client._wire.events import Began
-from luxrelay.client.session import LANES_MAX, LATEST, Subscribe
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 
@@ -70,8 +71,7 @@ class FeedOpening:
     async def prepare(self) -> None:
         """List the heads if they are needed, and give a start at ``latest`` its positions."""
         position, added = self._position, self._added if self._latest else []
-        names_starts = "positionsMax" in self._core.first_limits.document
-        relay_chooses = names_starts and not (self.relays.several or self._by_pattern)
+        relay_chooses = not (self.relays.several or self._by_pattern)
         if self._resumes or (added and not relay_chooses):
             self._first_heads = await self.heads()
         heads = self._first_heads or {}
@@ -84,7 +84,7 @@ class FeedOpening:
             await self._start_at_heads(heads)
         is_listed = self._first_heads is not None and len(heads) <= self._lanes_max
         # Asking a relay for ``latest`` would also skip the new lanes of the other topics.
-        for topic in added if self._resumes or (is_listed and names_starts) else ():
+        for topic in added if self._resumes or is_listed else ():
             position.lanes.setdefault(topic, HandledLane(topic))
         self.is_prepared = True
 
@@ -114,15 +114,13 @@ class FeedOpening:
             if x.name in topics or (x.name not in position.topics and x.parent in {None, *topics})
         ]
         table = LaneTable(own, topics, memory, self._start_of, emit)
-        # A file of an earlier release was up to date no later than with its newest message.
-        newest_ms = max((each.newest_ms for each in own), default=0)
         known = (position.progress.get(each) for each in topics if each not in self._added)
         settings = Settings(
             relays.places,
             relays.failover_s,
             self._lanes_max,
             min(position.since_ms.get(each, 0) for each in topics),
-            min((x.complete_ms if x else newest_ms for x in known), default=0),
+            min((x.complete_ms if x else 0 for x in known), default=0),
             position.horizon_ms(topics),
             # Only the stored messages of one topic come oldest first.
             expects_oldest=not self._resumes and len(self.topics.named) == 1,
@@ -144,7 +142,7 @@ class FeedOpening:
         """Note that a stream has begun; the first says when the topics without a position do."""
         if not self.is_done:
             self._note_start(began)
-        for topic in self.parents if began.now_ms else ():
+        for topic in self.parents:
             self._position.progress.setdefault(topic, TopicProgress(complete_ms or began.gone_ms))
         self._outage_reported = False
 
@@ -158,10 +156,9 @@ class FeedOpening:
                 position.start_ms[topic] = start_ms
             if began.since_ms:
                 position.since_ms.setdefault(topic, min(began.since_ms, latest_ms))
-            if began.now_ms:
-                complete_ms = began.now_ms if self._latest else began.gone_ms
-                passed_ms = min(began.expired_ms, self._core.relay_time_ms())
-                position.progress.setdefault(topic, TopicProgress(complete_ms, 0, passed_ms))
+            complete_ms = began.now_ms if self._latest else began.gone_ms
+            passed_ms = min(began.expired_ms, self._core.relay_time_ms())
+            position.progress.setdefault(topic, TopicProgress(complete_ms, 0, passed_ms))
 
     def lost(self, error: ClientUnreachableError | ClientRefusedError) -> None:
         """Report an outage once; raise it if no relay has taken the first stream in time."""

@@ -9,7 +9,6 @@ It is saved as a snapshot followed by records, both JSON:
   A late message adds its id and timestamp.
 - ``[id]``: a content of a contested slot was handled.
 - ``[zeros, null, [complete, horizon, topic…], []]``: the topics were read up to a `Progress`.
-  Release 0.2.0 takes it for the checkpoint of a lane without a position, and drops it.
 
 It decides nothing: it applies the items of a `LaneTable` as the application handles them.
 A lane is retired when the horizon of its topic has passed its newest message and it has no open
@@ -41,7 +40,7 @@ from luxrelay.client._core.reader.handled import HandledMessages, short_id
 from luxrelay.client._core.reader.saved import Doubt, HandledLane, RetiredLanes
 from luxrelay.client.values import Message
 
-_PROGRESS: Final = bytes(NAMESPACE_BYTES).hex()
+PROGRESS: Final = bytes(NAMESPACE_BYTES).hex()
 """Stands for the lane in a record of progress."""
 
 
@@ -140,7 +139,7 @@ class SubscriberPosition:
             if self.since_ms.get(topic, 0) <= known.horizon_ms:
                 self.since_ms.pop(topic, None)
         state = [progress.complete_ms, progress.horizon_ms, *(each.hex() for each in topics)]
-        return json.dumps([_PROGRESS, None, state, []], separators=(",", ":")).encode()
+        return json.dumps([PROGRESS, None, state, []], separators=(",", ":")).encode()
 
     def horizon_ms(self, topics: Iterable[NamespaceId]) -> int:
         """Return the lowest horizon of some topics."""
@@ -194,9 +193,9 @@ class SubscriberPosition:
         } | ({"policies": saved_to_json(self.policies)} if self.policies else {})
 
     def restore(self, snapshot: Any, records: Iterable[Any]) -> None:
-        """Load a snapshot and the records after it; raises what a wrong form raises."""
+        """Load a snapshot and the records after it, which `load_position` has converted."""
         checkpoints, origins, quiet, doubts = (
-            snapshot.get(x, {}) for x in ("checkpoints", "origins", "quiet", "doubts")
+            snapshot[x] for x in ("checkpoints", "origins", "quiet", "doubts")
         )
         gaps: dict[str, list[Any]] = {}
         for name, *gap in snapshot["gaps"]:
@@ -206,57 +205,43 @@ class SubscriberPosition:
             self._restore_lane(
                 name, int(seq), (*checkpoints.get(name, (0, 0)), *rest), gaps.get(name, ())
             )
-        self.since_ms = {_lane(topic): int(ms) for topic, ms in snapshot.get("since", {}).items()}
-        self.start_ms = {_lane(topic): int(ms) for topic, ms in snapshot.get("starts", {}).items()}
-        for topic, times in snapshot.get("progress", {}).items():
+        self.since_ms = {_lane(topic): int(ms) for topic, ms in snapshot["since"].items()}
+        self.start_ms = {_lane(topic): int(ms) for topic, ms in snapshot["starts"].items()}
+        for topic, times in snapshot["progress"].items():
             self.progress[_lane(topic)] = TopicProgress(*map(int, times))
-        for topic, names in snapshot.get("lanes", {}).items():
+        for topic, names in snapshot["lanes"].items():
             parent = _lane(topic)
             for name in names:
                 self._get(_lane(name)).parent = parent
         self.policies |= saved_of_json(snapshot.get("policies", {}))
-        if "handled" in snapshot:
-            self.ids.restore(snapshot["handled"])
+        self.ids.restore(snapshot["handled"])
+        self.retired.restore(snapshot["retired"])
         for each in records:
             self._restore_record(each)
-        # Earlier releases have forgotten every lane at the horizon.
-        horizon_ms = max((each.horizon_ms for each in self.progress.values()), default=0)
-        self.retired.restore(snapshot.get("retired", [horizon_ms, ""]))
-        if "handled" not in snapshot:  # earlier versions have no ids
-            self.ids.forgotten_ms = max((x.newest_ms for x in self.lanes.values()), default=0)
 
     def _restore_record(self, value: Any) -> None:
         match value:
             case [lane, seq, checkpoint, gaps, name, time_ms]:
                 self._restore_lane(lane, seq, checkpoint, gaps)
                 self.ids.add(from_hex(name, HANDLED_BYTES), int(time_ms))
-            case [marker, None, [complete_ms, horizon_ms, *topics], []] if marker == _PROGRESS:
+            case [marker, None, [complete_ms, horizon_ms, *topics], []] if marker == PROGRESS:
                 progress = Progress(int(complete_ms), int(horizon_ms))
                 self.advance_to(progress, list(map(_lane, topics)))
             case [name]:
                 self.ids.add_contested(from_hex(name, HANDLED_BYTES))
             case [lane, seq, int(time_ms), *names]:
-                self._restore_message(_lane(lane), seq, time_ms)
+                self._pass(_lane(lane), seq, time_ms)
                 for name in names:
                     self.ids.add(from_hex(name, HANDLED_BYTES), time_ms)
             case _:
                 self._restore_lane(*value)
 
-    def _restore_message(self, name: NamespaceId, seq: int, time_ms: int) -> None:
-        lane = self._get(name)
-        # Earlier releases have no record of a new beginning.
-        if seq < lane.dated_seq and time_ms > lane.newest_ms:
-            lane.set_back(seq)
-        self._pass(name, seq, time_ms)
-
-    def _restore_lane(self, name: str, seq: int | None, checkpoint: Any, gaps: Any) -> None:
-        old = self._get(_lane(name))
-        dated_seq, newest_ms, *more = checkpoint or (0, 0)
-        (origin_seq, origin_ms), quiet, *doubt = more or (old.origin, ())
-        seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
+    def _restore_lane(self, name: str, seq: int, checkpoint: Any, gaps: Any) -> None:
+        dated_seq, newest_ms, (origin_seq, origin_ms), quiet, *doubt = checkpoint
+        dated = int(dated_seq), int(newest_ms)
         origin = int(origin_seq), int(origin_ms)
-        lane = HandledLane(old.name, None, seq, *dated, origin, _ranges(gaps), _ranges(quiet))
-        if doubt:  # 0.5.0 saved no `unread_to`; a repeat is better than a loss
-            last, date_ms, *more = map(int, doubt)
-            lane.doubt = Doubt(last, date_ms, more[0] if more else last)
+        own = self._get(_lane(name)).name
+        lane = HandledLane(own, None, int(seq), *dated, origin, _ranges(gaps), _ranges(quiet))
+        if doubt:
+            lane.doubt = Doubt(*map(int, doubt))
         self.set(lane)

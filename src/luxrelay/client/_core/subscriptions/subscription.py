@@ -47,15 +47,16 @@ from luxrelay.client._core.subscriptions.acks import PendingAcks, UnackedMessage
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
 from luxrelay.client._core.subscriptions.handover import ThreadHandover
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
+from luxrelay.client._core.subscriptions.place import LANES_MAX
 from luxrelay.client._core.subscriptions.position import (
     SubscriberPosition,
     lane_record,
     message_record,
 )
+from luxrelay.client._core.subscriptions.position_formats import load_position
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began
-from luxrelay.client.session import LANES_MAX
 from luxrelay.client.values import Event, Message
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ class ClientSubscription(Activity):
 
     def load(self) -> None:
         """Lock and read the position file, before anything is asked of a relay."""
-        self._files.enter_context(self._log.opened(self.position.restore))
+        self._files.enter_context(self._log.opened(partial(load_position, self.position)))
 
     async def open(self) -> None:
         """Return once a relay has taken the subscription."""
@@ -284,7 +285,7 @@ class ClientSubscription(Activity):
     async def take(self, timeout_s: float | None, receiving: Receiving) -> TopicMessage | None:
         """Count the previous message as handled and return the next; None after the timeout."""
         self.handled()
-        if len(self.position.lanes) > 2 * self._lanes_max:  # older relays send no horizon
+        if len(self.position.lanes) > 2 * self._lanes_max:  # the horizon may be far behind
             self._prune()
         if self._log.needs_snapshot:
             await self._log.compact()

@@ -1,4 +1,4 @@
-"""`LagCheck`: ends a plain stream whose relay admits that it lacks what a witness can show.
+"""`LagCheck`: ends a stream whose relay admits that it lacks what a witness can show.
 
 A head has one period to be met. Then the own relay is asked for its head, so that a slow reader is
 not taken for a slow relay, and the witness for the message, so that a false head moves nobody.
@@ -17,13 +17,13 @@ from typing import Any, Final
 
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus._model.topics import ReportedHead
-from luxrelay.client._core.ports import BasicRuntime, ReadRelay
+from luxrelay.client._core.ports import ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
+from luxrelay.client._core.subscriptions.request import Subscribe
 from luxrelay.client._core.witnesses.claims import LOOKUPS_MAX, TURN_PERIODS, HeadClaims
 from luxrelay.client._core.witnesses.turns import Witnesses
 from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client.calls import Query
-from luxrelay.client.session import Subscribe
 from luxrelay.client.values import Message
 
 _PROVEN_MAX: Final = 64
@@ -48,7 +48,7 @@ class LagCheck:
 
     def __init__(
         self,
-        runtime: BasicRuntime,
+        runtime: Runtime,
         relays: RelayChoice[Any],
         witnesses: Witnesses,
         wanted: Subscribe,
@@ -98,8 +98,6 @@ class LagCheck:
                     return
 
     def _is_owed(self, end: ReportedHead) -> bool:
-        if not self._wanted.lanes and end.lane not in self._wanted.namespaces:
-            return False
         is_above = end.seq > self._position(end.lane)
         return is_above and (end.lane, *end[2:]) not in self._proven
 

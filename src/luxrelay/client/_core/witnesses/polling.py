@@ -1,8 +1,8 @@
 """Asks for heads over HTTP, at a witness that does not push them.
 
-That is a relay of an earlier release, one behind a proxy that passes no WebSocket, or one without
-a free slot. It is asked which lanes have changed, which costs nothing for idle lanes. All heads are
-listed when that answer is incomplete: at first, after a burst, and at a relay before 0.3.0.
+That is a relay behind a proxy that passes no WebSocket, or one without a free slot. It is asked
+which lanes have changed, which costs nothing for idle lanes. All heads are listed when that answer
+is incomplete: at first, and after a burst.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class WitnessPoll:
         groups: list[Sequence[NamespaceId] | str] = [*_groups(reader.topics), *reader.patterns]
         for number, group in enumerate(groups):
             complete = False
-            with suppress(ClientRefusedError):  # by an earlier release, or for the token's sake
+            with suppress(ClientRefusedError):  # the token may allow the other groups
                 changed = await probe.changed_lanes(group, account.polled.get(number, ""))
                 ends = [ReportedHead(lane, lane, *each) for lane, each in changed.lanes.items()]
                 reader.add(self._index, ends, self._clock())

@@ -25,7 +25,7 @@ from typing import Any, Final
 from luxrelay._base.pause import doubled
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX, ReportedHead
-from luxrelay.client._core.ports import BasicRuntime, Probe, Stream
+from luxrelay.client._core.ports import Probe, Runtime, Stream
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._core.witnesses.claims import TURN_PERIODS, HeadClaims
@@ -78,7 +78,7 @@ def _packed(readers: Iterable[HeadClaims], witness: int) -> Iterator[list[HeadCl
 class Witnesses:
     """One comparison for each relay that readers use, which is normally one."""
 
-    def __init__(self, runtime: BasicRuntime, relays: RelayChoice[Any]) -> None:
+    def __init__(self, runtime: Runtime, relays: RelayChoice[Any]) -> None:
         self._runtime, self._period_s = runtime, relays.failover_s
         self._probes: list[Probe] = list(relays.probes)
         self._polls = [WitnessPoll(each, n, runtime.now) for n, each in enumerate(self._probes)]
