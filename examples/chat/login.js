@@ -1,6 +1,9 @@
 // Who the user is. The page's address has a token, or the session of a login at backend.py.
 import { browserStore, Client, connect, proveKey, storedKey } from "./node_modules/luxrelay/dist/luxrelay.min.js";
 
+// A page waits for as long as its relays are away.
+const connectMs = Infinity, waitMs = Infinity;
+
 /** Resolves to the user's client, and to a function that gives the name of a sender. */
 export function logIn() {
   const settings = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
@@ -9,7 +12,7 @@ export function logIn() {
 
 async function withToken({ relay = "127.0.0.1:9643", token = "" }) {
   // The store keeps the key, and the lines that a closed tab has not sent.
-  const client = new Client(connect(relay, token), { store: browserStore() });
+  const client = new Client(connect(relay, token, { connectMs }), { store: browserStore(), waitMs });
   return { client, nameOf: async (sender) => sender.slice(0, 8) };
 }
 
@@ -22,11 +25,11 @@ async function withSession({ user, session }) {
     if (response.status === 401) return null; // logged out
     if (!response.ok) throw new Error(`status ${response.status}`);
     return response.text();
-  });
+  }, { connectMs });
   const names = new Map();
   async function nameOf(sender) { // from the backend: a name in a payload would only be a claim
     if (!names.get(sender)) names.set(sender, await fetch(`/names/${sender}`).then((it) => it.json(), () => null));
     return names.get(sender) ?? `unknown ${sender.slice(0, 8)}`;
   }
-  return { client: new Client(relay, { store }), nameOf };
+  return { client: new Client(relay, { store, waitMs }), nameOf };
 }

@@ -11,7 +11,6 @@ import re
 import select
 import shlex
 import shutil
-import signal
 import socket
 import socketserver
 import ssl
@@ -93,6 +92,11 @@ class Reader:
         """Start the development relay, always at the same address."""
         self.relay = self.begin(f"{DEV} --port 0", LUXRELAY_GATEWAY_LISTEN=self.gateway)
         assert any(line.startswith("ready") for line in self.relay.stdout)
+
+    def stop_relay(self) -> None:
+        """Kill the development relay."""
+        self.relay.kill()
+        self.relay.wait()
 
     def address(self, gateway: str = "") -> str:
         """Return the address of the chat page."""
@@ -182,8 +186,7 @@ def test_two_tabs_and_python_chat_through_a_restart(reader: Reader, browser: Any
         write(tabs[1], "same words")
         reader.type(PUB)
         received = [subscriber.receive(120) for _ in before]
-        reader.relay.send_signal(signal.SIGKILL)
-        reader.relay.wait()
+        reader.stop_relay()
         for tab, text in zip(tabs, during, strict=True):
             write(tab, text)
         reader.start_relay()
@@ -211,6 +214,33 @@ def test_two_tabs_and_python_chat_through_a_restart(reader: Reader, browser: Any
         victim.picture("browser-chat-forged")
     assert re.fullmatch(r"rejected message 6 of lane \w+: its payload does not match.*", notice)
     assert not [text for _, text in lines if text.startswith("pay")]
+
+
+def test_the_page_waits_for_its_relay_and_shows_waiting_lines_and_packs(
+    reader: Reader, browser: Any
+) -> None:
+    waiting = "document.getElementById('waiting').textContent"
+    reader.stop_relay()
+    browser.open(reader.address(), width=390, height=600, dark=False)
+    # Beyond the default of connectMs, after which a client would give up.
+    browser.until("performance.now() > 8000", 60)
+    assert browser.evaluate(waiting) == "Connecting…"
+    reader.start_relay()
+    browser.until("!document.querySelector('button').disabled", 120)
+
+    packed = ["packed one", "packed two", "packed three"]
+    with Client(reader.gateway, reader.token, pack=True) as client:
+        for text in packed:
+            client.send("/chat/1/room", text)
+    assert [text for _, text in shown(browser, *packed)][-3:] == packed
+
+    reader.stop_relay()
+    write(browser, "is anybody there?")
+    assert browser.evaluate(waiting) == "is anybody there?"
+    browser.picture("browser-chat-waiting")
+    reader.start_relay()
+    assert "notice" not in dict(shown(browser, "is anybody there?"))
+    browser.until(f"!{waiting}")
 
 
 def fill_room(folder: Path, count: int, senders: int) -> list[LaneSigner]:
