@@ -127,7 +127,8 @@ def distribution_chart(values_ms: Sequence[float], *, label: str) -> Chart:
 
     """
     values = np.maximum(np.asarray(values_ms, dtype=float), 0.0)
-    marks = [(name, float(np.percentile(values, name))) for name in (50, 95, 99)]
+    # By nearest rank, as the commands print them.
+    marks = [(x, float(np.percentile(values, x, method="inverted_cdf"))) for x in (50, 95, 99)]
     top = float(np.percentile(values, 99.9))
     logarithmic = top > LOG_FROM * max(marks[0][1], 1.0)
 

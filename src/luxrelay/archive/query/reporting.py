@@ -29,6 +29,10 @@ ROWS_SHOWN: Final = 50
 """Rows of a table before it is cut."""
 _REASON_CHARS: Final = 200
 _LABEL_CHARS: Final = 300
+_WORD_CHARS: Final = 24
+"""Longer words, such as ids, may break anywhere."""
+_NARROW_COLUMNS: Final = 3
+"""On a phone, a table with more columns shows each row as a list."""
 
 Tone = Literal["plain", "good", "bad"]
 
@@ -396,7 +400,7 @@ def _table(table: ReportTable) -> str:
     rows = "".join(
         "<tr>"
         + "".join(
-            _labelled_cell(cell, None if place else table.labels.get(cell), number)
+            _cell(cell, None if place else table.labels.get(cell), number, table.head[place])
             for place, (cell, number) in enumerate(zip(row, numeric, strict=True))
         )
         + "</tr>"
@@ -406,18 +410,19 @@ def _table(table: ReportTable) -> str:
     note = f"{hidden:,} more rows are not shown. " if hidden > 0 else ""
     note = (note + table.note).strip()
     foot = f'<p class="note">{html.escape(note)}</p>' if note else ""
+    kind = ' class="stacked"' if len(table.head) > _NARROW_COLUMNS else ""
     return (
-        f'<div class="scroll"><table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table>'
-        f"</div>{foot}"
+        f'<div class="scroll"><table{kind}><thead><tr>{head}</tr></thead>'
+        f"<tbody>{rows}</tbody></table></div>{foot}"
     )
 
 
-def _labelled_cell(text: str, label: str | None, numeric: bool) -> str:
-    if label is None:
-        return f"<td{_kind(text, numeric)}>{html.escape(text)}</td>"
-    # The id stays, since two names can look alike; bdi keeps a name's direction to itself.
-    name = html.escape(clean(label, _LABEL_CHARS))
-    return f"<td><bdi>{name}</bdi><small>{html.escape(text)}</small></td>"
+def _cell(text: str, label: str | None, numeric: bool, column: str) -> str:
+    content = html.escape(text)
+    if label is not None:
+        # The id stays, since two names can look alike; bdi keeps a name's direction to itself.
+        content = f"<bdi>{html.escape(clean(label, _LABEL_CHARS))}</bdi><small>{content}</small>"
+    return f'<td data-column="{html.escape(column)}"{_kind(text, numeric)}>{content}</td>'
 
 
 def _is_numeric(cells: Iterable[str]) -> bool:
@@ -427,6 +432,10 @@ def _is_numeric(cells: Iterable[str]) -> bool:
 
 def _kind(cell: str, numeric: bool) -> str:
     name = "number" if numeric else {"✓": "good", "✗": "bad"}.get(cell[:1], "")
+    if not name and any(len(word) > _WORD_CHARS for word in cell.split()):
+        name = "long"
+    elif not name and _is_numeric([cell]):
+        name = "whole"
     return f' class="{name}"' if name else ""
 
 
@@ -460,19 +469,26 @@ svg text { font-family: inherit; }
 .scroll { overflow-x: auto; }
 table { border-collapse: collapse; width: 100%; font-size: 15px; }
 th { text-align: left; font-weight: 600; color: var(--soft); font-size: 13px; }
-th, td { padding: 7px 16px 7px 0; border-bottom: 1px solid var(--line); vertical-align: top;
-  overflow-wrap: anywhere; }
+th, td { padding: 7px 16px 7px 0; border-bottom: 1px solid var(--line); vertical-align: top; }
+td.long, td bdi { overflow-wrap: anywhere; }
 td small { display: block; color: var(--soft); font-size: 12px; }
 tbody tr:last-child td { border-bottom: 0; }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap;
   padding-right: 40px; }
 td.good { color: var(--good); } td.bad { color: var(--bad); font-weight: 600; }
-th, td.good, td.bad { white-space: nowrap; }
+th, td.good, td.bad, td.whole { white-space: nowrap; }
 @media (max-width: 640px) {
   main { padding: 20px 12px 40px; } section { padding: 16px 12px; } h1 { font-size: 23px; }
   .tiles { grid-template-columns: repeat(2, 1fr); gap: 8px; } .tile { padding: 12px; }
   .tile dd { font-size: 22px; } .wide { display: none; } .narrow { display: block; }
-  table { font-size: 14px; } .number { padding-right: 16px; }
+  table { font-size: 14px; } th, td, .number { padding-right: 10px; }
+  th, th.number { white-space: normal; } tr > :last-child { padding-right: 0; }
+  .stacked thead { display: none; }
+  .stacked tr { display: block; padding: 7px 0; border-top: 1px solid var(--line); }
+  .stacked td { display: flow-root; border: 0; padding: 1px 0; text-align: right; }
+  .stacked td::before { content: attr(data-column); float: left; margin-right: 16px;
+    color: var(--soft); font-weight: 400; }
+  .stacked td:first-child { font-weight: 600; }
 }
 @media print { body { background: #fff; } section, .tile { break-inside: avoid; } }
 """

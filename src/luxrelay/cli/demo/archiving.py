@@ -6,8 +6,8 @@ Spark is an extra; without it the demonstration ends before this leg, and says h
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -24,7 +24,7 @@ PACKAGES: Final = ("pyspark", "deltalake", "pyarrow", "pandas", "matplotlib")
 
 @dataclass(frozen=True, slots=True)
 class ArchivingAct:
-    """The archive's summary and its full audit; both are None if no archive was made."""
+    """The archive's summary and its audit; both are None if no archive was made."""
 
     outcome: ArchiveOutcome | None
     """For report.json."""
@@ -57,8 +57,8 @@ def require_java() -> None:
     find_java()
 
 
-def archive(addresses: Sequence[str], out: Path, progress: ProgressDisplay) -> ArchivingAct:
-    """Read all relays into ``out/archive`` and audit it.
+def archive(names: Mapping[str, str], out: Path, progress: ProgressDisplay) -> ArchivingAct:
+    """Read the relays, whose names are given by address, into ``out/archive`` and audit it.
 
     Raises:
         ArchiveError: Spark is not to be had, or ended with an error.
@@ -68,6 +68,7 @@ def archive(addresses: Sequence[str], out: Path, progress: ProgressDisplay) -> A
     from luxrelay.archive.session import SessionConfig  # noqa: PLC0415  with the extra only
 
     folder = out / "archive"
+    addresses = list(names)
     with ArchiveSession(SessionConfig(log_file=out / "spark.log")) as session:
         ingest(
             session,
@@ -78,6 +79,7 @@ def archive(addresses: Sequence[str], out: Path, progress: ProgressDisplay) -> A
         )
         progress.step("auditing the archive")
         found = audit(session, out=folder, relays=addresses)
+    by_name = {names.get(x, x): count for x, count in found.messages_by_relay.items()}
     return ArchivingAct(
         ArchiveOutcome(
             rows=found.rows,
@@ -86,5 +88,6 @@ def archive(addresses: Sequence[str], out: Path, progress: ProgressDisplay) -> A
             gaps=len(found.gaps) + len(found.behind),
             copies=found.copies,
         ),
-        found,
+        # A day is judged and sealed only after its end, which the run does not wait for.
+        replace(found, days=(), messages_by_relay=dict(sorted(by_name.items()))),
     )

@@ -146,7 +146,8 @@ def _rehearse(
         else:
             progress.step("archiving every relay with Spark into Delta")
             started = time.monotonic()
-            archived = archive(rehearsal.addresses(), out, progress)
+            names = [each.name for each in rehearsal.relays]
+            archived = archive(dict(zip(rehearsal.addresses(), names, strict=True)), out, progress)
             seconds["archive"] = time.monotonic() - started
         outcome = DemoOutcome(
             messages=len(course.published_at_s),

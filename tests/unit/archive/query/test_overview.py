@@ -167,13 +167,13 @@ def test_names_are_shown_as_text_beside_their_ids(
     page = render(overview(path, found))
 
     room, eve = "/chat/1/&lt;b&gt;room&lt;/b&gt;", "✓ &lt;img src=x&gt; &amp; ·eve"
-    assert re.findall(r"<td><bdi>(.*?)</bdi><small>(\w+)</small>", page) == [
+    assert re.findall(r"<td [^>]*><bdi>(.*?)</bdi><small>(\w+)</small>", page) == [
         (f"{room}, lane of {eve}", own.hex()),
         (room, parent.hex()),
         (f"{room}, lane of {eve}", own.hex()),
         (eve, address.hex()),
     ]
-    assert f"<td>{A.hex()}</td>" in page
+    assert f">{A.hex()}</td>" in page
     assert "are not verified" in page
 
 
