@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import select
 import socket
 import socketserver
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from forked import run_command  # in tests/support
 from ports import held_port  # in tests/support
 
 from luxrelay import Client, Group
@@ -294,7 +296,7 @@ def test_payloads_are_only_for_those_who_may_read_them(node: Any, browser: Brows
     browser.open(f"http://{runtime.gateway}/#topic={TOPICS[1]}", dark=False)
 
     unlock(browser, writer)
-    browser.until(says("door-text", "refused"))
+    browser.until(f"{says('door-text', 'refused')} && {says('door-text', 'read')}")
     unlock(browser, limited)
     browser.until(says("history-note", "does not allow this topic"))
     click(browser, "#topic-rows a")
@@ -508,6 +510,124 @@ def test_attributes_are_shown_as_text_and_found(node: Any, browser: Browser) -> 
     assert browser.evaluate(texts("#history .envelope span")) == shown
     assert browser.evaluate(texts("#history .text")) == ["apples"]
     assert browser.evaluate("document.querySelectorAll('main img').length") == 0
+    assert browser.errors == []
+
+
+def test_binary_payloads_and_packs_are_shown_and_found(node: Any, browser: Browser) -> None:
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    binary = ["000102fffe8089504e47deadbeef", "000102fdfc8188504e47deadbfee"]
+    with Client(runtime.gateway, token, pack=True) as client:
+        for each in binary:
+            client.publish(TOPICS[0], bytes.fromhex(each))
+        for number in range(5_000):
+            client.send(TOPICS[1], f"station {number}")
+    browser.open(f"http://{runtime.gateway}/#topic={TOPICS[0]}", dark=False)
+    browser.until(says("history", binary[0]))
+    assert browser.evaluate(texts("#history .text.mono")) == binary[::-1]
+
+    browser.evaluate(f"location.hash = 'topic={TOPICS[1]}'")
+    browser.until(says("history-note", "the 5,000 records of all"))
+    browser.until(says("topic-rows", "with packs"))
+    type_into(browser, "find", "station 12")
+    browser.until(says("history-note", "111 found in the 5,000 records"))
+    pictures(browser, "packs")
+    assert browser.errors == []
+
+
+def pictures(browser: Browser, name: str) -> None:
+    """Check that the page fits a phone and a desk."""
+    for width in (390, 1440):
+        browser.shape(width, 900, dark=False)
+        browser.until("document.documentElement.scrollWidth <= window.innerWidth")
+        browser.picture(f"{name}-{width}", whole=width < 600)
+
+
+def test_a_retried_job_is_no_longer_dead(node: Any, browser: Browser) -> None:
+    """The page shows the id that the command takes, and notices the retry without a reload."""
+    node.topics += [ORDERS, letters := f"{ORDERS}/dead-letters"]
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    with Client(runtime.gateway, token) as client:
+        client.publish(ORDERS, "A-17")
+        client.subscribe(ORDERS, group="billing").receive(60).reject("no card")
+    browser.open(f"http://{runtime.gateway}/#topic={letters}", dark=False)
+    browser.until(f"{texts('#group-rows td.warn a')}.join() === '1' && {says('history', 'A-17')}")
+    (job_id,) = re.findall(r"id (\w{12})", browser.evaluate(texts("#history .letter"))[0])
+
+    words = "group", "retry", ORDERS, job_id, "--gateway", runtime.gateway
+    done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
+
+    assert done.returncode == 0, done.stderr
+    browser.until(f"{says('history', 'Retried.')} && {says('group-rows', '01 retried')}")
+    assert browser.evaluate(texts("#group-rows td.warn")) == []
+    pictures(browser, "retried")
+    assert browser.errors == []
+
+
+def test_the_topics_written_last_are_listed_and_counts_stay_fresh(
+    dev: dict[str, str], browser: Browser
+) -> None:
+    for first in range(0, 300, 50):
+        open_topics(dev, {f"/t/{n:03}": "first" for n in range(first, first + 50)})
+    with Client(dev["gateway"], dev["token"]) as client:
+        for topic, count in (("/t/250", 1), ("/t/270", 1), ("/t/290", 400)):
+            for _ in range(count):
+                client.send(topic, "more")
+            client.flush()
+        browser.open(dev["dashboard"], dark=False)
+        browser.until(f"{texts('#topic-rows a')}.slice(0, 3).join() === '/t/290,/t/270,/t/250'")
+        counts = f"{texts('#topic-rows td:nth-child(2)')}"
+
+        browser.evaluate("document.querySelector('#topic-rows a').focus()")
+        client.publish("/t/270", "while a link has the focus")
+        browser.until(f"{counts}.slice(0, 3).join() === '401,3,2'")
+
+        type_into(browser, "search", "/t/250")
+        browser.until(says("topics-note", "1 topic found"))
+        click(browser, "#topic-rows a")
+        browser.until(says("history", "more"))
+        client.publish("/t/250", "once more")
+        browser.until(f"{counts}.join() === '3' && {says('history', 'once more')}")
+
+        type_into(browser, "find", "more")
+        browser.until(says("history-note", "2 found"))
+        client.publish("/t/250", "behind the search")
+        browser.until(says("newer", "has changed"))
+    assert browser.errors == []
+
+
+def test_no_token_locks_the_tab_and_a_limited_one_notices_an_outage(
+    node: Any, browser: Browser
+) -> None:
+    node.sections["gateway"]["anonymous"] = "nobody"
+    runtime, tokens = node.start(), TokenFile(node.folder / "data", 10)
+    limited, _ = tokens.new("owner", ["read"], 1_700_000_000_000, topics=[TOPICS[0]])
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    unlock(browser, f"\u201c{limited}\u201d")
+    browser.until(says("door-text", "without quotes"))
+    unlock(browser, limited)
+    browser.until(says("topic-rows", TOPICS[0]))
+
+    node.kill()
+    browser.until(f"{says('health-text', 'Reconnecting')} && {element('stale')}.checkVisibility()")
+    pictures(browser, "outage")
+    node.start()
+    browser.until(f"{says('health-text', 'Limited')} && {element('stale')}.hidden")
+
+    click(browser, "#sign-out")
+    browser.until(f"{element('door')}?.hidden === false")
+    assert browser.evaluate("sessionStorage.length") == 0
+    assert browser.errors == []
+
+
+def test_a_peer_that_is_away_is_counted_and_named(node: Any, browser: Browser) -> None:
+    port = held_port()
+    node.sections["gossip"]["peers"] = [
+        f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_id_of(SigningKey.generate())}"
+    ]
+    browser.open(f"http://{node.start().gateway}/", dark=False)
+    browser.until(f"{says('peers', '0 of 1')} && {says('peers-note', f'127.0.0.1:{port}')}")
+    browser.until(says("alarm-list", f"connection to 127.0.0.1:{port} (12D3Ko…"), seconds=60)
+    pictures(browser, "peer-away")
     assert browser.errors == []
 
 

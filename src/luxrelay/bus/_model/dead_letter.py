@@ -81,6 +81,7 @@ class DeadLetter:
             "reason": self.reason,
             "header": to_hex(self.header.encode()),
             "payloadFollows": self.payload is not None,
+            "contentId": to_hex(self.header.content_id),  # for readers without SHA-3
         }
         optional = {"error": self.error, "part": self.part}
         line = json.dumps(first | {name: value for name, value in optional.items() if value})

@@ -106,6 +106,7 @@ def gateway_of(config: NodeConfig, node: Parts, views: Views, relay: Relay) -> G
         namespaces=partial(_shown_topics, node),
         clock_ms=node.clock_ms,
         info=relay.parts.info,
+        listed_peers=config.gossip_peers,
     )
     serving = serving_of(config, node.store.config)
     dashboard = Dashboard(sources, relay)
@@ -200,7 +201,7 @@ def _control(node: Parts) -> PeerControl:
 def _shown_topics(node: Parts) -> list[HostedNamespace]:
     """Return the followed topics, and of those of patterns the latest written and the first."""
     names, hosted = node.names, node.hosted
-    recent = [each.parent for each in reversed(node.feed.since(0)[1])]
+    recent = node.store._deliveries.newest_topics(RECENT_MAX)  # noqa: SLF001  no user needs it
     first = map(topic_namespace, names.matching(hosted.patterns, "", RECENT_MAX))
     return [
         *hosted.entries(),

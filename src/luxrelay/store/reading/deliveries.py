@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
@@ -113,6 +114,14 @@ class DeliveryRecords:
     def topics_since(self, arrived_ms: int) -> set[NamespaceId]:
         """Return the topics that have got a message in this run since a time; reads no disk."""
         return {x.parent for x in [*self._ledger().states.values()] if x.arrived_ms >= arrived_ms}
+
+    def newest_topics(self, count: int) -> list[NamespaceId]:
+        """Return the topics with the newest messages, the newest first; reads no disk."""
+        newest: dict[NamespaceId, int] = {}
+        for state in [*self._ledger().states.values()]:
+            if state.messages and state.latest_timestamp > newest.get(state.parent, 0):
+                newest[state.parent] = state.latest_timestamp
+        return heapq.nlargest(count, newest, key=newest.__getitem__)
 
     def accepted_since(
         self, arrived_ms: int, from_ms: int, wanted: Callable[[NamespaceId | str], bool]

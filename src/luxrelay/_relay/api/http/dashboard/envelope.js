@@ -1,6 +1,6 @@
 // A message's attributes, id and delay: docs/reference/wire-formats.md, "The message envelope".
 
-import { make, span, visible } from "./dom.js";
+import { counted, make, span, visible } from "./dom.js";
 
 const MARKER = "\xfflux.envelope.1\0";
 const PACK_MARKER = "\xfflux.pack.1\0", RECORDS_MAX = 4096;
@@ -23,7 +23,7 @@ function envelopeOf(raw) {
     return bytesOf(raw.slice(size - count, size));
   };
   const number = (count) => take(count).reduce((sum, byte) => sum * 256 + byte, 0);
-  const text = (count) => new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(take(number(count)));
+  const text = (count) => STRICT.decode(take(number(count)));
   try {
     const [flags, delayMs, id] = [number(1), number(8), text(1)];
     const attributes = Array.from({ length: number(1) }, () => [text(1), text(2)]);
@@ -35,9 +35,20 @@ function envelopeOf(raw) {
   }
 }
 
-const textOf = (raw) => new TextDecoder().decode(bytesOf(raw));
+const STRICT = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+const LOSSY = new TextDecoder();
 
-/** Returns a line for each record of a pack, with its attributes; undefined unless it is well-formed. */
+/** Returns a payload as `text`, in which an id can be found also if it is binary; it then has `hex` too. */
+function payloadOf(raw) {
+  const bytes = bytesOf(raw);
+  try {
+    return { text: STRICT.decode(bytes) };
+  } catch {
+    return { text: LOSSY.decode(bytes), hex: Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("") };
+  }
+}
+
+/** Returns the records of a pack, each with a label that has its index and attributes; undefined unless it is well-formed. */
 function recordsOf(raw) {
   const endsAt = PACK_MARKER.length + 3;
   const number = (at, count) => bytesOf(raw.slice(at, at + count)).reduce((sum, byte) => sum * 256 + byte, 0);
@@ -48,17 +59,28 @@ function recordsOf(raw) {
   const cell = (i) => (i < count * columns ? raw.slice(ends[i], ends[i + 1]) : "");
   return Array.from({ length: count }, (_, i) => {
     const attributes = cell(count + i) && envelopeOf(MARKER + "\0".repeat(10) + cell(count + i))?.attributes;
-    return `[${i}] ${attributes?.length ? `${JSON.stringify(Object.fromEntries(attributes))} ` : ""}${textOf(cell(i))}`;
+    return { label: `[${i}] ${attributes?.length ? `${JSON.stringify(Object.fromEntries(attributes))} ` : ""}`, ...payloadOf(cell(i)) };
   });
 }
 
-/** Returns a stored message's envelope, and the rest as text, also if it is binary: an id in it can still be found. */
+/** Returns what the first line of a dead letter says; undefined for another line. */
+function letterOf(line) {
+  try {
+    const letter = JSON.parse(payloadOf(line).text);
+    return letter.deadLetter === 1 ? letter : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+/** Returns a stored message's dead `letter`, its `envelope`, and its `records`: those of a pack, or its one payload. */
 export function contentOf({ blob, header }) {
   const raw = atob(blob ?? "").slice(0, header.blobLen);
-  const from = FIRST_LINE.exec(raw)?.[0].length ?? 0, envelope = envelopeOf(raw.slice(from));
-  const records = envelope?.pack && recordsOf(raw.slice(from + envelope.size));
-  if (records) return { envelope: { ...envelope, records: records.length }, text: textOf(raw.slice(0, from)) + records.join("\n") };
-  return { envelope, text: textOf(envelope ? raw.slice(0, from) + raw.slice(from + envelope.size) : raw) };
+  const line = FIRST_LINE.exec(raw)?.[0] ?? "", letter = letterOf(line), envelope = envelopeOf(raw.slice(line.length));
+  const payload = raw.slice(line.length + (envelope?.size ?? 0));
+  const records = envelope?.pack && recordsOf(payload);
+  if (records) return { letter, envelope: { ...envelope, records: records.length }, records };
+  return { letter, envelope, records: [{ label: "", ...payloadOf(letter ? payload : line + payload) }] };
 }
 
 /** Returns the parts of an envelope as they are shown and searched. */
@@ -68,7 +90,7 @@ export function envelopeTexts(envelope) {
   // A retry lists its cluster and its originals behind its groups, which is too long to show.
   const shown = ([name, value]) => `${name}=${retry && name === "luxrelay.groups" ? value.replace(/,\w+:.*/s, "") : value}`;
   const delay = delayMs < 1000 ? `${delayMs} ms` : span(delayMs / 1000);
-  return [records && `pack of ${records} ${records > 1 ? "records" : "record"}`, id && `id ${id}`, delayMs && `delay ${delay}`, retry && "retried", ...attributes.map(shown)].filter(Boolean);
+  return [records && `pack of ${counted(records, "record")}`, id && `id ${id}`, delayMs && `delay ${delay}`, retry && "retried", ...attributes.map(shown)].filter(Boolean);
 }
 
 /** Each part has a box of its own, so that no value can pose as a further attribute. */

@@ -32,9 +32,12 @@ function jobCell(group) {
 
 function deadLetterCell(group) {
   if (!group.deadLettered || !group.deadLetters) return numberCell(group.deadLettered);
-  const link = topicLink(group.deadLetters, group.deadLettersId, whole.format(group.deadLettered));
-  link.setAttribute("aria-label", `${counted(group.deadLettered, "dead letter")} of ${group.group}`);
-  return make("td", "n warn", link);
+  const { openLetters: open, deadLettered: all } = group, bound = open && group.sharesLetters ? "at most " : "";
+  const link = topicLink(group.deadLetters, group.deadLettersId, bound + whole.format(open));
+  link.setAttribute("aria-label", `${bound}${counted(open, "open dead letter")} of ${group.group}`);
+  const cell = make("td", open ? "n warn" : "n", link);
+  if (open < all) cell.append(make("small", "", `${whole.format(all - open)} retried or expired`));
+  return cell;
 }
 
 function groupRow(group) {

@@ -59,9 +59,11 @@ LOOK_MS: Final = 200
 """Milliseconds between two looks at the feed for a watcher."""
 _SCRIPTS: Final = (
     "script.js",
+    "api.js",
     "dom.js",
     "envelope.js",
     "groups.js",
+    "history.js",
     "messages.js",
     "relay.js",
     "topics.js",
@@ -91,6 +93,7 @@ class Dashboard:
         self._work = relay.work
         self._config = relay.config
         self._groups = relay.recent_groups
+        self._retried = relay.groups.retried
         self._samples = Samples(sources)
         self._names = relay.parts.names
         self._tick = trio.Event()
@@ -111,7 +114,8 @@ class Dashboard:
             await trio.sleep(SAMPLE_MS / 1000)
 
     def _read_state(self, net: dict[str, Any]) -> dict[str, Any]:
-        return stored_state(self._sources, net) | groups_state(self._groups())
+        groups = groups_state(self._groups(), self._sources.store, self._retried.runs)
+        return stored_state(self._sources, net) | groups
 
     def routes(self) -> list[Route]:
         """Return the routes of the page and its WebSocket."""

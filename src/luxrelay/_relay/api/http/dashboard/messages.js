@@ -4,9 +4,12 @@ import { at, clock, make, say, short, size, swatch, topicLink, visible, whole } 
 import { envelopeNodes, envelopeTexts } from "./envelope.js";
 
 const MESSAGES_MAX = 200;
+const PACKED_TOPICS_MAX = 10_000;
 
 let messages = [];
 let paused = false;
+/** The ids of the topics in which this view has seen a pack. */
+export const packedTopics = new Set();
 
 function messageRow(message) {
   const row = make("li", "new");
@@ -23,6 +26,8 @@ function messageRow(message) {
 export function showMessages({ messages: fresh, first }) {
   if (first) messages = [];
   for (const message of fresh) messages.unshift(message);
+  if (packedTopics.size > PACKED_TOPICS_MAX) packedTopics.clear();
+  for (const { envelope, topicId } of fresh) if (envelope?.records) packedTopics.add(topicId);
   messages.length = Math.min(messages.length, MESSAGES_MAX);
   if (!paused) drawMessages(first ? undefined : fresh);
 }

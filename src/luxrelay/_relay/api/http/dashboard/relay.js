@@ -145,11 +145,14 @@ export function showRelay(state) {
   const relays = state.consortium?.relays ?? [];
   // Partners do not gossip, so the router does not count them.
   const partners = relays.filter((relay) => LINKED.includes(relay.link) && !net.peers.some((peer) => peer.peerId === relay.peer_id));
-  say("peers", whole.format(net.connected + partners.length));
+  const absent = Object.keys(net.listed).filter((id) => !net.peers.some(({ peerId }) => peerId === id));
+  const present = net.connected + partners.length, lacking = net.peers.length < net.peersTotal ? [] : absent;
+  say("peers", whole.format(present) + (lacking.length ? ` of ${whole.format(present + lacking.length)}` : ""));
+  at("peers").className = lacking.length ? "warn" : "";
   const meshes = Object.values(net.mesh);
   const meshed = meshes.length ? Math.max(...meshes) : 0;
   say("mesh-sum", net.connected ? `(${whole.format(meshed)} in the mesh)` : "");
-  say("peers-note", net.connected ? `${counted(meshes.length, "topic")}, ${whole.format(net.pending)} in validation` : "");
+  say("peers-note", lacking.length ? `not connected: ${lacking.map((id) => net.listed[id]).join(", ")}` : net.connected ? `${counted(meshes.length, "topic")}, ${whole.format(net.pending)} in validation` : "");
   for (const each of document.querySelectorAll(".of-peers")) each.hidden = !net.connected;
   say("stored", amount(store.messages));
   say("stored-max", store.messages === 1 ? "message" : "messages");
@@ -164,7 +167,7 @@ export function showRelay(state) {
   meter.hidden = false;
   showCare(state);
   showConsortium(state.consortium, state.resolved?.now_ms);
-  showPeers(net, new Map(relays.map((relay) => [relay.peer_id, relay.member])));
+  showPeers(net, new Map([...Object.entries(net.listed), ...relays.map((relay) => [relay.peer_id, relay.member])]));
 }
 
 function clockText(clock) {
@@ -196,8 +199,15 @@ function showCare(state) {
 
 const TERMS = [["credit", "credit", 1], ["topic_penalty", "penalties", -1], ["application", "application", 1], ["colocation", "same address", -1], ["behaviour", "behaviour", -1]];
 
+const shortPeer = (peerId) => `${peerId.slice(0, 6)}…${peerId.slice(-6)}`;
+
+/** Returns a text in which the configured peers have their addresses in place of their ids. */
+export function withPeerNames(text, listed) {
+  return text.replace(/\b12D3KooW\w{44}\b/g, (id) => (listed[id] ? `${listed[id]} (${shortPeer(id)})` : id));
+}
+
 function peerCell(peerId, member) {
-  const cell = make("td", "mono", `${member ? member + " " : ""}${peerId.slice(0, 6)}…${peerId.slice(-6)}`);
+  const cell = make("td", "mono", `${member ? member + " " : ""}${shortPeer(peerId)}`);
   cell.title = peerId;
   return cell;
 }

@@ -1,19 +1,29 @@
 // The dashboard of a relay: the connection, the token, and what needs attention.
 
+import { authorization } from "./api.js";
 import { at, clock, make, say, span, update, visible } from "./dom.js";
 import { showGroups } from "./groups.js";
+import { openTopic, refreshTopic } from "./history.js";
 import { drawMessages, showMessages } from "./messages.js";
-import { sampledTroubles, showRelay, startSamples } from "./relay.js";
-import { authorization, openTopic, searchTopics, showRecentTopics } from "./topics.js";
+import { sampledTroubles, showRelay, startSamples, withPeerNames } from "./relay.js";
+import { refreshTopics, searchTopics, showRecentTopics } from "./topics.js";
 
 const RETRY_FIRST_MS = 500;
 const RETRY_MOST_MS = 5000;
 const SILENCE_MS = 15000;
+/** What comes through the public API is read again after so long, and a state that stays so long is called old. */
+const REFRESH_MS = 5000;
+/** What a WebSocket's handshake can carry; the relay's tokens and JWTs are such. */
+const TOKEN = /^[\w.-]{1,16384}$/;
 
-const page = { state: null, troubles: "", retryMs: RETRY_FIRST_MS, heard: 0, socket: null };
+/** `shownMs` is the time of what the page shows, and `changed` when that last moved, by this machine's clock. */
+const page = { state: null, isLimited: false, shownMs: 0, changed: 0, troubles: "", retryMs: RETRY_FIRST_MS, heard: 0, socket: null };
 
 function showState(state) {
   const { info } = state;
+  // A relay that is too busy to read its state sends the last one again.
+  if (state.ms !== page.shownMs) [page.shownMs, page.changed] = [state.ms, Date.now()];
+  else if (Date.now() - page.changed > REFRESH_MS) return health("waiting", "Busy", "The relay is busy");
   if (!page.state) drawMessages();
   page.state = state;
   say("name", info.name);
@@ -22,11 +32,10 @@ function showState(state) {
   say("version", "version " + info.version);
   say("uptime", "up " + span(state.uptimeS));
   health(state.healthy ? "good" : "bad", state.healthy ? "Ready" : "Not ready");
-  at("stale").hidden = true;
   showGroups(state);
   showRecentTopics(state);
   showRelay(state);
-  showTroubles([...state.troubles, ...sampledTroubles(state.troubles)]);
+  showTroubles([...state.troubles.map((each) => ({ ...each, text: withPeerNames(each.text, state.net.listed) })), ...sampledTroubles(state.troubles)]);
 }
 
 function showTroubles(troubles) {
@@ -40,14 +49,13 @@ function showTroubles(troubles) {
   page.troubles = kinds;
 }
 
-function health(state, words) {
+function health(state, words, cause = "No connection") {
   const pill = at("health");
   if (pill.dataset.state !== state) pill.dataset.state = state;
   say("health-text", words);
-  if (state === "waiting" && page.state) {
-    say("stale", `No connection: showing the state at ${clock.format(page.state.ms)}.`);
-    at("stale").hidden = false;
-  }
+  const isStale = state === "waiting" && page.shownMs > 0;
+  if (isStale) say("stale", `${cause}: showing the state at ${clock.format(page.shownMs)}.`);
+  at("stale").hidden = !isStale;
 }
 
 function take(event) {
@@ -58,29 +66,36 @@ function take(event) {
   else if (frame.type === "messages") showMessages(frame);
 }
 
-/** Returns what the token may read: `all`, some `topics`, or `nothing`. */
-async function access() {
-  const status = async (path) => (await fetch(path, { headers: authorization(), signal: AbortSignal.timeout(SILENCE_MS) })).status;
-  const whole = await status("v1/peers");
-  if (whole === 200) return "all";
-  const some = whole === 403 ? await status("v1/directory?limit=1") : whole;
-  if (![200, 401, 403].includes(some)) throw new Error(`status ${some}`);
-  return some === 200 ? "topics" : "nothing";
+/** Returns what the token may read, `all` or some `topics`; or else the `refusal` to show. */
+async function access(token) {
+  if (token !== null && !TOKEN.test(token)) return { refusal: "That is no token. Paste it without quotes or spaces." };
+  const ask = (path) => fetch(path, { headers: authorization(), cache: "no-store", signal: AbortSignal.timeout(SILENCE_MS) });
+  const whole = page.isLimited ? undefined : await ask("v1/peers");
+  if (whole?.ok) return { allowed: "all" };
+  const some = !whole || whole.status === 403 ? await ask("v1/directory?limit=1") : whole;
+  if (some.ok) return { allowed: "topics" };
+  if (![400, 401, 403, 431].includes(some.status)) throw new Error(`status ${some.status}`);
+  const { detail } = await some.json().catch(() => ({}));
+  return { refusal: token === null ? "" : `The relay refused this token${detail ? `: ${visible(detail)}` : ""}.` };
 }
 
 async function connect() {
   const token = sessionStorage.getItem("token");
-  const allowed = await access().catch(() => undefined);
+  const { allowed, refusal } = await access(token).catch(() => ({}));
+  at("sign-out").hidden = token === null || refusal !== undefined;
+  if (refusal !== undefined) return lock(refusal);
   if (!allowed) return retry();
-  if (allowed === "nothing") return lock();
   const isFirst = at("main").hidden;
   at("door").hidden = true;
   at("main").hidden = false;
   at("main").classList.toggle("limited", allowed === "topics");
   if (isFirst) openTopic();
   if (allowed === "topics") {
+    // It has no socket, so only asking again shows that the relay is there.
+    [page.isLimited, page.shownMs, page.retryMs] = [true, Date.now(), RETRY_FIRST_MS];
     health("idle", "Limited token");
-    return searchTopics();
+    setTimeout(connect, REFRESH_MS);
+    return isFirst && searchTopics();
   }
   const protocols = token ? ["luxrelay.v1", "luxrelay.token." + token] : ["luxrelay.v1"];
   // Every address is relative to the page, which a proxy may serve below a path.
@@ -98,10 +113,10 @@ function retry() {
   page.retryMs = Math.min(page.retryMs * 2, RETRY_MOST_MS);
 }
 
-function lock() {
+function lock(refusal) {
   // Nothing that the token has read stays on the page once it is refused.
   if (!at("main").hidden) return location.reload();
-  say("door-text", sessionStorage.getItem("token") ? "The relay refused this token." : "");
+  say("door-text", refusal);
   sessionStorage.removeItem("token");
   health("waiting", "Locked");
   at("door").hidden = false;
@@ -113,6 +128,11 @@ at("door").addEventListener("submit", (event) => {
   sessionStorage.setItem("token", at("token").value.trim());
   at("token").value = "";
   connect();
+});
+
+at("sign-out").addEventListener("click", () => {
+  sessionStorage.removeItem("token");
+  location.reload();
 });
 
 // Its address would close the open topic.
@@ -130,6 +150,11 @@ at("theme").addEventListener("click", () => {
 
 const theme = localStorage.getItem("theme");
 if (theme === "dark" || theme === "light") document.documentElement.dataset.theme = theme;
-addEventListener("token-refused", lock);
+addEventListener("token-refused", () => lock("The relay refused this token."));
+setInterval(() => {
+  if (at("main").hidden || document.hidden || at("health").dataset.state === "waiting") return;
+  refreshTopics();
+  refreshTopic();
+}, REFRESH_MS);
 setInterval(() => { if (page.socket && Date.now() - page.heard > SILENCE_MS) page.socket.close(); }, 1000);
 connect();

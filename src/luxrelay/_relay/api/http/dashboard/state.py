@@ -13,8 +13,8 @@ Source: docs/how-to/monitor.md; LP-6491.
 from __future__ import annotations
 
 import heapq
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
@@ -24,7 +24,7 @@ from luxrelay._relay.api.http.dashboard.troubles import troubles
 from luxrelay._relay.api.http.group_routes import group_json
 from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.core.feed import PREVIEW_BYTES, Preview
-from luxrelay._relay.core.groups.values import GroupStatus, is_visitor
+from luxrelay._relay.core.groups.values import GroupStatus, RetriedRun, is_visitor
 from luxrelay._relay.core.latency import LatencyHistogram
 from luxrelay._relay.core.reports import peer_rows
 from luxrelay._relay.core.topics.hosted import HostedNamespace
@@ -72,6 +72,8 @@ class DashboardSources:
     namespaces: Callable[[], Sequence[HostedNamespace]]
     clock_ms: Callable[[], int]
     info: Mapping[str, Any]
+    listed_peers: Sequence[str] = ()
+    """The multiaddresses of ``gossip.peers``."""
 
 
 class Samples:
@@ -115,10 +117,21 @@ def network_state(sources: DashboardSources) -> dict[str, Any]:
     return {
         "peers": rows[:PEERS_MAX],
         "peersTotal": len(rows),
+        "listed": _listed_peers(sources),
         "connected": net.host.peers,
         "mesh": dict(net.router.mesh),
         "pending": net.router.pending,
     }
+
+
+def _listed_peers(sources: DashboardSources) -> dict[str, str]:
+    """Return host and port of each configured peer, by its id; relays do not exchange names."""
+    found = {}
+    for address in sources.listed_peers[:PEERS_MAX]:
+        place, _, peer_id = address.rpartition("/p2p/")
+        if peer_id != sources.info.get("peerId"):
+            found[peer_id] = ":".join(place.split("/")[2:5:2])
+    return found
 
 
 def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str, Any]:
@@ -183,13 +196,20 @@ def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
     }
 
 
-def groups_state(statuses: Sequence[GroupStatus]) -> dict[str, Any]:
+def groups_state(
+    statuses: Sequence[GroupStatus], store: RelayStore, retried: Collection[RetriedRun]
+) -> dict[str, Any]:
     """Return the consumer groups; of many, those in trouble and those furthest behind."""
 
     def urgency(group: GroupStatus) -> tuple[bool, bool, int]:
         age_ms = group.oldest.age_ms if group.oldest else 0
         return not is_visitor(group.owner), bool(group.overdue or group.blocked), age_ms
 
+    # A letter names its group only in its payload, so groups that share a topic get a bound.
+    writers = Counter(each.dead_letters for each in statuses if each.totals.dead_lettered)
+    shown = heapq.nlargest(GROUPS_MAX, statuses, key=urgency)
+    letter_topics = {each.dead_letters for each in shown if each.dead_letters in writers} - {""}
+    open_in = _open_letters(store, letter_topics, retried)
     groups = [
         group_json(each)
         | {
@@ -197,10 +217,32 @@ def groups_state(statuses: Sequence[GroupStatus]) -> dict[str, Any]:
             "topicId": to_hex(topic_namespace(each.topic)),
             "deadLetters": each.dead_letters[:TOPIC_CHARS_MAX],
             "deadLettersId": each.dead_letters and to_hex(topic_namespace(each.dead_letters)),
+            "openLetters": min(each.totals.dead_lettered, open_in.get(each.dead_letters, 0)),
+            "sharesLetters": writers[each.dead_letters] > 1,
         }
-        for each in heapq.nlargest(GROUPS_MAX, statuses, key=urgency)
+        for each in shown
     ]
     return {"groups": groups, "groupsTotal": len(statuses)}
+
+
+def _open_letters(
+    store: RelayStore, topics: Collection[str], retried: Collection[RetriedRun]
+) -> dict[str, int]:
+    """Return how many stored messages of some dead-letter topics nobody has retried."""
+    runs_of = defaultdict[NamespaceId, list[RetriedRun]](list)
+    for run in sorted(retried) if topics else ():
+        runs_of[run.lane].append(run)
+    found = dict.fromkeys(topics, 0)
+    for topic in topics:
+        for head in store.heads(topic_namespace(topic), b"", LANES_READ_MAX)[0]:
+            count = head.messages
+            reached = head.earliest_seq - 1  # runs may overlap
+            for run in runs_of[head.namespace_id]:
+                last = min(run.last, head.latest_seq)
+                count -= max(0, last - max(reached, run.first - 1))
+                reached = max(reached, last)
+            found[topic] += max(0, count)
+    return found
 
 
 def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dict[str, Any]:
