@@ -6,7 +6,6 @@ import pytest
 
 from luxrelay.bus._model.resolution import (
     DENIED,
-    NOT_CARRIED,
     MemberShare,
     PossibleLoss,
     Resolution,
@@ -18,7 +17,7 @@ LOSS = PossibleLoss("eu2", "**", 12, 13, "reset")
 UNKNOWN = {"state": "unknown", "reason": "no records"}
 LOST, OPEN = {"state": "lost", "losses": (LOSS,)}, {"state": "open", "resolved_ms": 19}
 NO_PART = UNKNOWN | {"resolved_ms": None, "topics": ()}
-OLDER = {"relay": "", "cluster": (), "topics": (), "since_ms": 0, "until_ms": 0}
+UNJUDGED = {"relay": "", "cluster": (), "topics": (), "since_ms": 0, "until_ms": 0}
 DENIES = NO_PART | {"reason": DENIED, "cluster": ()}
 YOUNG = UNKNOWN | {"topics": (EU, US), "added_ms": ((EU, 40), (US, 40))}
 
@@ -66,11 +65,8 @@ CASES = {
     "complete before its time": ({"eu1": {"resolved_ms": 19}}, "open"),
     "another period": ({"eu1": {"since_ms": 11}}, "unknown"),
     "it claims a cluster": ({"eu1": {"cluster": ("eu1", "us1")}, "us1": UNKNOWN}, "unknown"),
-    "older, and cannot tell": ({"eu1": OLDER, "us1": OLDER | UNKNOWN}, "unknown"),
-    "older, and has no part": (
-        {"eu1": OLDER, "us1": OLDER | NO_PART | {"reason": NOT_CARRIED}},
-        "complete",
-    ),
+    "a relay has not judged": ({"eu1": {}, "us1": UNJUDGED | UNKNOWN}, "unknown"),
+    "complete without a period": ({"eu1": UNJUDGED}, "unknown"),
 }
 
 
@@ -87,8 +83,6 @@ def test_the_state_does_not_depend_on_the_order_of_the_relays(said, state):
         ({"us1:9641": "us1"}, {}, "/fleet/eu/1", "unknown"),
         ({"eu2:9641": ""}, {}, FLEET, "complete"),
         ({"proxy:443": "eu2"}, {}, FLEET, "complete"),
-        ({"us1:9641": ""}, OLDER, FLEET, "unknown"),
-        ({"eu2:9641": ""}, OLDER, "/fleet/eu/1", "complete"),
     ],
 )
 def test_an_absent_relay_must_be_of_a_cluster_that_answers(absent, said, subject, state):

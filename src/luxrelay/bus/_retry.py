@@ -13,8 +13,6 @@ from luxrelay.bus.header import MsgHeader
 
 ORIGINALS_MAX: Final = 16
 """Of one retry: the sender's own message, and the latest retries of it."""
-ONLY: Final = "only"
-"""Among the names of a retry's cluster: relays of 0.5.0 keep only such a retry from partners."""
 _TEXT: Final = re.compile(r"([0-9a-f]{64}):" * 2 + r"([0-9a-f]{40}):" * 2 + r"([0-9]{1,20})")
 
 

@@ -1,7 +1,7 @@
 """The two files in which a data folder or an archive keeps a namespace's `PolicyChain`.
 
-``ID.json`` has the versions, once one has been received. ``ID.more.json`` has what earlier releases
-do not know, and do not read: the operator's documents, the rivals and the closures.
+``ID.json`` has the versions, once one has been received. ``ID.more.json`` has the operator's
+documents, the rivals and the closures.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """One head and one gap for every transport, and their JSON; the receipt is in `verdict`. Pure.
 
 A field has the same name in Python and in the `.proto` files, and that name in camel case in JSON.
-Bytes are 0x and hex digits there. What an older node does not say has the field's default.
+Bytes are 0x and hex digits there. What a relay leaves out has the field's default.
 
 Source: LP-6421 §2.2; decisions P22, P25.
 """
@@ -192,7 +192,7 @@ class Gap:
             "namespaceId": _hex(self.namespace_id),
             "first": self.first,
             "last": self.last,
-            # Clients before 0.3.0 ask for a gap of any other reason again, for ever.
+            # On the wire, every final gap is "expired"; flags give the cause.
             "reason": "expired" if self.final else self.reason,
             **{name: value for name, value in known.items() if value},
         }

@@ -38,7 +38,7 @@ from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 _FORMAT_NAME: Final = "luxrelay-proof"
 _VERSION: Final = 2
 FORMAT: Final = f"{_FORMAT_NAME}/1"
-"""Of a proof with a tree, which earlier releases verify too."""
+"""Of a proof with a tree."""
 _FORMAT_WITHOUT_TREE: Final = f"{_FORMAT_NAME}/2"
 FILE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 """Largest proof file: the largest payload in hex, and the rest."""

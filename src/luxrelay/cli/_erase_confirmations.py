@@ -42,11 +42,8 @@ class Confirmations(NamedTuple):
             name = "this relay" if each is self.relays[0] else addresses.get(peer, peer)
             if not each["confirmed"]:
                 lines.append(f"{name}: not confirmed: {each['obstacle'] or 'it is still erasing'}")
-            elif each["checked"]:
-                lines.append(f"{name}: confirmed")
             else:
-                why = "0.4.0 does not notice a failed compaction; upgrade it, and look again"
-                lines.append(f"{name}: confirmed, but not checked: {why}")
+                lines.append(f"{name}: confirmed")
         for peer in self.not_asked:
             if member := self.members.get(peer):
                 why = "a partner keeps what is shared until its own operator erases it"
@@ -62,9 +59,7 @@ class Confirmations(NamedTuple):
             lines.append(f"to look again: luxrelay node erase --config {path}")
         else:
             who = "the relays that were asked" if self.not_asked else "all relays"
-            unchecked = sum(not each["checked"] for each in self.relays)
-            but = f", {unchecked} without checking" if unchecked else ""
-            lines.append(f"{who} have confirmed{but}")
+            lines.append(f"{who} have confirmed")
         return "\n".join(map(printable, lines))
 
 
@@ -76,13 +71,11 @@ def wait_for_confirmations(
     if wait_s and sys.stderr.isatty():
         print(f"waiting up to {wait_s} s for the relays", file=sys.stderr)
     while (view := (status := status_of(config.data_dir) or {}).get("erasure")) is not None:
-        if "file" not in view:  # in 0.4.0 each line has a position
-            length = max(length or sum(map(bool, file.read().lines)), view["orders"] * also_new)
-        elif length is None or also_new:
+        if length is None or also_new:
             # The relay's count includes our orders once it has read the file as it is.
             length = view["orders"] if tuple(view["file"]) == file.stamp() else None
         relays = [_row(peer, each, length) for peer, each in view["relays"].items()]
-        refused = view.get("refused", [])
+        refused = view["refused"]
         if also_new and refused and relays[0]["confirmed"]:
             relays[0] |= {"confirmed": False, "obstacle": refused[0]}
         roster = (status.get("consortium") or {}).get("relays", ())
@@ -99,6 +92,5 @@ def _row(peer: str, standing: dict[str, Any], length: int | None) -> dict[str, A
     return {
         "peerId": peer,
         "confirmed": confirmed,
-        "checked": confirmed and standing.get("checks", False),
         "obstacle": "" if confirmed else standing["obstacle"],
     }

@@ -32,10 +32,10 @@ from luxrelay.store.durability.folder import MARKER
 from luxrelay.store.erasure.search import ErasedMessage
 
 SINGLE_ORDERS_MAX: Final = 10_000
-"""Orders for single messages that one command adds of each kind; a relay keeps them for ever.
+"""Orders for single messages that one command adds; a relay keeps them for ever.
 It does not confirm while messages are left over."""
 _PACK_BYTES_MAX: Final = 64 * 1024
-"""The largest pack of any release's clients."""
+"""The largest pack that our clients make."""
 _SHOWN_MAX: Final = 10
 
 
@@ -113,7 +113,6 @@ class _Search:
         self._slots: dict[bytes, bytes] = {}
         """Of the targets that have matched."""
         self._ahead: dict[bytes, Order] = {}
-        self._retries: dict[bytes, Order] = {}
         self._jobs: dict[bytes, dict[bytes, int]] = {}
         """By topic and hash, the sizes of the payloads in dead letters."""
 
@@ -121,7 +120,7 @@ class _Search:
         """Count a message, and cover it."""
         preview, header = self.preview, found.header
         is_letter = found.named is not header and blob.startswith(LETTER_MARK)
-        job, topic = next(originals(blob, found.parent)) if is_letter else (header, found.parent)
+        topic = next(originals(blob, found.parent))[1] if is_letter else found.parent
         preview.dead_letters += is_letter
         preview.messages += not is_letter
         preview.records += len(rows_of(blob) or ())
@@ -130,9 +129,6 @@ class _Search:
             self._note_original(blob, found.parent)
         if isinstance(found.named, Original):
             preview.retries += not is_letter
-            # Relays and archives of 0.4.0 do not read what a retry is a copy of.
-            if len(self._retries) < SINGLE_ORDERS_MAX:
-                self._retries[job.content_id] = _order_for(job)
         if is_letter and (payload := unwrap(blob.partition(b"\n")[2])[1]):
             self._jobs.setdefault(topic, {})[sha3_commitment(payload)] = len(payload)
 
@@ -165,7 +161,7 @@ class _Search:
         preview.orders = [
             Order(*x, y, slot=slots.get(x[1], b"")) for x, y in self._until_ms.items()
         ]
-        preview.orders += (self._retries | self._ahead).values()
+        preview.orders += self._ahead.values()
         preview.unmatched = [each for each in self._targets if each not in slots]
         return preview
 

@@ -6,7 +6,7 @@ import argparse
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from luxrelay._relay.cluster.erasure.book import OrderAuthority
@@ -21,10 +21,10 @@ from luxrelay.bus._erase_keys import (
     retirements,
     statement_of,
 )
-from luxrelay.bus._erasure import ORDERS_MAX, OrderScope
+from luxrelay.bus._erasure import ORDERS_MAX, Order, OrderScope
 from luxrelay.bus.constants import ADDRESS_BYTES, HASH_BYTES, LIVE_TOLERANCE_MS
 from luxrelay.cli._erase_confirmations import wait_for_confirmations
-from luxrelay.cli._erase_preview import preview_of
+from luxrelay.cli._erase_preview import ErasePreview, preview_of
 from luxrelay.cli._erase_retire import keys_in, review_of
 from luxrelay.cli._node_repair import require_owner
 from luxrelay.cli._running_relay import status_of
@@ -45,9 +45,6 @@ class _Relay(NamedTuple):
     authority: OrderAuthority
     offset_ms: int = 0
     """Of its time from this process's. Its peers correct it if the machine's clock is wrong."""
-    can_erase: bool = True
-    is_current: bool = True
-    """False for 0.4.0."""
     behind_ms: int = 0
     """How far its time is behind that of peers that are too few to correct it."""
 
@@ -63,7 +60,8 @@ class _Request(NamedTuple):
     """Not yet signed."""
     description: str = ""
     result: dict[str, object] = {}  # noqa: RUF012  never changed
-    warnings: Sequence[str] = ()
+    refusal: UsageError | None = None
+    """Why the orders are not to be given: they would not do what was asked for."""
     stays: str = ""
     """Why the orders do not reach all that was asked for."""
 
@@ -109,6 +107,17 @@ def register(actions: SubParsers) -> None:
         f"{ERASE_KEY_FILE} beside the TOML file)",
     )
     add_passphrase_file(parser)
+    parser.add_argument(
+        "--allow-unmatched",
+        action="store_true",
+        help="accept a target of which this relay has no message; an archive may have some",
+    )
+    parser.add_argument(
+        "--keep-copies",
+        action="store_true",
+        help="accept that the job of a named dead letter or retry stays, or a message with the "
+        "payload of an erased dead letter",
+    )
     parser.add_argument("--dry-run", action="store_true", help="only show what would be deleted")
     parser.add_argument("--yes", action="store_true", help="do not ask before deleting")
     parser.add_argument(
@@ -129,15 +138,19 @@ def _run(arguments: argparse.Namespace) -> int:
     elif arguments.drop:
         raise UsageError("--drop belongs to --retire", where="--drop")
     else:
-        request = _erasing(arguments, config, relay)
-    result, warnings = request.result, request.warnings
+        request = _erasing(arguments, config, file, relay)
+    result = request.result
     if request.statements:
         result = result | {"dryRun": arguments.dry_run}
         print(request.description, file=sys.stderr if arguments.json else sys.stdout)
+        if request.refusal is not None:
+            if arguments.json:
+                print_json(result | {"confirmed": False})
+            raise request.refusal
         if arguments.dry_run:
             if arguments.json:
                 print_json(result)
-            _warn([*warnings, *filter(None, [request.stays])])
+            _warn([request.stays] if request.stays else [])
             return 0
         require_owner(config)
         signed = _signed(request.statements, _key(arguments), file, relay)
@@ -148,13 +161,13 @@ def _run(arguments: argparse.Namespace) -> int:
         print(printable(f"for an archive: {command} {signers} --out FOLDER --yes"), file=sys.stderr)
     found = wait_for_confirmations(config, file, arguments.wait_s, also_new=not request.statements)
     if request.stays:
-        found.relays[0] |= {"confirmed": False, "checked": False, "obstacle": request.stays}
+        found.relays[0] |= {"confirmed": False, "obstacle": request.stays}
     if arguments.json:
         relays = {"relays": found.relays, "notAsked": found.not_asked}
         print_json({**result, "confirmed": found.are_complete, **relays})
     else:
         print(found.text(config, shlex.quote(str(arguments.config))), flush=True)
-    _warn([*warnings, *found.refused])
+    _warn(found.refused)
     return 0 if found.are_complete else 1
 
 
@@ -167,17 +180,21 @@ def _relay_of(config: NodeConfig) -> _Relay:
     asked_ms, status = wall_ms(), status_of(config.data_dir)
     if status is None:
         return _Relay(OrderAuthority.of(config))
-    if (view := status.get("erasure")) is None:
-        return _Relay(OrderAuthority.of(config), can_erase=False)
+    view = status.get("erasure", {})
+    if "file" not in view:
+        hint = "restart it with this release"
+        raise UsageError("the running relay is too old", where=str(config.data_dir), hint=hint)
     authority = OrderAuthority([*map(bytes.fromhex, view["keys"])], view["network"])
     # The time that the answer took is no difference between the clocks.
     offset_ms = status["time_ms"] - min(max(asked_ms, status["time_ms"]), wall_ms())
     clock = status["network_health"]["clock"]
     behind_ms = -clock["offset_ms"] if clock["state"] == "off" else 0
-    return _Relay(authority, offset_ms, is_current="file" in view, behind_ms=behind_ms)
+    return _Relay(authority, offset_ms, behind_ms)
 
 
-def _erasing(arguments: argparse.Namespace, config: NodeConfig, relay: _Relay) -> _Request:
+def _erasing(
+    arguments: argparse.Namespace, config: NodeConfig, file: OrderFile, relay: _Relay
+) -> _Request:
     scope, targets = _targets(arguments)
     if not targets:
         return _Request()
@@ -195,23 +212,52 @@ def _erasing(arguments: argparse.Namespace, config: NodeConfig, relay: _Relay) -
         "originals": originals,
         "untilMs": preview.orders[0].until_ms,
     }
-    # No error, because the messages may be at a peer or in an archive alone.
-    warnings = [f"this relay had no message for {each}; check the spelling" for each in unmatched]
-    warnings += [
-        f"only a dead letter or a retry was named; its job and the other copies stay until you "
-        f"erase that with --message {each}"
-        for each in originals
-    ]
-    warnings += [
-        f"a message with the payload of an erased dead letter stays; if it is a retry that was "
-        f"put back without naming its original, erase it with --message {each}"
-        for each in lookalikes
-    ]
+    refusal = _refusal(arguments, preview, _never_ordered(file, scope, preview.unmatched, targets))
     stays = ""
     if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
         stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
         stays += "messages stay; correct the clock, and give the order again"
-    return _Request(preview.orders, str(preview), result, warnings, stays)
+    return _Request(preview.orders, str(preview), result, refusal, stays)
+
+
+def _never_ordered(
+    file: OrderFile, scope: OrderScope, unmatched: Sequence[bytes], names: Mapping[bytes, str]
+) -> list[str]:
+    """Return the targets for which no earlier order explains that nothing is left of them."""
+    lines = file.read().lines if unmatched else ()
+    orders = (each for each in map(statement_of, lines) if isinstance(each, Order))
+    ordered = {name for x in orders if x.scope is scope for name in (x.target, x.slot)}
+    return [names[each] for each in unmatched if each not in ordered]
+
+
+def _refusal(
+    arguments: argparse.Namespace, preview: ErasePreview, unmatched: Sequence[str]
+) -> UsageError | None:
+    """Refuse before an order is given: relays would confirm it, and it cannot be taken back."""
+    if unmatched and not arguments.allow_unmatched:
+        return UsageError(
+            f"nothing was erased: this relay has no message for {', '.join(unmatched)}",
+            hint="check the spelling; if only a peer or an archive has them, add --allow-unmatched",
+        )
+    if arguments.keep_copies:
+        return None
+    if preview.originals:
+        return UsageError(
+            "nothing was erased: a dead letter or a retry was named, and its job would stay",
+            hint=f"add {_message_options(preview.originals)}, or --keep-copies",
+        )
+    if preview.lookalikes:
+        return UsageError(
+            "nothing was erased: messages with the payload of a dead letter would stay, and may be "
+            "retries that name no original",
+            hint=f"first erase them with {_message_options(preview.lookalikes)}, or add "
+            "--keep-copies",
+        )
+    return None
+
+
+def _message_options(ids: Iterable[bytes]) -> str:
+    return " ".join(f"--message {each.hex()}" for each in ids)
 
 
 def _retiring(arguments: argparse.Namespace, file: OrderFile, relay: _Relay) -> _Request:
@@ -266,11 +312,7 @@ def _signed(
     statements: Sequence[Statement], key: SigningKey, file: OrderFile, relay: _Relay
 ) -> list[Statement]:
     """Return lines that the relay obeys."""
-    authority, latest_ms = relay.authority, relay.now_ms() + LIVE_TOLERANCE_MS
-    is_new = any(isinstance(x, Retirement) or x.until_ms > latest_ms for x in statements)
-    if not relay.can_erase or (is_new and not relay.is_current):
-        what = f"the running relay is of a release that cannot erase{' this' * relay.can_erase}"
-        raise UsageError(what, where=str(file.path.parent), hint="restart it with this one")
+    authority = relay.authority
     signed = [each._replace(network=authority.network).signed(key) for each in statements]
     keys = keys_in(file.read().lines, authority)
     if objection := max(authority.objection(each, keys, relay.now_ms()) for each in signed):

@@ -92,9 +92,6 @@ def _close(arguments: argparse.Namespace) -> int:
 def _settled_policy(client: RelayClient, name: NamespaceId, url: str) -> NamespacePolicy:
     """Return the policy in force at a relay that no longer admits anything under an earlier one."""
     answer = client.policy(name)
-    if "closures" not in answer:
-        hint = "upgrade it, or leave it out once the others have caught up with it"
-        raise UsageError("the relay's release does not know closures", where=url, hint=hint)
     try:
         policies, hashes = answer["policies"], answer["policyHashes"]
         if not policies:

@@ -92,7 +92,7 @@ def print_versions(arguments: argparse.Namespace, answer: dict[str, Any]) -> Non
 
 def _rows(answer: dict[str, Any]) -> list[tuple[object, ...]]:
     accepted = [each["version"] for each in answer["policies"]]
-    if not answer.get("versions"):  # no signed policy, or a relay of an earlier release
+    if not answer.get("versions"):  # no signed policy
         version, origin = (accepted[0], "configured") if accepted else ("-", "unsigned")
         return [(version, "in force", "-", origin, answer["policyHashes"][0])]
     newest = max(accepted, default=0)

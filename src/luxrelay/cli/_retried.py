@@ -1,7 +1,6 @@
 """`RetryRecord`: which dead letters were put back.
 
-The relays keep that. Marker files keep it for this machine where they cannot, and are all that
-earlier releases have left.
+The relays keep that. Marker files keep it for this machine where they cannot.
 """
 
 from __future__ import annotations
@@ -53,15 +52,9 @@ class RetryRecord:
 
     def __init__(self, relays: Connection, topic: str) -> None:
         self._relays, self._topic, self._warned = relays, topic, False
-        try:
-            with relays.client() as client:
-                self._runs = client.call(
-                    Call(target=f"{_PATH}?{urlencode({'topic': topic})}", read=_read)
-                )
-        except ClientRefusedError as error:
-            if error.status != 404:  # that is a relay before 0.4.0
-                raise
-            self._runs = {}
+        with relays.client() as client:
+            target = f"{_PATH}?{urlencode({'topic': topic})}"
+            self._runs = client.call(Call(target=target, read=_read))
 
     def has(self, found: PublishedLetter) -> bool:
         """Return whether a letter was put back."""
@@ -69,7 +62,7 @@ class RetryRecord:
         runs = self._runs.get(header.namespace_id, ())
         if any(a <= header.seq <= b and header.timestamp <= newest_ms for a, b, newest_ms in runs):
             return True
-        # Earlier releases retried a job for all groups, and named the mark after it.
+        # A mark that is named after the job, and not the letter, stands for all groups.
         marks = _mark(header.content_id.hex()), _mark(found.id)
         return any(each is not None and each.exists() for each in marks)
 

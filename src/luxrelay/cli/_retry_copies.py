@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
-from luxrelay.bus._retry import ONLY, originals_after
+from luxrelay.bus._retry import originals_after
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._retried import PublishedLetter, signer_of
 from luxrelay.cli.output import printable
@@ -42,13 +42,10 @@ class RetryCopies:
                 self._groups = client.call(Call(target="/v1/groups", read=self._read))
         peers = limits.get("peerId"), *limits.get("replicaRelays", ())[:_PEERS_MAX]
         self._peers = {str(each) for each in peers if each}
-        self._unknown = _Group(knows_envelopes=bool(limits.get("envelopes")))
-        if not self._unknown.knows_envelopes:  # the workers of such a relay are no newer
-            self._groups = {}
 
     def _read(self, answer: GatewayResponse) -> dict[str, _Group]:
         return {
-            str(x["group"]): _Group(int(x.get("createdAt", 0)), bool(x.get("envelopes", True)))
+            str(x["group"]): _Group(int(x["createdAt"]), bool(x["envelopes"]))
             for x in json.loads(answer.body)["groups"]
             if x["topic"] == self._topic
         }
@@ -61,7 +58,7 @@ class RetryCopies:
         Returns None, after a warning, if the retry might reach a consortium's partners and may not.
         """
         letter, names = letters[0].letter, sorted({each.letter.group for each in letters})
-        groups = {name: self._groups.get(name, self._unknown) for name in names}
+        groups = {name: self._groups.get(name, _Group()) for name in names}
         old = [name for name, group in groups.items() if not group.knows_envelopes]
         must_stay = self.is_shared and not may_cross
         if old and not letter.envelope:
@@ -69,8 +66,8 @@ class RetryCopies:
                 self._warn_left(letters[0], f"the workers of {old[0]} know no envelopes")
                 return None
             self._warn(
-                f"the group {old[0]} has workers that know no envelopes, as before 0.3.0. So every "
-                f"group of the topic runs such a retry, also a partner's, and {_UNERASED}"
+                f"the group {old[0]} has workers that know no envelopes. So every group "
+                f"of the topic runs such a retry, also a partner's, and {_UNERASED}"
             )
             return payload
         sent = unwrap(letter.envelope)[0] or MessageEnvelope()
@@ -78,7 +75,6 @@ class RetryCopies:
         named = replace(bare, groups=tuple(names))
         cluster = self._peers | {signer_of(each.header) for each in letters}
         cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
-        cluster.add(ONLY)  # also for a private topic, which may be shared later
         originals = originals_after(letter.header, sent)
         whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
         for envelope in (whole,) if must_stay else (whole, named):

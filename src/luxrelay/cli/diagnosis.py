@@ -1,8 +1,7 @@
 """Diagnoses why no messages arrive, from a running node's status. Pure.
 
 Each function takes answers of ``/v1/status``, ``/v1/limits`` or ``/v1/policies``. Reasons are the
-node's own words, so that a receipt, its log, its dashboard and `luxrelay doctor` agree. A value
-that an older node does not report is noted as unknown, never assumed to be fine.
+node's own words, so that a receipt, its log, its dashboard and `luxrelay doctor` agree.
 
 Source: decisions G36, G37.
 """
@@ -69,7 +68,7 @@ def of_status(
         network: The name that is expected; None for any.
 
     """
-    name, health = status["network"], status.get("network_health", {})
+    name, health = status["network"], status["network_health"]
     if network not in (None, name):
         yield Finding(
             "network",
@@ -86,17 +85,9 @@ def of_status(
         )
     else:
         yield Finding("network", "ok", name)
-    if "reasons" not in health:
-        yield Finding(
-            "clock",
-            "note",
-            "not reported, nor are refusals",
-            "the relay is older than this command",
-        )
-    else:
-        yield _clock(health)
-        yield _own_clock(status["time_ms"], asked_ms, answered_ms)
-        yield from _refusals(health["reasons"])
+    yield _clock(health)
+    yield _own_clock(status["time_ms"], asked_ms, answered_ms)
+    yield from _refusals(health["reasons"])
     if "role" in status:
         yield _role(status)
     yield from _peers(status)
@@ -105,8 +96,6 @@ def of_status(
         yield Finding(each["check"], state, each["text"], each["remedy"])
     if "impaired" in status:
         yield _services(status["impaired"])
-    elif status.get("fault"):  # later releases have it among their problems
-        yield Finding("store", "fail", status["fault"], "free disk space; see the log")
 
 
 def _services(impaired: JsonObject) -> Finding:
@@ -192,9 +181,6 @@ def _peers(status: JsonObject) -> Iterator[Finding]:
         yield _unless("peers", found, remedy, wrong=not count, state="note")
     if status.get("consortium"):
         yield _partners(status["consortium"]["relays"])
-    # Later releases have it among their problems.
-    if "impaired" not in status and (silence := status.get("network_health", {}).get("silence")):
-        yield Finding("peers", "fail", silence, "check the network between the relays")
     catch_up = status["catch_up"]
     if catch_up["complete"] is not None:
         found = "complete" if catch_up["complete"] else "not complete"

@@ -27,7 +27,7 @@ _COUNTS: Final = {
     "deadLettered": "dead letters",
     "expired": "expired",
 }
-"""The numbers of a group, with their headings; a relay before 0.4.0 does not divide its lag."""
+"""The numbers of a group, with their headings."""
 
 
 def register(commands: SubParsers) -> None:
@@ -118,11 +118,11 @@ def _counts(row: dict[str, Any]) -> list[object]:
     """Return the numbers; members at other relays belong to the same group."""
     if elsewhere := int(row.get("peerMembers", 0)):
         row = row | {"members": f"{row['members']} of {row['members'] + elsewhere}"}
-    return [row.get(name, "-") for name in _COUNTS]
+    return [row[name] for name in _COUNTS]
 
 
 def _oldest(row: dict[str, Any]) -> tuple[str, str]:
-    """Return the age and the holder of the oldest job; a relay before 0.3.0 names none."""
+    """Return the age and the holder of the oldest job."""
     if not (job := row.get("oldest")):
         return "-", "-"
     return rounded_duration_text(job["ageMs"]), "-" if job["holder"] is None else job[
@@ -135,8 +135,7 @@ def _read(answer: GatewayResponse) -> list[dict[str, Any]]:
         {
             **each,
             "topic": str(each["topic"]),
-            **{x: int(each[x]) for x in _COUNTS if x in each},
-            "members": int(each["members"]),
+            **{x: int(each[x]) for x in _COUNTS},
         }
         for each in json.loads(answer.body)["groups"]
     ]
@@ -179,5 +178,5 @@ def _call(relay: Connection, call: Call[Any]) -> Any:
     except ClientRefusedError as error:
         if error.status == 404 and error.where in {"", call.target}:  # the route, not the group
             listener = "admin listener" if call.method == "POST" else "gateway"
-            error.hint = f"give the {listener} of a relay that is new enough for consumer groups"
+            error.hint = f"give the {listener} of a relay"
         raise

@@ -46,9 +46,9 @@ def open_key(path: Path, passphrase_file: Path | None) -> SigningKey:
 
 
 def _open_with_file(path: Path, passphrase_file: Path) -> SigningKey:
-    """Open a key, also one that an earlier version encrypted with the file's bytes as they are.
+    """Open a key, also one that was encrypted with the undecoded bytes of the passphrase file.
 
-    Those versions took a byte order mark for a part of the passphrase, and UTF-16 without one for
+    Such a passphrase includes a byte order mark, and has UTF-16 without one read as
     UTF-8. The file may have been saved again since, so the mark is tried in any case.
     """
     saved = bytearray()
@@ -62,7 +62,7 @@ def _open_with_file(path: Path, passphrase_file: Path) -> SigningKey:
 
 
 def _undecoded(saved: bytearray) -> bytes:
-    """Return what earlier versions made of a passphrase file; empty where they refused it."""
+    """Return the first line of a passphrase file as it is; empty unless that is UTF-8."""
     try:
         return _bytes(saved.partition(b"\n")[0].decode().rstrip("\r"))
     except UnicodeDecodeError:

@@ -41,7 +41,7 @@ def _peers(arguments: argparse.Namespace) -> int:
     with chosen_relays(arguments).client() as client:
         shown_peers = client.described("/v1/peers")
         policies = client.described("/v1/policies")["policies"] if arguments.peer else ()
-    for clash in shown_peers.get("clashes", ()):  # an older node reports none
+    for clash in shown_peers["clashes"]:
         print(f"luxrelay: {_text(clash['text'])}: {_text(clash['remedy'])}", file=sys.stderr)
     rows: list[dict[str, Any]] = shown_peers["peers"]
     if arguments.peer is not None:
@@ -55,9 +55,7 @@ def _peers(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json(rows)
         return 0
-    clock = shown_peers.get("clock")
-    if clock is not None:  # an older node has none
-        print(f"clock: {clock_text(clock)}\n")
+    print(f"clock: {clock_text(shown_peers['clock'])}\n")
     shown = [
         (
             _text(row["peerId"]),

@@ -189,7 +189,8 @@ class Erasure(Messages):
     def _order(self, words: tuple[str, str], relay: Relay, wait_s: int = 0) -> bool:
         self.run.note("erase", relay=relay.name, what=" ".join(words))
         self.orders += 1
-        return self._erase(relay, *words, "--wait-s", wait_s)
+        anyway = "--allow-unmatched", "--keep-copies"  # this relay may have lost its disk
+        return self._erase(relay, *words, *anyway, "--wait-s", wait_s)
 
     def _until_confirmed(self, words: tuple[str, str]) -> None:
         """Give the order again, since the only relay that had it may have lost its disk."""

@@ -51,7 +51,13 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
             state = "open" if resolved_ms < period[1] else "lost" if own else "complete"
             if period[0] < TODAY - 2 * MS_PER_DAY:
                 state = "unknown"
-            return Resolution(state=state, resolved_ms=resolved_ms, losses=own)
+            subject = {
+                "since_ms": period[0],
+                "until_ms": period[1],
+                "topics": ("**",),
+                "relay": "r",
+            }
+            return Resolution(state=state, resolved_ms=resolved_ms, losses=own, **subject)
 
         resolver.ask = ask
         relay.signed_ms, relay.now_ms = TODAY - MS_PER_DAY - 1, time.time_ns() // 1_000_000 - 1

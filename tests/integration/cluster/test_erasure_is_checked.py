@@ -55,7 +55,7 @@ def test_what_is_dated_ahead_goes_and_new_messages_still_pass(relays, monkeypatc
     sender = "--sender", keys[1].public_field.hex()
     # The second relay has no message yet, so the orders that are given there know no date.
     for words in (("--message", first), sender):
-        erase(relays, *words, "--yes", number=2)
+        erase(relays, *words, "--yes", "--allow-unmatched", number=2)
     relays.start(1, 2)
 
     eventually(lambda: relays.holds(1) == 5, WAIT_S)
@@ -156,11 +156,34 @@ def test_a_retry_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, even
             assert (done["originals"], done["samePayload"]) == ([job] * (name != job), [])
         unmarked = worker.publish(JOBS, SECRET).content_id.hex()
 
-        done = confirmed(relays, "--sender", customer.sender)
+        assert unmarked in erase(relays, "--sender", customer.sender, "--yes").stderr
+        done = confirmed(relays, "--sender", customer.sender, "--keep-copies")
 
     counts = done["messages"], done["retries"], done["deadLetters"]
     assert (counts, done["samePayload"]) == ((2, 1, 2), [unmarked])
     confirmed(relays, "--message", unmarked)
+    assert files_with_secret(relays) == []
+
+
+def test_an_order_that_would_miss_is_not_given(relays, eventually):
+    """Neither a wrong target nor a dead letter alone; a right order can be repeated."""
+    relays.start(1, 2)
+    with Client(relays.relay(1)) as client, client.subscribe(JOBS, group="g") as jobs:
+        job = client.publish(JOBS, SECRET).content_id.hex()
+        jobs.receive(WAIT_S).reject("no")
+        (letter,) = eventually(lambda: client.history(f"{JOBS}/dead-letters").messages, WAIT_S)
+    misses = {
+        ("--topic", JOBS, "--topic", JOBS[:-1]): "--allow-unmatched",
+        ("--sender", "ab" * 20): "--allow-unmatched",
+        ("--message", letter.header.content_id.hex()): f"--message {job}",
+    }
+    for words, remedy in misses.items():
+        done = erase(relays, *words, "--yes")
+        assert (done.returncode, json.loads(done.stdout)["confirmed"]) == (1, False)
+        assert remedy in done.stderr
+    assert relays.status(1)["erasure"]["orders"] == 0
+
+    assert [confirmed(relays, "--message", job)["messages"] for _ in range(2)] == [1, 0]
     assert files_with_secret(relays) == []
 
 
@@ -176,7 +199,7 @@ def test_an_order_by_a_clock_that_is_behind_its_only_peer_is_not_confirmed(
     monkeypatch.setattr(_node_erase, "status_of", behind)
     config, key = relays.folder / "relay-1" / "relay.toml", relays.folder / "erase.key"
     words = "node", "erase", "--config", config, "--key", key, "--topic", ROOM, "--yes"
-    assert main([*map(str, words)]) == 1
+    assert main([*map(str, words), "--allow-unmatched"]) == 1
     assert "600 s behind" in capsys.readouterr().out
 
 
@@ -185,7 +208,7 @@ def test_a_connected_relay_that_is_not_listed_is_named(relays, eventually):
     relays.start(1, 2)
     eventually(lambda: relays.status(1)["peers"], WAIT_S)
 
-    done = confirmed(relays, "--topic", ROOM)
+    done = confirmed(relays, "--topic", ROOM, "--allow-unmatched")
 
     assert (len(done["relays"]), done["notAsked"]) == (1, [relays.at(2).peer_id])
     text = run_command("node", "erase", "--config", relays.folder / "relay-1" / "relay.toml").stdout

@@ -190,7 +190,8 @@ def test_a_second_process_of_a_key_does_not_publish_into_an_erased_slot(relays):
     with Client(relays.relay(1), key=key) as one, Client(relays.relay(1), key=key) as two:
         one.publish(ROOM, b"first")
         secret = two.publish(ROOM, SECRET)
-        done = confirmed(relays, "--message", secret.content_id.hex(), "--message", "ab" * 32)
+        targets = "--message", secret.content_id.hex(), "--message", "ab" * 32
+        done = confirmed(relays, *targets, "--allow-unmatched")
         assert (done["messages"], done["unmatched"]) == (1, ["ab" * 32])
         last = one.publish(ROOM, b"last")
         assert (secret.seq, last.seq) == (2, 3)

@@ -63,9 +63,9 @@ class SubscribeRequest:
     arrives; ``none``: headers only."""
     timestamps: Mapping[NamespaceId, int] = field(default_factory=dict)
     """The newest timestamp received in each lane of ``positions``, Unix milliseconds. A newer
-    message at or below the position was signed again, and is delivered. Older relays ignore it."""
+    message at or below the position was signed again, and is delivered."""
     displaced: bool = False
-    """Also send `Displaced` events. Older relays send none."""
+    """Also send `Displaced` events."""
     payload_prefix: bytes = b""
     """Deliver only messages whose payload the relay has and starts with these bytes."""
     handled: frozenset[bytes] | None = None
@@ -81,7 +81,7 @@ class SubscribeRequest:
     """In place of ``namespaces``: every topic whose name matches one of these."""
     progress: bool = False
     """The subscriber forgets lanes by the horizon: it gets `Progress`, and the start of every lane.
-    Older relays refuse it."""
+    """
     horizon_ms: int = 0
     """``positions`` lacks the lanes that the subscriber has forgotten by this horizon."""
     missed_since_ms: int = 0

@@ -74,7 +74,7 @@ class Resolution:
     until_ms: int = 0
     """Its end."""
     relay: str = ""
-    """The peer id of the relay. Release 0.6.0 leaves this and the following fields empty."""
+    """The peer id of the relay. Empty, like the following fields, if it has not judged."""
     firm: str = ""
     """The name of the relay's own member in the roster."""
     cluster: tuple[str, ...] = ()
@@ -147,7 +147,7 @@ def _texts(values: Any) -> tuple[str, ...]:
 _LOSS_KEYS: Final = {"source": str, "topic": str, "sinceMs": int, "untilMs": int, "reason": str}
 OLDER_RELAY: Final = Resolution(state="unknown", reason="the relay is of a release before 0.6.0")
 NOT_CARRIED: Final = "this relay does not carry the topic in full"
-"""The reason by which a relay of release 0.6.0 says that it has no part of a question."""
+"""The reason by which a relay says that it has no part of a question."""
 DENIED: Final = "the token allows no topic of a pattern"
 """The text with which a gateway refuses a question about a name or a pattern."""
 

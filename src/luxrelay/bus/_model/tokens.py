@@ -21,7 +21,7 @@ def has_lapsed(refusal: str) -> bool:
 
     A new JWT that is ahead of the relay's clock or keys counts too.
 
-    All releases give one code for every refused token, and gRPC carries only the text. A relay
+    Relays give one code for every refused token, and gRPC carries only the text. A relay
     forgets a revoked token, so it names the id of any well-formed token that it does not know.
     """
     return bool(_LAPSED.search(refusal))

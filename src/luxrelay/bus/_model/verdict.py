@@ -23,7 +23,6 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus._model.resolution import (
     DENIED,
-    NOT_CARRIED,
     Holder,
     PeriodState,
     PossibleLoss,
@@ -134,16 +133,13 @@ def _has_closed(answer: Resolution, question: PeriodQuestion) -> bool:
     """Return whether an answer closes the whole period, for all named members."""
     if answer.state not in {"complete", "lost"}:
         return False
-    if not answer.relay:  # release 0.6.0 does not say what it covers
-        return True
     is_whole = answer.since_ms <= question.since_ms and question.until_ms <= answer.until_ms
     return is_whole and not (question.in_each_topic and _unshared(question, [answer]))
 
 
 def _unshared(question: PeriodQuestion, said: Collection[Resolution]) -> list[str]:
     """Return the named members that none of some answers covers."""
-    is_stated = all(each.relay for each in said)
-    return sorted({*(question.members or ())} - _firms(said)) if is_stated else []
+    return sorted({*(question.members or ())} - _firms(said))
 
 
 def _firms(said: Iterable[Resolution]) -> set[str]:
@@ -189,11 +185,8 @@ def _are_peers(one: Resolution, other: Resolution) -> bool:
 
 def _carriers(cluster: _Cluster) -> _Cluster:
     """Return the answers of the relays that carry some part of the question."""
-    return {
-        address: each
-        for address, each in cluster.items()
-        if (each.topics if each.relay else each.reason != NOT_CARRIED)
-    }
+    # A relay that has not judged names neither itself nor its topics, but may carry it.
+    return {address: each for address, each in cluster.items() if each.topics or not each.relay}
 
 
 def _covers(answers: Collection[Resolution], cluster: _Cluster, subject: str) -> bool:
@@ -228,12 +221,8 @@ def _owed(answer: Resolution, others: Collection[Resolution]) -> Iterator[str]:
 def _strays(answers: Answers, absent: Mapping[str, str]) -> Iterator[str]:
     """Yield the absent relays for whose cluster no relay has answered."""
     said: Sequence[Resolution] = [x for by_relay in answers.values() for x in by_relay.values()]
-    # Release 0.6.0 names no cluster. One topic is then taken to be in one cluster, as it was there.
-    if all(each.relay for each in said) or any(map(looks_like_pattern, answers)):
-        known = {name for each in said for name in each.cluster} if absent else set()
-        yield from (
-            address for address, peer in absent.items() if known.isdisjoint((address, peer))
-        )
+    known = {name for each in said for name in each.cluster} if absent else set()
+    yield from (address for address, peer in absent.items() if known.isdisjoint((address, peer)))
 
 
 def _reasons(some: Mapping[str, Resolution], of: Collection[str]) -> str:

@@ -20,7 +20,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.archive.upkeep._closing import DayCloser, erase_names, saved_days
 from luxrelay.archive.upkeep._day_audit import audit_days
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
 from luxrelay.errors import SyncUnreachableError
 
 pytestmark = pytest.mark.slow
@@ -46,6 +46,9 @@ class Archive:
             raise SyncUnreachableError("down")
         healthy = {"resolved_ms": self.run.now_ms - 35_000, "known_since_ms": at(0.5)}
         found = Resolution(state="unknown", expired=since_ms < self.expired_ms, **healthy | said)
+        shares = tuple(MemberShare(each, ("**",)) for each in members or ())
+        found = replace(found, relay=relay, cluster=(relay,), topics=("**",), members=shares)
+        found = replace(found, since_ms=since_ms, until_ms=until_ms)
         losses = (*(x for x in found.losses if x.since_ms < until_ms and since_ms < x.until_ms),)
         if members is not None:
             found = replace(found, **healthy, holders=())

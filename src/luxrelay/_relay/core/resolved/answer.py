@@ -29,6 +29,7 @@ from luxrelay._relay.core.resolved.values import (
     parsed,
 )
 from luxrelay.bus._model.resolution import (
+    NOT_CARRIED,
     Holder,
     MemberShare,
     PeriodState,
@@ -63,7 +64,7 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
     """Return the answer, without what has expired since."""
     carried = [known_since(table.carried, each) for each in question.ttls_ms]
     if not carried or None in carried:
-        return unknown(table, question, "this relay does not carry the topic in full")
+        return unknown(table, question, NOT_CARRIED)
     known_ms = max([table.since_ms, *filter(None, carried)])
     reason = "the period begins before this relay's records" * (question.since_ms < known_ms)
     shares = {source.name: _shared_with(table, source, question) for source in table.shared}
