@@ -25,6 +25,7 @@ from luxrelay.client._logs.destination import (
     relay_places,
 )
 from luxrelay.client._logs.location import spools_folder
+from luxrelay.client._logs.migration import migrate
 from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.shipper import SPOOL_KEY, LogRoute
 from luxrelay.client._logs.spool import LogSpool, spools_in
@@ -48,7 +49,7 @@ def register(commands: SubParsers) -> None:
     """Add the command."""
     summary = "list and ship the records that logging handlers have left"
     group = add_command(commands, "logs", summary, "luxrelay logs ship", _list)
-    group.set_defaults(folders=[], json=False)
+    group.set_defaults(folders=[], json=False, key=None)
     actions = group.add_subparsers(dest="action", metavar="ACTION")
     summary = "list the spools, with the number of records that are not stored"
     listed = add_command(actions, "list", summary, "luxrelay logs list", _list)
@@ -65,7 +66,9 @@ def register(commands: SubParsers) -> None:
         parser.add_argument("--json", action="store_true", help="print JSON")
     add_gateway(ship)
     ship.set_defaults(prepare=_prepare)
-    words = "the handler's key (default: the file that the handler was given)"
+    words = "the handler's key, beside which a user without a home has the spools"
+    listed.add_argument("--key", type=local_path, metavar="FILE", help=words)
+    words += " (default: the file that the handler was given)"
     ship.add_argument("--key", type=local_path, metavar="FILE", help=words)
     words = "with FOLDER: sign with this key in place of the handler's"
     ship.add_argument("--new-key", type=local_path, metavar="FILE", help=words)
@@ -101,8 +104,9 @@ def _ship(arguments: argparse.Namespace) -> int:
 
 def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     """List the spools, after shipping them if there are relays. One failure stops no other."""
-    root, status, rows = spools_folder(), 0, list[dict[str, Any]]()
-    for spool in _spools(arguments.folders, root, with_served=relays is None):
+    key_file = "" if arguments.key is None else str(arguments.key.absolute())
+    root, status, rows = spools_folder(key_file), 0, list[dict[str, Any]]()
+    for spool in _spools(arguments.folders, root, key_file, with_served=relays is None):
         is_chosen = bool(arguments.folders) or (spool.folder.parent == root and spool.is_own())
         row, trouble = _row(spool, even_if_empty=bool(arguments.folders)), ""
         if is_chosen:
@@ -130,8 +134,13 @@ def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     return status
 
 
-def _spools(named: Sequence[Path], root: Path, *, with_served: bool) -> list[LogSpool]:
+def _spools(
+    named: Sequence[Path], root: Path, key_file: str, *, with_served: bool
+) -> list[LogSpool]:
     """Return the named spools, where a user's folder stands for all in it; without names, all."""
+    if not (root.is_absolute() or named):
+        hint = "give the handler's key with --key, its XDG_STATE_HOME, or the spool's folder"
+        raise InputError("the user has no writable home, so the spools are elsewhere", hint=hint)
     spools, folder = [], root.parent
     try:
         for folder in map(Path.resolve, named):
@@ -141,7 +150,7 @@ def _spools(named: Sequence[Path], root: Path, *, with_served: bool) -> list[Log
                 spools += [each for each in found if with_served or not each.is_served()]
             else:
                 spools.append(LogSpool(folder, of_any_user=True))
-        return spools if named else list(spools_of_all_users(root))
+        return spools if named else list(spools_of_all_users(root, key_file))
     except OSError as error:
         what = f"{folder} cannot be read: {error.strerror}"
         raise InputError(what, hint=_SAME_FOLDER) from error
@@ -172,11 +181,12 @@ def _handle(arguments: argparse.Namespace, relays: Connection | None, spool: Log
             return ""
         destination = _destination(arguments, relays, spool)
         with _keeping_owner(spool):
+            migrate(spool)
             if spool.pending() != {}:
                 _ship_spool(arguments, relays, spool, destination)
             spool.sweep()
         if USER_FOLDER.fullmatch(spool.folder.parent.name):
-            note_if_empty(spool.folder.parent)
+            note_if_empty(spool.folder.parent, destination.key_file)
     except (LuxRelayError, OSError) as error:
         why = getattr(error, "strerror", None) or " ".join(str(error).split())
         return f"{spool.folder}: {why}"

@@ -22,6 +22,7 @@ from luxrelay.client._io.credentials import TokenCallback
 from luxrelay.client._io.references import when_unreferenced
 from luxrelay.client._logs.destination import LogDestination
 from luxrelay.client._logs.location import spools_folder
+from luxrelay.client._logs.migration import migrate
 from luxrelay.client._logs.process import (
     OPEN_HANDLERS,
     LoggingProcess,
@@ -37,7 +38,7 @@ from luxrelay.client._logs.spool import LogSpool
 from luxrelay.client._sender import make_sender
 from luxrelay.client.client import Relays, _connection
 from luxrelay.client.connection import Connection, RelayContext, Tokens
-from luxrelay.errors import ClientArgumentError
+from luxrelay.errors import ClientArgumentError, ClientFileError
 
 _WAIT_S: Final = 8.0
 """Long enough for a failover, and below the 10 s after which Docker kills a container."""
@@ -50,7 +51,8 @@ class LogHandler(logging.Handler):
     """Publishes log records to a topic in packs, in the background.
 
     A log call writes its record to a file under ``$XDG_STATE_HOME/luxrelay``, so the record
-    outlasts its process. The handlers of one user with the same topic, relays and key share that
+    outlasts its process. The file is synced each second and at `flush`.
+    The handlers of one user with the same topic, relays and key share that
     spool, and ship what any of them has left. A normal exit flushes it. At its start, a handler
     names on standard error the other spools whose records no running process ships.
 
@@ -67,7 +69,8 @@ class LogHandler(logging.Handler):
         level: The lowest level that it publishes.
         key: The sender's key or its file, for all processes of one machine. None generates
             one, which is kept in the spool.
-        queue_bytes_max: A process's queue is full when so many bytes are not stored yet.
+        queue_bytes_max: A process's queue is full when so many bytes are not stored yet. By default
+            it is full when the disk nearly is.
         block_s: Seconds for which log calls wait at a full queue while nothing is stored. After
             that they drop their records: at once with 0, and never with ``math.inf``.
         wait_s: Seconds for which `flush`, `close` and the exit wait while nothing is stored.
@@ -80,6 +83,7 @@ class LogHandler(logging.Handler):
 
     Raises:
         ClientArgumentError: the topic, a field or a limit is invalid.
+        ClientFileError: there is no lasting folder for the spool.
         KeyFileError: the key file cannot be used.
     """
 
@@ -91,7 +95,7 @@ class LogHandler(logging.Handler):
         *,
         level: int | str = logging.NOTSET,
         key: SigningKey | Path | str | None = None,
-        queue_bytes_max: int = 32 * 1024 * 1024,
+        queue_bytes_max: int | None = None,
         block_s: float = 0.0,
         wait_s: float = _WAIT_S,
         fee: PrepaidPayer | FeePayer | None = None,
@@ -102,7 +106,16 @@ class LogHandler(logging.Handler):
     ) -> None:
         namespace_of(checked_topic(topic))
         self._encoder = RecordEncoder(fields, host=host)
-        self._bytes_max = int(min(_limit(queue_bytes_max, "queue_bytes_max", 1), sys.maxsize))
+        self._bytes_max: int | None = None
+        if queue_bytes_max is not None:
+            self._bytes_max = int(min(_limit(queue_bytes_max, "queue_bytes_max", 1), sys.maxsize))
+        self._key_file = str(Path(key).absolute()) if isinstance(key, Path | str) else ""
+        if not spools_folder(self._key_file).is_absolute():
+            raise ClientFileError(
+                "the user has no writable home, so log records would not outlast an outage",
+                where="LogHandler",
+                hint="set XDG_STATE_HOME to a folder that lasts, or give key a file in one",
+            )
         self._block_s, self._wait_s = _limit(block_s, "block_s", 0), _limit(wait_s, "wait_s", 0)
         connection = _connect(relays, token)
         # Read now: a worker may have given up the right to read the key's file.
@@ -111,7 +124,7 @@ class LogHandler(logging.Handler):
             topic=topic,
             relays=connection.urls,
             sender="" if key is None else sender_address(sender.key.public_field).hex(),
-            key_file=str(Path(key).absolute()) if isinstance(key, Path | str) else "",
+            key_file=self._key_file,
             replicas=replicas,
             trusted_relays=tuple(sender.trusted_relays),
             withhold_topics=connection.withhold_topics,
@@ -161,7 +174,7 @@ class LogHandler(logging.Handler):
             queue.prepare_for_fork()
 
     def flush(self) -> None:
-        """Wait until the spool's records are stored; after ``wait_s``, say so on standard error."""
+        """Sync the spool and wait until it is stored; after ``wait_s``, say so on stderr."""
         if SHIPPING.get() or is_configuring() or self not in OPEN_HANDLERS:
             return
         queue = self._queue(process := this_process())
@@ -196,7 +209,7 @@ class LogHandler(logging.Handler):
 
     def _spool(self) -> LogSpool:
         """Return the spool of the present user, whom a worker may have changed since the fork."""
-        return LogSpool(spools_folder() / self._route.destination.folder_name)
+        return LogSpool(spools_folder(self._key_file) / self._route.destination.folder_name)
 
     def _queue(self, process: LoggingProcess) -> LogQueue:
         if (queue := self._queues.get(process)) is not None and not queue.ended:
@@ -211,7 +224,8 @@ class LogHandler(logging.Handler):
         return queue
 
     def _ship_leftovers(self, process: LoggingProcess) -> None:
-        if not (spool := self._spool()).pending() or process.is_exiting:
+        migrate(spool := self._spool())
+        if not spool.pending() or process.is_exiting:
             return
         is_first = all(each.spool.folder != spool.folder for each in list(process.queues))
         queue = self._queue(process)

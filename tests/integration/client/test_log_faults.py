@@ -4,10 +4,12 @@ import logging
 import os
 import subprocess
 import sys
+import threading
 
 import pytest
 from ports import held_port
 
+from luxrelay._base.os.files import DISK
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 
 from .conftest import started
@@ -19,7 +21,7 @@ __all__ = ["audit", "run", "state"]
 pytestmark = pytest.mark.slow
 
 
-def test_a_user_without_a_home_has_a_spool_in_the_temporary_folder(run, relay, topic, tmp_path):
+def test_a_user_without_a_home_has_a_spool_beside_the_key(run, relay, topic, tmp_path):
     code = """
         del os.environ["XDG_STATE_HOME"]
         os.environ.update(HOME=os.devnull, TMPDIR=os.getcwd())
@@ -27,11 +29,25 @@ def test_a_user_without_a_home_has_a_spool_in_the_temporary_folder(run, relay, t
         for text in "012":
             in_child(lambda: logging.info(text))
     """
-    (line,) = run(program(code)).splitlines()
-    assert "XDG_STATE_HOME" in line
+    assert run(program(code)) == ""
     assert texts_in(relay, topic) == numbers(3)
     assert_one_sequence(relay, topic)
-    assert not (tmp_path / f"luxrelay-{os.geteuid()}").stat().st_mode & 0o077
+    (spools,) = tmp_path.glob("*luxrelay-*/logs-*")
+    assert spools.parent.name == f".luxrelay-{os.geteuid()}"
+    assert not spools.stat().st_mode & 0o077
+
+
+@pytest.mark.parametrize("by_flush", [False, True])
+def test_records_are_synced_during_an_outage(audit, topic, monkeypatch, eventually, by_flush):
+    """Without a flush, by the shipping thread: a log call does not wait for the disk."""
+    threads = set()
+    monkeypatch.setattr(DISK, "sync", lambda _: threads.add(threading.current_thread()))
+    logger, handler = audit(topic, f"127.0.0.1:{held_port()}", wait_s=0)
+    logger.info("kept")
+    if by_flush:
+        handler.flush()
+    eventually(lambda: threads)
+    assert (threading.current_thread() in threads) == by_flush
 
 
 def test_a_child_without_a_spool_waits_for_a_relay_that_is_there(run, relay, topic, state):

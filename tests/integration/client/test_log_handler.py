@@ -133,12 +133,16 @@ def test_named_fields_and_the_host_become_attributes(audit, relay, topic):
     logger, handler = audit(topic, relay, fields=["user_id", "path"], host="web-1")
     logger.info("a", extra={"user_id": 0, "path": "/\0\udc80", "password": "secret"})
     logger.info("b", extra={"user_id": Broken(), "path": "€" * 9999})
-    logger.info("c", extra={"user_id": None})
+    logger.info("c", extra={"user_id": None, "path": "x" * 9999})
     handler.flush()
     assert [dict(list(x.attributes.items())[3:]) for x in records_in(relay, topic)] == [
         {"host": "web-1", "user_id": "0", "path": "/\\x00\\udc80"},
-        {"host": "web-1", "user_id": "<unprintable Broken>", "path": "€" * 341},
-        {"host": "web-1"},
+        {
+            "host": "web-1",
+            "user_id": "<unprintable Broken>",
+            "path": "€" * 2038 + "...[cut from 29997 bytes]",
+        },
+        {"host": "web-1", "path": "x" * 9999},
     ]
 
 

@@ -148,7 +148,7 @@ class BatchRecorder(Recorder):
             backlog.signer.next_seq = 1
 
     async def remember(self, network: NetworkIdentity, *, record: bool) -> None:
-        """Keep the last sequence, and take over what a handler of 0.5.0 has left in the outbox."""
+        """Keep the last sequence, and take over a batch that is in the outbox and in no spool."""
         await super().remember(network, record=False)
         with closing(PublisherOutbox(self._backlog.signer.namespace_id, network)) as outbox:
             if record and outbox.has_records() and await outbox.take_over(self._backlog.restore):
@@ -158,7 +158,7 @@ class BatchRecorder(Recorder):
 
     def mark(self, network: NetworkIdentity) -> LaneMark:
         """Return the lane's last sequence, kept beside the spools so that it needs no home."""
-        home, lane = spools_folder().parent, self._backlog.signer.namespace_id
+        home, lane = spools_folder(self._key_file).parent, self._backlog.signer.namespace_id
         return LaneMark(lane, str(network), home if home.is_absolute() else None)
 
     async def admit(self) -> None:

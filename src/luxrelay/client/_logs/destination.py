@@ -13,21 +13,21 @@ from typing import Final
 
 from luxrelay._base.os.files import read_bounded
 from luxrelay._base.os.formats import check_version
-from luxrelay._base.os.system import open_file, sync
+from luxrelay._base.os.system import open_file
 from luxrelay._base.parsing.text import parse_json
 from luxrelay.client.connection import file_errors
 from luxrelay.client.exchange import Endpoint
 from luxrelay.errors import ClientFileError
 
 DESCRIPTION: Final = "spool.json"
-_COPY: Final = "spool.copy"
+COPY: Final = "spool.copy"
 """Written once and synced. The original is rewritten in place, so a power cut can empty it."""
 _VERSION: Final = 1
 _BYTES_MAX: Final = 64 * 1024
 
 
 class NewerSpoolError(ClientFileError):
-    """A later release has written the spool."""
+    """The spool has a newer format."""
 
 
 def relay_places(urls: Sequence[str]) -> set[str]:
@@ -45,6 +45,7 @@ class LogDestination:
     """The address of the handler's key; empty if the spool has the key."""
     key_file: str = ""
     replicas: int = 1
+    """1 also for a handler that leaves the number to the relays, so that both find one spool."""
     trusted_relays: Sequence[str] = ()
     withhold_topics: bool = False
     bound_network: str | None = None
@@ -69,7 +70,7 @@ class LogDestination:
             raise
         except ClientFileError:
             with suppress(ClientFileError):
-                return cls._read(folder / _COPY)
+                return cls._read(folder / COPY)
             raise
 
     @classmethod
@@ -85,18 +86,8 @@ class LogDestination:
         data = json.dumps({"version": _VERSION, **asdict(self)}).encode()
         _overwrite(folder / DESCRIPTION, data)
         with suppress(OSError):
-            if not (copy := folder / _COPY).exists() or not copy.stat().st_size:
+            if not (copy := folder / COPY).exists() or not copy.stat().st_size:
                 _overwrite(copy, data)
-
-
-def sync_description(folder: Path) -> None:
-    """Make the copy of a spool's description outlast a power cut; this may take long."""
-    with suppress(OSError):
-        handle = open_file(folder / _COPY, os.O_RDWR, follow_links=False)
-        try:
-            sync(handle)
-        finally:
-            os.close(handle)
 
 
 def _overwrite(path: Path, data: bytes) -> None:

@@ -29,8 +29,8 @@ _IMPORTING_PID: Final = os.getpid()
 OPEN_HANDLERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
-def _own_spools() -> set[Path]:
-    return {each._spool().folder for each in list(OPEN_HANDLERS)}  # noqa: SLF001
+def _own_spools() -> dict[Path, str]:
+    return {each._spool().folder: each._key_file for each in list(OPEN_HANDLERS)}  # noqa: SLF001
 
 
 class LoggingProcess:

@@ -28,7 +28,6 @@ from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._blocking.threads import ThreadWakeup
 from luxrelay.client._io.flags import AsyncioFlag
 from luxrelay.client._io.runtime import AnyioRuntime
-from luxrelay.client._logs.destination import sync_description
 from luxrelay.client._logs.records import dropped_in
 from luxrelay.client._logs.reports import SHIPPING, ThrottledReport, report
 from luxrelay.client._logs.shipper import LogRoute, LogShipper
@@ -56,8 +55,11 @@ _CATCH_UP_PAUSES: Final = 5
 class LogQueue:
     """Takes records at once, and ships from `start` to `close`; see `LogHandler` for the limits."""
 
-    def __init__(self, route: LogRoute, spool: LogSpool, bytes_max: int, wait_s: float) -> None:
+    def __init__(
+        self, route: LogRoute, spool: LogSpool, bytes_max: int | None, wait_s: float
+    ) -> None:
         self.spool, self.wait_s, self._topic = spool, wait_s, route.destination.topic
+        self._key_file = route.destination.key_file
         self.writer = SpoolWriter(spool, route.destination, bytes_max)
         self.shipper = LogShipper(route, spool, self.writer)
         self.on_end: Callable[[], object] = lambda: None
@@ -148,6 +150,7 @@ class LogQueue:
 
     def flush(self, wait_s: float, *, extend: bool = True) -> bool:
         """Return whether the records so far are stored before ``wait_s`` without progress."""
+        self.spool.sync()  # first, because the process may be killed while it waits
         reached, began = self._goal(), time.monotonic()
         self._wait(
             lambda: reached() or self.shipper.refused_at > began, wait_s, began, extend=extend
@@ -230,7 +233,7 @@ class LogQueue:
             say(
                 f"{'at least ' * (count == _COUNTED_MAX)}{count} log records for {self._topic} are "
                 f"still queued in {self.spool.folder} ({why}); the next handler with these "
-                "settings or `luxrelay logs ship` sends them"
+                "settings sends them, or `luxrelay logs ship` with that folder"
             )
         elif not self.ended:
             say(f"log records for {self._topic} are still queued ({why})")
@@ -296,14 +299,12 @@ class LogQueue:
                 self._thread.stop()
 
     async def _maintain(self) -> bool:
-        is_synced = False
         while True:
             await anyio.sleep(_WATCH_S)
-            # The shipping task does this sync, because a log call must not wait for the disk.
-            if self._serving is not None and not is_synced:
-                is_synced = True
-                sync_description(self.spool.folder)
             self.writer.maintain()
+            # Here, because a log call must not wait for the disk. The process with the turn also
+            # syncs for those that have ended.
+            self.spool.sync(None if self.shipper.has_turn else self.writer.slot)
             self.on_watch()
             if self._is_finished():
                 return True
@@ -374,7 +375,7 @@ class LogQueue:
         self.on_end()
         self._release(lost, doubtful)  # first: a caller that sees the end may exit the process
         if USER_FOLDER.fullmatch((spools := self.spool.folder.parent).name):
-            note_if_empty(spools)
+            note_if_empty(spools, self._key_file)
         self.ended = True
         self._release([], 0)
         self._notify()

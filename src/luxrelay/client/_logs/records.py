@@ -16,8 +16,8 @@ from luxrelay.client._core.activity import LOG
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 
 TEXT_BYTES_MAX: Final = 1024 * 1024
-_NAME_CHARS_MAX: Final = 256
 _VALUE_BYTES_MAX: Final = 1024
+"""Of the handler's own attributes."""
 _FIELDS_MAX: Final = 32
 _FIELDS_BYTES_MAX: Final = 12 * 1024
 """What the 16 KiB of a record's attributes leave beside the handler's own."""
@@ -28,21 +28,40 @@ def _cut(data: bytes, bytes_max: int) -> bytes:
     return data if len(data) <= bytes_max else data[:bytes_max].decode(errors="ignore").encode()
 
 
-def _attribute(name: str, value: object, bytes_max: int = _VALUE_BYTES_MAX) -> bytes:
-    """Return one attribute of an envelope; no value may keep its record out of the log."""
+def _encoded(value: object) -> bytes:
+    """Return the bytes of an attribute's value; no value may keep its record out of the log."""
     try:
         text = str(value)
     except Exception:  # noqa: BLE001 - the application's own __str__
         text = f"<unprintable {type(value).__name__}>"
-    data = _cut(text.replace("\0", "\\x00").encode(errors="backslashreplace"), bytes_max)
+    return text.replace("\0", "\\x00").encode(errors="backslashreplace")
+
+
+def _entry(name: str, data: bytes, bytes_max: int) -> bytes:
+    """Return one attribute of an envelope; a value that is too long ends with a mark."""
+    if len(data) > bytes_max:
+        mark = b"...[cut from %d bytes]" % len(data)
+        data = _cut(data, bytes_max - len(mark)) + mark
     return b"%c%b%b%b" % (len(name), name.encode(), len(data).to_bytes(2), data)
+
+
+def _attribute(name: str, value: object) -> bytes:
+    return _entry(name, _encoded(value), _VALUE_BYTES_MAX)
+
+
+def _field_attributes(values: dict[str, bytes]) -> list[bytes]:
+    """Return all values whole if they fit together; otherwise each may have an equal share."""
+    share = _FIELDS_BYTES_MAX
+    if sum(map(len, values)) + sum(map(len, values.values())) > _FIELDS_BYTES_MAX:
+        share //= len(values)
+    return [_entry(name, data, share - len(name)) for name, data in values.items()]
 
 
 @lru_cache(maxsize=256)
 def _standard_parts(level: str, logger: str, second: int) -> tuple[bytes, bytes]:
     """Return the three standard attributes, as the bytes before and after the microseconds."""
     moment = datetime.fromtimestamp(second, UTC).isoformat(timespec="microseconds")
-    values = {"level": level[:_NAME_CHARS_MAX], "logger": logger[:_NAME_CHARS_MAX], "time": moment}
+    values = {"level": level, "logger": logger, "time": moment}
     before, _, after = b"".join(map(_attribute, values, values.values())).rpartition(b"000000")
     return before, after
 
@@ -79,11 +98,7 @@ class RecordEncoder:
             raise ClientArgumentError("True, False or a name is expected", where="host")
         name = socket.gethostname() if host is True else host
         self._host = [_attribute("host", name)] if name else []
-        names = _checked_fields(fields, _OWN_NAMES | {"host"} if name else _OWN_NAMES)
-        self._fields = [
-            (each, min(_VALUE_BYTES_MAX, _FIELDS_BYTES_MAX // len(names) - len(each)))
-            for each in names
-        ]
+        self._fields = _checked_fields(fields, _OWN_NAMES | {"host"} if name else _OWN_NAMES)
 
     def row(self, record: logging.LogRecord, text: str) -> Row:
         """Return the payload and the attributes of a record with this formatted text."""
@@ -91,9 +106,9 @@ class RecordEncoder:
         if len(payload) > TEXT_BYTES_MAX:  # the relay would refuse a larger record
             more.append(_attribute("truncated", len(payload)))
             payload = _cut(payload, TEXT_BYTES_MAX)
-        for name, bytes_max in self._fields:
-            if (value := getattr(record, name, None)) is not None:
-                more.append(_attribute(name, value, bytes_max))
+        if self._fields:
+            given = ((name, getattr(record, name, None)) for name in self._fields)
+            more += _field_attributes({name: _encoded(x) for name, x in given if x is not None})
         return payload, _attributes(str(record.levelname), str(record.name), record.created, more)
 
 

@@ -14,7 +14,7 @@ so a record's text cannot pass for one.
 A file cannot show that it has lost its end. So after each append, the writer stores the segment's
 length as a counter in a second file, the *length file*. That file is created after the segment and
 deleted before it. A segment that is shorter than its length file says, or missing, has therefore
-lost records. Segments of 0.6.0 have no length file. All methods raise OSError.
+lost records. A segment may lack that file. All methods raise OSError.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from luxrelay.bus._pack import Row
 from luxrelay.client._logs.records import TEXT_BYTES_MAX
 
 SEGMENT_BYTES: Final = 256 * 1024
-"""The size from which a segment takes no further record."""
+SEGMENT_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The sizes from which a segment takes no further record, in a short queue and in a long one."""
 SEGMENT_NAME: Final = re.compile(r"([0-9]{1,4})-([0-9]{12})-[0-9a-f]{16}\.records")
 """Slot, index, and a random part, so that a saved position never applies to a later file."""
 LENGTH_SUFFIX: Final = ".length"

@@ -94,6 +94,11 @@ class LogShipper:
         return (lane.trouble if (lane := self._lane) else "") or self._trouble
 
     @property
+    def has_turn(self) -> bool:
+        """Whether this process ships the records of all."""
+        return self._turn is not None
+
+    @property
     def is_asked_to_yield(self) -> bool:
         """Whether another process has records that only it can ship."""
         return self._spool.request_stamp() != self._request_stamp

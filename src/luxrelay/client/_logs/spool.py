@@ -5,7 +5,7 @@
 ``SLOT.lock``        held by the process that writes the segments of this slot
 ``SLOT-….records``   a `SpoolSegment`, with its length file; only a slot's last one can grow
 ``turn.lock``        held by the process that ships; touched when it has stored a batch
-``stored``           touched with ``turn.lock``, except by a process of 0.6.0
+``stored``           touched with ``turn.lock``; see `migration.py`
 ``serving-N.lock``   held by a process that is trying to ship, also between its turns
 ``batch.json``       the batch that is under way, as it was signed
 ``key.pem``          the key of handlers that were given none
@@ -31,10 +31,11 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from luxrelay._base.os.files import DISK
 from luxrelay._base.os.system import FileLock, is_locked, open_file, open_to_others
 from luxrelay.bus._pack import Row
-from luxrelay.client._logs.destination import DESCRIPTION, LogDestination
-from luxrelay.client._logs.location import empty_marker
+from luxrelay.client._logs.destination import COPY, DESCRIPTION, LogDestination
+from luxrelay.client._logs.location import empty_marker, link_spools
 from luxrelay.client._logs.records import drop_notice
 from luxrelay.client._logs.reports import ThrottledReport
 from luxrelay.client._logs.segment import (
@@ -52,7 +53,7 @@ _SHORTENED: Final = (
 )
 SLOTS_MAX: Final = 4096
 _TURN: Final = "turn.lock"
-_STORED: Final = "stored"
+STORED: Final = "stored"
 _IDLE_SPOOLS_MAX: Final = 64
 """Beyond so many, empty spools are deleted after `_IDLE_S`: a topic may be named for its day."""
 _IDLE_S: Final = 86_400
@@ -89,6 +90,16 @@ def write_private(path: Path, data: bytes) -> None:
         file.write(data)
 
 
+def sync_file(path: Path) -> None:
+    """Make a file's contents outlast a power cut, if it exists; raises OSError."""
+    with suppress(FileNotFoundError):
+        handle = open_file(path, os.O_RDWR, follow_links=False)
+        try:
+            DISK.sync(handle)
+        finally:
+            os.close(handle)
+
+
 def _require_own(folder: Path) -> None:
     found = folder.lstat()
     if hasattr(os, "geteuid") and found.st_uid != os.geteuid():
@@ -108,6 +119,8 @@ class LogSpool:
         """What is stored although its segment could not be marked."""
         self._report, self._report_loss = ThrottledReport(), ThrottledReport()
         self._was_listed = False
+        self._synced: dict[str, SegmentPosition | None] = {}
+        """How far each segment is synced; None once that is all that it will ever have."""
 
     def create(self, destination: LogDestination) -> None:
         """Make or repair the folder; raises OSError."""
@@ -119,9 +132,10 @@ class LogSpool:
             _require_own(folder)
             if open_to_others(folder.stat()):  # Kubernetes opens a volume to its fsGroup
                 folder.chmod(0o700)
-        for name in (_TURN, _STORED):
+        for name in (_TURN, STORED):
             os.close(open_file(self.folder / name, os.O_RDWR | os.O_CREAT, follow_links=False))
         destination.write(self.folder)
+        link_spools(self.folder.parent, destination.key_file)
         if is_new:
             self._delete_unused_spools()
 
@@ -208,19 +222,6 @@ class LogSpool:
         """Return a number that `ask_for_turn` changes, as does deleting the folder."""
         return self._touched(DESCRIPTION)
 
-    def _was_shipped_by_older(self, segment: SpoolSegment) -> bool:
-        """Return whether a segment is gone, and 0.6.0 has stored a batch since it was written.
-
-        That release deletes a stored segment but not its length file, which would look like a loss.
-        """
-        # Read this stamp first, because `mark_stored` touches its file last.
-        stamp = self.progress_stamp()
-        return (
-            0 < self._touched(_STORED) < stamp
-            and self._touched(segment.length_path.name) <= stamp
-            and not segment.path.exists()
-        )
-
     # Reading.
 
     def slots(self) -> dict[int, list[SpoolSegment]]:
@@ -253,8 +254,6 @@ class LogSpool:
         try:
             stored, written = segment.positions()
         except FileNotFoundError:  # it was stored and deleted
-            return SegmentPosition(), SegmentPosition()
-        if not stored.offset and self._was_shipped_by_older(segment):
             return SegmentPosition(), SegmentPosition()
         return max(stored, self._unmarked.get(segment.name, stored)), written
 
@@ -351,6 +350,38 @@ class LogSpool:
         entries = chain.from_iterable(map(self._of_slot, self._readable_slots().values()))
         return sum(1 for _ in islice(entries, count_max))
 
+    def sync(self, slot: int | None = None) -> None:
+        """Make the unstored records of one slot, or of all, outlast a power cut; this may block."""
+        before = self._synced
+        synced: dict[str, SegmentPosition | None] = {}
+        try:
+            for number, segments in self._readable_slots().items():
+                for segment in segments:
+                    known = before.get(segment.name, SegmentPosition(0))
+                    if known is not None and slot in {None, number}:
+                        known = self._sync_segment(segment, known, may_grow=segment is segments[-1])
+                    synced[segment.name] = known
+        except OSError as error:
+            self._report(f"log records in {self.folder} cannot be synced: {error.strerror}")
+        else:
+            self._synced = synced
+
+    def _sync_segment(
+        self, segment: SpoolSegment, known: SegmentPosition, *, may_grow: bool
+    ) -> SegmentPosition | None:
+        stored, written = self._positions(segment)
+        if not (stored.covers(written) or known.covers(written)):
+            # In this order, the length on the disk is never that of records which are not.
+            sync_file(segment.path)
+            sync_file(segment.length_path)
+            if not known.offset:  # its name is new, and so may the spool be
+                sync_file(self.folder / COPY)
+                for folder in (self.folder, self.folder.parent, self.folder.parent.parent):
+                    with suppress(PermissionError):
+                        DISK.sync_folder(folder)
+            known = written
+        return known if may_grow else None
+
     # After storing.
 
     def mark_stored(self, ends: Mapping[str, SegmentPosition]) -> None:
@@ -362,15 +393,8 @@ class LogSpool:
             except OSError as error:  # a copy-on-write file system needs space even for this
                 self._unmarked[name] = end
                 self._report(f"log records in {segment.path} may be sent twice: {error.strerror}")
-        slots = self._readable_slots().values()
-        # Delete what 0.6.0 has shipped now: touching the stamps below removes the sign of it.
-        if self._touched(_STORED) < self.progress_stamp():
-            for segment in chain.from_iterable(slots):
-                with suppress(OSError):
-                    if self._was_shipped_by_older(segment):
-                        segment.delete()
-        self._touch(_STORED, _TURN)
-        for segments in slots:
+        self._touch(STORED, _TURN)
+        for segments in self._readable_slots().values():
             self.delete_stored(segments[:-1])
 
     def delete_stored(self, segments: Sequence[SpoolSegment]) -> None:

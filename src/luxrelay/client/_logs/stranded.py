@@ -12,7 +12,7 @@ import os
 import re
 import shlex
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -20,7 +20,14 @@ from typing import Final
 from luxrelay._base.os.system import open_file
 from luxrelay.client._blocking.threads import start_beside
 from luxrelay.client._logs.destination import LogDestination
-from luxrelay.client._logs.location import empty_marker, other_state_folders, spools_folder
+from luxrelay.client._logs.location import (
+    empty_marker,
+    link_spools,
+    linked_spools,
+    other_state_folders,
+    spools_folder,
+    spools_link,
+)
 from luxrelay.client._logs.reports import report
 from luxrelay.client._logs.spool import LogSpool, spools_in
 from luxrelay.errors import ClientFileError
@@ -34,26 +41,26 @@ _SETTLE_S: Final = 1.0
 _AGAIN_S: Final = 60.0
 
 
-def spools_of_all_users(own: Path) -> Iterator[LogSpool]:
-    """Yield the spools in a `spools_folder`, in those beside it, and in `other_state_folders`.
+def spools_of_all_users(own: Path, key_file: str = "") -> Iterator[LogSpool]:
+    """Yield the spools in a `spools_folder`, beside it, in `other_state_folders` and by links.
 
     A user's folder that cannot be listed is yielded as one spool, which cannot be read either.
     Raises OSError if the state folder cannot be listed.
     """
     folders: list[Path] = []
     with suppress(FileNotFoundError):
-        folders += sorted(own.parent.iterdir())
-    for state in other_state_folders(own):
+        folders += sorted(own.parent.iterdir()) if own.is_absolute() else ()
+    for state in other_state_folders(own, key_file):
         with suppress(OSError):  # such as the home of root, which HOME may name for any user
             folders += sorted(state.iterdir())
-    for folder in folders:
+    for folder in dict.fromkeys([*folders, *linked_spools(key_file)]):
         if USER_FOLDER.fullmatch(folder.name):
             try:
                 yield from spools_in(folder, of_any_user=True)
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except OSError:
-                if folder == own or not empty_marker(folder).exists():
+                if folder == own or not os.path.exists(empty_marker(folder)):  # noqa: PTH110  it may be unreadable
                     yield LogSpool(folder, of_any_user=True)
 
 
@@ -95,16 +102,16 @@ class StrandedReport:
     spool of the second. So the report waits for the first log call, fork or exit, or `_SETTLE_S`.
 
     Args:
-        own_spools: Returns the folders of this process's open handlers.
+        own_spools: Returns the folders of this process's open handlers, with their key files.
     """
 
-    def __init__(self, own_spools: Callable[[], Collection[Path]]) -> None:
+    def __init__(self, own_spools: Callable[[], Mapping[Path, str]]) -> None:
         self._own_spools = own_spools
         self._due_at = math.inf
         self._looked_at = time.monotonic()
         self._named: set[Path] = set()
-        self.pending: list[Path] = []
-        """The `spools_folder` to report on, in a list: `pop` is atomic, so one caller gets it."""
+        self.pending: list[None] = []
+        """Has an item while a report is due: `pop` is atomic, so one caller gets it."""
 
     def postpone(self) -> None:
         """Hold the report back while a handler starts, which may take seconds."""
@@ -119,8 +126,8 @@ class StrandedReport:
             if self._due_at == due_at:
                 self.write()
 
-        if next(self._stranded(folder := spools_folder()), None) is not None:
-            self.pending[:] = [folder]
+        if next(self._stranded(), None) is not None:
+            self.pending[:] = [None]
             if may_start_thread:
                 with suppress(RuntimeError):  # no thread can be started
                     start_beside(write_later, "luxrelay-stranded")
@@ -128,9 +135,10 @@ class StrandedReport:
     def write(self) -> None:
         """Write the report now, if one is pending."""
         try:
-            stranded = list(self._stranded(self.pending.pop()))
+            self.pending.pop()
         except IndexError:
             return
+        stranded = list(self._stranded())
         self._named = {each.folder for each in stranded}
         self._name(stranded)
 
@@ -142,7 +150,7 @@ class StrandedReport:
         if (now := time.monotonic()) >= self._looked_at + _AGAIN_S:
             self._looked_at = now
             with suppress(RuntimeError):  # another thread is opening a handler
-                stranded = list(self._stranded(spools_folder()))
+                stranded = list(self._stranded())
                 named, self._named = self._named, {each.folder for each in stranded}
                 self._name([each for each in stranded if each.folder not in named])
 
@@ -152,20 +160,29 @@ class StrandedReport:
         if (more := len(stranded) - _NAMED_MAX) > 0:
             report(f"log records wait in {more} more spools; `luxrelay logs list` shows them")
 
-    def _stranded(self, own: Path) -> Iterator[LogSpool]:
+    def _stranded(self) -> Iterator[LogSpool]:
         served = self._own_spools()
-        with suppress(OSError):  # without a state folder there is no spool; the writer says so
-            for spool in spools_of_all_users(own) if own.is_absolute() else ():
-                if not (spool.folder in served and spool.is_own()) and is_stranded(spool):
-                    yield spool
+        seen: set[Path] = set()
+        for key_file in set(served.values()) or {""}:
+            with suppress(OSError):  # without a state folder there is no spool; the writer says so
+                for spool in spools_of_all_users(spools_folder(key_file), key_file):
+                    is_known = spool.folder in seen or (spool.folder in served and spool.is_own())
+                    seen.add(spool.folder)
+                    if not is_known and is_stranded(spool):
+                        yield spool
 
 
-def note_if_empty(own: Path) -> None:
-    """Create the `empty_marker` of a `spools_folder`, if no spool there has a segment."""
+def note_if_empty(own: Path, key_file: str = "") -> None:
+    """Create the `empty_marker` of a `spools_folder` and remove its link, if it has no segment."""
 
     def is_empty() -> bool:
         return not any(each.slots() for each in spools_in(own, of_any_user=True))
 
+    with suppress(OSError):
+        if key_file and (link := spools_link(own, key_file)).readlink() == own and is_empty():
+            link.unlink()
+            if not is_empty():  # a writer has found the link, and made a segment meanwhile
+                link_spools(own, key_file)
     marker = empty_marker(own)
     with suppress(OSError):
         if own.is_absolute() and not marker.exists() and is_empty():

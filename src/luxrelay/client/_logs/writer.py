@@ -13,6 +13,7 @@ from __future__ import annotations
 import _thread
 import errno
 import math
+import shutil
 import time
 from collections import deque
 from collections.abc import Callable
@@ -29,6 +30,7 @@ from luxrelay.client._logs.records import drop_notice
 from luxrelay.client._logs.reports import ThrottledReport, report
 from luxrelay.client._logs.segment import (
     SEGMENT_BYTES,
+    SEGMENT_BYTES_MAX,
     OpenSegment,
     SegmentPosition,
     SpoolSegment,
@@ -38,18 +40,34 @@ from luxrelay.client._logs.spool import QUEUE_FULL, SLOTS_MAX, LogSpool
 
 _CHECK_S: Final = 0.001
 """Time between two checks that the open file still exists; each costs as much as a write."""
+_MEMORY_BYTES_MAX: Final = 32 * 1024 * 1024
+"""Without a given limit: what may be queued in memory, and however full the disk is."""
+_STEP_BYTES: Final = 4 * 1024 * 1024
+"""What is written beyond that between two looks at the free space."""
+_RESERVE_SHARE: Final = 0.05
+_RESERVE_BYTES_MAX: Final = 1024**3
+"""So much of the disk is left to the application and the system."""
+_SEGMENTS_WANTED: Final = 32
+"""A long queue gets larger segments, because each new one costs a listing of the folder."""
 _RETRY_S: Final = 1.0
 """Time between two attempts to use a spool that has failed."""
 
 
 class SpoolWriter:
-    """Locks a slot of the spool at the first log call, and unlocks it when all is stored."""
+    """Locks a slot of the spool at the first log call, and unlocks it when all is stored.
 
-    def __init__(self, spool: LogSpool, destination: LogDestination, bytes_max: int) -> None:
-        self._spool, self._destination, self._bytes_max = spool, destination, bytes_max
+    Without ``bytes_max``, the queue is limited by the free space of the spool's disk.
+    """
+
+    def __init__(self, spool: LogSpool, destination: LogDestination, bytes_max: int | None) -> None:
+        self._spool, self._destination = spool, destination
+        self._follows_disk = bytes_max is None
+        self._bytes_max = bytes_max or _MEMORY_BYTES_MAX
+        self._disk_bytes = 0
+        """What the disk has room for in addition to that."""
         self._lock = _thread.RLock()  # gevent does not patch this lock
         self._busy = self._spilling = False
-        self._slot = 0
+        self.slot = 0
         self._slot_lock: FileLock | None = None
         self._file: OpenSegment | None = None
         self._slot_bytes = 0
@@ -70,14 +88,14 @@ class SpoolWriter:
 
     def has_room(self) -> bool:
         """Return whether the queue is below its limit."""
-        if self._file is not None and self._used_bytes() < self._bytes_max:
+        if self._file is not None and self._is_below_limit():
             return True
         self._exclusively(self._review)
-        return self._used_bytes() < self._bytes_max
+        return self._is_below_limit()
 
-    def _used_bytes(self) -> int:
+    def _is_below_limit(self) -> bool:
         in_memory = self.memory_total - self._spilled - self._shipped
-        return self._slot_bytes + in_memory
+        return max(0, self._slot_bytes - self._disk_bytes) + in_memory < self._bytes_max
 
     def put(self, row: Row) -> None:
         """Keep a record, whether there is room or not."""
@@ -165,16 +183,22 @@ class SpoolWriter:
             return 0
 
     def _own_segments(self) -> list[SpoolSegment]:
-        return self._spool.slots().get(self._slot, [])
+        return self._spool.slots().get(self.slot, [])
 
     def _review(self) -> None:
         if self._open() and self._spool.progress_stamp() != self._measured_stamp:
             with suppress(OSError):
                 self._measure()
+        if self._follows_disk and self._slot_bytes >= self._bytes_max:
+            with suppress(OSError):
+                total, _, free = shutil.disk_usage(self._spool.folder)
+                if free > min(total * _RESERVE_SHARE, _RESERVE_BYTES_MAX) + _STEP_BYTES:
+                    self._disk_bytes = self._slot_bytes - self._bytes_max + _STEP_BYTES
 
     def _measure(self) -> None:
         self._measured_stamp = self._spool.progress_stamp()
         self._slot_bytes = self._spool.queued_bytes(self._own_segments())
+        self._disk_bytes = 0
 
     def _maintain(self) -> None:
         self._spill()
@@ -186,7 +210,11 @@ class SpoolWriter:
 
     def _can_append(self) -> bool:
         """Return whether the open file has room, and the shipper would find a record in it."""
-        if (file := self._file) is None or file.size >= SEGMENT_BYTES or file.was_shortened():
+        if (file := self._file) is None or file.was_shortened():
+            return False
+        if file.size >= SEGMENT_BYTES and (
+            file.size >= min(self._slot_bytes // _SEGMENTS_WANTED, SEGMENT_BYTES_MAX)
+        ):
             return False
         # An operator who clears a disk may delete the open file, which nobody would read again.
         if (now := time.monotonic()) > self._checked_at + _CHECK_S:
@@ -243,7 +271,7 @@ class SpoolWriter:
     def _claim(self) -> None:
         self._spool.create(self._destination)
         for slot in range(SLOTS_MAX):
-            self._slot, self._slot_lock = slot, self._spool.lock_slot(slot)
+            self.slot, self._slot_lock = slot, self._spool.lock_slot(slot)
             if self._slot_lock is not None:
                 self._measure()
                 return
@@ -254,7 +282,7 @@ class SpoolWriter:
         if last is not None:
             with suppress(OSError):
                 file = last.resume(partial(saved_end, last))
-        self._file = file or self._spool.create_segment(self._slot, last)
+        self._file = file or self._spool.create_segment(self.slot, last)
 
     def _fail(self, error: OSError) -> None:
         self._failed_at = time.monotonic()

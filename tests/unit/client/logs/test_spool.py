@@ -3,20 +3,27 @@
 import json
 import logging
 import os
+import shutil
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import anyio
 import pytest
 
+from luxrelay import LogHandler
+from luxrelay._base.os.files import DISK
 from luxrelay.bus._pack import decode_attributes, encode_attributes
 from luxrelay.client._logs import location, stranded
+from luxrelay.client._logs import writer as writing
 from luxrelay.client._logs.destination import LogDestination, NewerSpoolError
 from luxrelay.client._logs.lane_lock import LaneLock
 from luxrelay.client._logs.location import spools_folder
+from luxrelay.client._logs.migration import migrate
 from luxrelay.client._logs.records import RecordEncoder, as_repeated, dropped_in
 from luxrelay.client._logs.segment import FRAME_BYTES, SEGMENT_BYTES
 from luxrelay.client._logs.spool import LogSpool
 from luxrelay.client._logs.writer import SpoolWriter
+from luxrelay.errors import ClientFileError
 
 DESTINATION = LogDestination(topic="/audit/1/web", relays=["127.0.0.1:1"])
 FRAME = FRAME_BYTES + 1
@@ -82,6 +89,7 @@ def test_a_file_that_0_6_0_has_shipped_is_no_loss_but_a_later_one_is(spool):
         os.utime(each, (1, 1))
     os.utime(spool.folder / "turn.lock", (2, 2))
     min(spool.folder.glob("*.records")).unlink()
+    migrate(spool)
     rows, ends = spool.read(1)
     spool.mark_stored(ends)
     assert (rows[0][0][:1], ship(spool)) == (b"b", [b"c"])
@@ -90,6 +98,7 @@ def test_a_file_that_0_6_0_has_shipped_is_no_loss_but_a_later_one_is(spool):
     os.utime(spool.folder / "turn.lock", (2, 2))
     write(spool, b"d")
     next(spool.folder.glob("*.records")).unlink()
+    migrate(spool)
     assert ship(spool) == [1]
 
 
@@ -164,18 +173,104 @@ def test_a_folder_that_cannot_be_read_is_named_unless_its_user_has_left_it_empty
         assert seen_by_another_user() == 0
 
 
-@pytest.mark.parametrize("was_writable", [True, False])
-def test_a_spool_is_found_after_the_home_has_changed_its_mode(tmp_path, monkeypatch, was_writable):
-    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+@pytest.fixture
+def homeless(tmp_path, monkeypatch):
+    """The key file of a user who has no home, and a private temporary folder."""
+    for name in ("XDG_STATE_HOME", "STATE_DIRECTORY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HOME", os.devnull)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(location, "_TEMPORARY", ())
-    monkeypatch.setattr(location, "_can_hold_files", lambda _: was_writable)
-    write(old := LogSpool(spools_folder() / "old"), b"a")
-    monkeypatch.setattr(location, "_can_hold_files", lambda _: not was_writable)
+    return str(tmp_path / "key.pem")
 
-    assert spools_folder() != old.folder.parent
-    assert [x.folder for x in stranded.spools_of_all_users(spools_folder())] == [old.folder]
+
+def test_a_user_without_a_home_needs_a_folder_that_lasts(homeless, tmp_path, monkeypatch):
+    with pytest.raises(ClientFileError, match="XDG_STATE_HOME"):
+        LogHandler("/audit/1/web", "127.0.0.1:1")
+    assert not list(tmp_path.iterdir())
+    assert spools_folder(homeless).parents[1] == tmp_path
+    monkeypatch.setenv("STATE_DIRECTORY", f"{tmp_path / 'a'}:{tmp_path / 'b'}")
+    assert spools_folder(homeless).parents[1] == tmp_path / "a"
+
+
+@pytest.mark.parametrize("was_writable", [True, False])
+def test_a_spool_is_found_after_the_home_has_changed_its_mode(
+    homeless, tmp_path, monkeypatch, was_writable
+):
+    home = tmp_path / "home"
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setattr(
+        location, "_can_hold_files", lambda x: was_writable or home not in x.parents
+    )
+    write(old := LogSpool(spools_folder(homeless) / "old"), b"a")
+    was_writable = not was_writable
+
+    assert (own := spools_folder(homeless)) != old.folder.parent
+    assert [x.folder for x in stranded.spools_of_all_users(own, homeless)] == [old.folder]
+
+
+def test_the_next_user_of_a_key_finds_a_spool_in_another_home(homeless, tmp_path):
+    theirs = LogSpool(tmp_path / "home" / "logs-7" / "spool")
+    writer = SpoolWriter(theirs, replace(DESTINATION, key_file=homeless), None)
+    writer.put((b"a", b""))
+    writer.release()
+
+    def found():
+        return [x.folder for x in stranded.spools_of_all_users(spools_folder(homeless), homeless)]
+
+    stranded.note_if_empty(theirs.folder.parent, homeless)
+    assert found() == [theirs.folder]
+    ship(theirs)
+    stranded.note_if_empty(theirs.folder.parent, homeless)
+    assert found() == []
+
+
+def test_a_spool_moves_out_of_the_temporary_folder_once_it_is_not_served(homeless, tmp_path):
+    new = LogSpool(spools_folder(homeless) / "spool")
+    old = LogSpool(tmp_path / f"luxrelay-{os.geteuid()}" / new.folder.parent.name / "spool")
+    write(old, b"a", b"b")
+    lock = old.lock_serving()
+    migrate(new)
+    assert not new.folder.exists()
+    lock.release()
+
+    migrate(new)
+
+    assert (ship(new), old.folder.exists()) == ([b"a", b"b"], False)
+
+
+def test_the_queue_grows_until_the_disk_is_nearly_full(spool, monkeypatch):
+    def disk_usage(_):
+        used = sum(each.stat().st_size for each in spool.folder.glob("*.records"))
+        return 100_000, used, 100_000 - used
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    monkeypatch.setattr(writing, "_MEMORY_BYTES_MAX", 10_000)
+    monkeypatch.setattr(writing, "_STEP_BYTES", 1_000)
+    write(spool, *[bytes(100 - FRAME_BYTES)] * 1_000, bytes_max=None)
+    assert ship(spool)[940:] == [60]  # 5 % stay free, and less than a step
+
+    spool.folder.parent.rename(spool.folder.parent.with_name("gone"))
+    spool.folder.parent.touch()
+    in_memory = write(spool, *[bytes(1_000)] * 100, bytes_max=None).take_memory(10**9)[0]
+    assert dropped_in(in_memory[-1]) >= 90
+
+
+def test_a_sync_covers_what_is_new_and_not_stored(spool, monkeypatch):
+    def synced():
+        inodes.clear()
+        spool.sync()
+        return sorted(x.suffix for x in spool.folder.iterdir() if x.stat().st_ino in inodes)
+
+    inodes = set()
+    monkeypatch.setattr(DISK, "sync", lambda handle: inodes.add(os.fstat(handle).st_ino))
+    write(spool, b"a")
+    assert (synced(), synced()) == ([".copy", ".length", ".records"], [])
+    write(spool, b"b")
+    assert synced() == [".length", ".records"]
+    write(spool, b"c")
+    spool.mark_stored(spool.read(10**9)[1])
+    assert synced() == []
 
 
 def test_a_spool_whose_process_ends_later_is_named_once(tmp_path, monkeypatch, capfd):
@@ -183,7 +278,7 @@ def test_a_spool_whose_process_ends_later_is_named_once(tmp_path, monkeypatch, c
     monkeypatch.setattr(stranded, "_AGAIN_S", 0)
     writer = SpoolWriter(LogSpool(spools_folder() / "old"), DESTINATION, 10**9)
     writer.put((b"a", b""))
-    (report := stranded.StrandedReport(set)).look_again()
+    (report := stranded.StrandedReport(dict)).look_again()
     assert not capfd.readouterr().err
     writer.release()
     report.look_again()
