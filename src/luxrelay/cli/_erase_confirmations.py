@@ -77,7 +77,7 @@ def wait_for_confirmations(
         relays = [_row(peer, each, length) for peer, each in view["relays"].items()]
         refused = view["refused"]
         if also_new and refused and relays[0]["confirmed"]:
-            relays[0] |= {"confirmed": False, "obstacle": refused[0]}
+            relays[0] |= {"confirmed": False, "checked": False, "obstacle": refused[0]}
         roster = (status.get("consortium") or {}).get("relays", ())
         members = {each["peer_id"]: each["member"] for each in roster}
         others = sorted({*status.get("peers", {}), *members} - view["relays"].keys())
@@ -92,5 +92,6 @@ def _row(peer: str, standing: dict[str, Any], length: int | None) -> dict[str, A
     return {
         "peerId": peer,
         "confirmed": confirmed,
+        "checked": confirmed,
         "obstacle": "" if confirmed else standing["obstacle"],
     }

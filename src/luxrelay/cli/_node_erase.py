@@ -161,7 +161,7 @@ def _run(arguments: argparse.Namespace) -> int:
         print(printable(f"for an archive: {command} {signers} --out FOLDER --yes"), file=sys.stderr)
     found = wait_for_confirmations(config, file, arguments.wait_s, also_new=not request.statements)
     if request.stays:
-        found.relays[0] |= {"confirmed": False, "obstacle": request.stays}
+        found.relays[0] |= {"confirmed": False, "checked": False, "obstacle": request.stays}
     if arguments.json:
         relays = {"relays": found.relays, "notAsked": found.not_asked}
         print_json({**result, "confirmed": found.are_complete, **relays})
