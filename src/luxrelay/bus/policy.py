@@ -47,6 +47,9 @@ PREPAID_ISSUERS: Final = "prepaidIssuers"
 """The custom parameter by which a policy requires each message to be prepaid."""
 MAX_POLICY_BYTES: Final = 64 * 1024
 """Longest policy."""
+_ANY_MESSAGES_PER_S: Final = MAX_U32
+_ANY_BYTES_PER_S: Final = 2**53 - 1
+"""The encoding has no absent rate, so these stand for one. The second is exact in any JSON."""
 
 
 class IdentityType(IntEnum):
@@ -211,10 +214,10 @@ class NamespacePolicy:
     """Who may write."""
     writers: tuple[Identity, ...] = ()
     """The allowlist, ascending and unique; empty in the other modes."""
-    messages_per_second: int = 100
-    """Namespace rate, messages a second, u32."""
-    bytes_per_second: int = 1024 * 1024
-    """Namespace rate, bytes a second, u64."""
+    messages_per_second: int = _ANY_MESSAGES_PER_S
+    """Namespace rate, messages a second, u32; by default without a limit."""
+    bytes_per_second: int = _ANY_BYTES_PER_S
+    """Namespace rate, bytes a second, u64; by default without a limit."""
     burst_messages: int = 300
     """Bucket size, messages, u32."""
     encryption_mode: EncryptionMode = EncryptionMode.PLAINTEXT
@@ -280,6 +283,11 @@ class NamespacePolicy:
         return hashlib.sha3_256(self.encode()).digest()
 
     @property
+    def sets_rate(self) -> bool:
+        """False if neither rate was given; the relay's own limits apply then."""
+        return is_rate(self.messages_per_second, self.bytes_per_second)
+
+    @property
     def custom_params(self) -> Mapping[str, CborValue]:
         """The parameters in ``custom``; empty without any."""
         value = decode_cbor(self.custom) if self.custom else {}
@@ -316,6 +324,11 @@ class NamespacePolicy:
         if policy.encode() != data:
             raise reader.fail("the encoding is not canonical")
         return policy
+
+
+def is_rate(messages_per_s: int, bytes_per_s: int) -> bool:
+    """Return whether a policy with these two values sets a rate."""
+    return (messages_per_s, bytes_per_s) != (_ANY_MESSAGES_PER_S, _ANY_BYTES_PER_S)
 
 
 @lru_cache(maxsize=256)
@@ -412,7 +425,8 @@ def default_policy(parent: bytes) -> NamespacePolicy:
     Its owner is the namespace id itself, read as a wallet address whose key is unknown. So every
     node derives the same policy, and the same policy hash, from the namespace alone.
     """
-    return NamespacePolicy(owner=Identity(IdentityType.WALLET, bytes(parent)))
+    owner = Identity(IdentityType.WALLET, bytes(parent))
+    return NamespacePolicy(owner=owner, messages_per_second=100, bytes_per_second=1024 * 1024)
 
 
 def default_policy_hash(parent: bytes) -> bytes:

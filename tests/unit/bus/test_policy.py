@@ -29,7 +29,7 @@ GATE = TokenGate(
 
 def test_policy_vector_v2() -> None:
     """The recommended policy has 52 bytes and the hash of vector V2 (11-23)."""
-    policy = NamespacePolicy(owner=OWNER)
+    policy = NamespacePolicy(owner=OWNER, messages_per_second=100, bytes_per_second=2**20)
 
     assert policy.encode().hex() == (
         "0001" "01" "0014" "1234567890123456789012345678901234567890" "00" "00000000"

@@ -124,3 +124,17 @@ def test_reject_what_is_no_object(form: object) -> None:
     """Only a JSON object is a policy."""
     with pytest.raises(PolicyError):
         policy_from_json(form)
+
+
+def test_only_the_rates_that_are_given_limit_a_topic():
+    form = {
+        "owner": {"type": "wallet", "value": "0x" + "12" * 20},
+        "writers": {"mode": "owner_only"},
+    }
+    policy = policy_from_json(form)
+    assert not policy_from_json(policy_to_json(NamespacePolicy.decode(policy.encode()))).sets_rate
+
+    limited = policy_from_json(form | {"rateLimit": {"messagesPerSecond": 5000}})
+    assert (limited.sets_rate, limited.bytes_per_second) == (True, policy.bytes_per_second)
+    largest = {"messagesPerSecond": 2**32 - 1, "bytesPerSecond": 2**64 - 1}
+    assert policy_from_json(form | {"rateLimit": largest}).sets_rate

@@ -34,7 +34,8 @@ def test_decode_and_encode_are_inverse(capsys: pytest.CaptureFixture[str], tmp_p
 
 def test_hash_is_what_headers_carry(capsys: pytest.CaptureFixture[str]) -> None:
     """Both directions print the policyHash on request (11-23)."""
-    for arguments in (["encode", json.dumps({"owner": OWNER})], ["decode", V2]):
+    form = {"owner": OWNER, "rateLimit": {"messagesPerSecond": 100, "bytesPerSecond": 2**20}}
+    for arguments in (["encode", json.dumps(form)], ["decode", V2]):
         assert main(["policy", *arguments, "--hash"]) == 0
         assert capsys.readouterr().out.strip() == V2_HASH
 

@@ -12,7 +12,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_pages import DOCUMENTS_MAX, PolicyPage
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.constants import HASH_BYTES
-from luxrelay.bus.policy import default_policy_hash
+from luxrelay.bus.policy import default_policy_hash, is_rate
 from luxrelay.client import calls
 from luxrelay.client._core.ports import LaneStatus, Limits, RelayHead, peer_id_of
 from luxrelay.client._wire.fitness import impairments_of
@@ -74,7 +74,8 @@ def rules(parent: NamespaceId) -> Call[Rules]:
 
 
 def _rules_of(parsed: Mapping[str, Any]) -> Rules:
-    rates = (each["rateLimit"] for each in parsed["policies"])
+    limits = [each["rateLimit"] for each in parsed["policies"]][:1]
+    rates = (x for x in limits if is_rate(int(x["messagesPerSecond"]), int(x["bytesPerSecond"])))
     first, *_ = parsed["policyHashes"]
     rate = next(((int(r["messagesPerSecond"]), int(r["burstMessages"])) for r in rates), None)
     return from_hex(first, HASH_BYTES), rate

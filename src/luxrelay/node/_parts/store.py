@@ -122,4 +122,5 @@ def declared_rates(
         )
         for entry in config.namespaces
         for record in policies.in_force(entry.namespace_id, None, now_ms)[:1]
+        if record.policy.sets_rate
     ]

@@ -10,7 +10,7 @@ from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_chain import Version
-from luxrelay.bus.policy import EncryptionMode, Identity, IdentityType, NamespacePolicy
+from luxrelay.bus.policy import EncryptionMode, Identity, IdentityType, default_policy
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import PolicyError
 from luxrelay.sync._policy_exchange import PolicyState, encode
@@ -23,7 +23,7 @@ def version(
 ) -> SignedPolicy:
     """Return a version that test key ``by`` signs; that key is its owner unless one is given."""
     identity = Identity(IdentityType.RAW_KEY, signing_key(number=owner or by).public_field)
-    policy = NamespacePolicy(owner=identity, version=number, **rules)
+    policy = replace(default_policy(bytes(20)), owner=identity, version=number, **rules)
     document = SignedPolicy(
         network="test", namespace_id=NAMESPACE, policy=policy, activation_ms=start_ms or number * 10
     )

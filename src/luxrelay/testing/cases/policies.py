@@ -21,6 +21,7 @@ from luxrelay.bus.policy import (
     TokenGate,
     TokenKind,
     WritersMode,
+    default_policy,
     encode_custom,
 )
 from luxrelay.bus.policy_json import policy_to_json
@@ -28,7 +29,7 @@ from luxrelay.errors import PolicyError
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import signing_key
 
-V2: Final = NamespacePolicy(owner=Identity(IdentityType.WALLET, bytes.fromhex("1234567890" * 4)))
+V2: Final = default_policy(bytes.fromhex("1234567890" * 4))
 """The policy of vector V2."""
 
 _ALICE: Final = Identity(IdentityType.WALLET, b"\xa1" * 20)

@@ -42,8 +42,10 @@ def rate_of(per_second: int) -> Rate:
     return Rate(per_second or UNLIMITED)
 
 
-def policy_rate(policy: NamespacePolicy) -> Rate:
-    """Return what a namespace's policy allows; 0 in a policy allows nothing."""
+def policy_rate(policy: NamespacePolicy) -> Rate | None:
+    """Return what a namespace's policy allows, if it says; 0 in a policy allows nothing."""
+    if not policy.sets_rate:
+        return None
     return _rate(policy.messages_per_second, policy.bytes_per_second, policy.burst_messages)
 
 
