@@ -194,10 +194,22 @@ def _named(given: str, letters: Sequence[PublishedLetter]) -> list[PublishedLett
     return found
 
 
-def _chosen(arguments: argparse.Namespace, record: RetryRecord) -> list[list[PublishedLetter]]:
-    """Return the letters of each job that is to run again, the oldest job first."""
-    trusted = (each for each in _letters(arguments) if each.from_relay)
-    letters = [x for x in trusted if not record.has(x)] if arguments.all else list(trusted)
+def _chosen(
+    arguments: argparse.Namespace, record: RetryRecord, copies: RetryCopies
+) -> tuple[list[list[PublishedLetter]], int]:
+    """Return the letters of each job that is to run again, oldest first, and how many stay."""
+    found = list(_letters(arguments))
+    if not found and copies.lacks_group(arguments.group):
+        name = f"the group {arguments.group}" if arguments.group else "a group"
+        what = f"{arguments.topic} has neither dead letters nor {name}"
+        raise InputError(what, hint="check the spelling with `luxrelay group list`")
+    if arguments.all:
+        found = [each for each in found if not record.has(each)]
+    letters = [each for each in found if each.from_relay]
+    untrusted = len(found) - len(letters) if arguments.all else 0
+    if untrusted:
+        what = f"left out {untrusted} dead letters that no relay of this cluster has signed"
+        print(f"luxrelay: {what}; if a former one has, name it with --trust", file=sys.stderr)
     letters.sort(key=lambda each: each.letter.header.timestamp)
     chosen = letters if arguments.all else []
     for given in arguments.ids:
@@ -206,9 +218,11 @@ def _chosen(arguments: argparse.Namespace, record: RetryRecord) -> list[list[Pub
         newest = {each.letter.group: each for each in named}
         chosen += [each for each in named if not record.has(each)] or newest.values()
     jobs: dict[str, list[PublishedLetter]] = {}
-    for each in _without_refused(arguments, chosen):
+    kept = _without_refused(arguments, chosen)
+    for each in kept:
         jobs.setdefault(each.id, []).append(each)
-    return sorted(jobs.values(), key=lambda each: each[0].letter.header.timestamp)
+    by_age = sorted(jobs.values(), key=lambda each: each[0].letter.header.timestamp)
+    return by_age, untrusted + len(chosen) - len(kept)
 
 
 def _without_refused(
@@ -225,7 +239,7 @@ def _without_refused(
         return letters
     if count := len(letters) - len(kept):
         what = f"left out {count} dead letters whose senders the topic's owner has not admitted"
-        print(f"luxrelay: warning: {what}; to sign one, give its id alone", file=sys.stderr)
+        print(f"luxrelay: {what}; to sign one, give its id alone", file=sys.stderr)
     return kept
 
 
@@ -253,7 +267,8 @@ def _retry(arguments: argparse.Namespace) -> int:
         raise UsageError("give either ids or --all", where="ID")
     relays = chosen_relays(arguments)
     record = RetryRecord(relays, _source(arguments))
-    jobs, copies = _chosen(arguments, record), RetryCopies(relays, arguments.topic)
+    copies = RetryCopies(relays, arguments.topic)
+    jobs, left_out = _chosen(arguments, record, copies)
     done, unrecorded = list[str](), list[PublishedLetter]()
     config, opened = PublisherConfig(remember=True), ExitStack()
 
@@ -289,4 +304,4 @@ def _retry(arguments: argparse.Namespace) -> int:
         print_json({"topic": arguments.topic, "retried": done})
     else:
         print(printable(f"{len(done)} dead letters were published to {arguments.topic} again"))
-    return int(len(done) < len(jobs))
+    return 1 if left_out or len(done) < len(jobs) else 0

@@ -99,12 +99,19 @@ def _ship(arguments: argparse.Namespace) -> int:
     if not arguments.folders and (arguments.new_key or arguments.topic or arguments.replicas):
         what = "--new-key, --topic and --replicas need a spool's folder"
         raise InputError(what, hint="`luxrelay logs list` shows the folders")
-    return _visit(arguments, chosen_relays(arguments))
+    status = _visit(arguments, chosen_relays(arguments))
+    if not (status or arguments.folders or (root := spools_folder(_key_file(arguments))).exists()):
+        raise InputError(f"no handler has used {root}", hint=_SAME_FOLDER)
+    return status
+
+
+def _key_file(arguments: argparse.Namespace) -> str:
+    return "" if arguments.key is None else str(arguments.key.absolute())
 
 
 def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     """List the spools, after shipping them if there are relays. One failure stops no other."""
-    key_file = "" if arguments.key is None else str(arguments.key.absolute())
+    key_file = _key_file(arguments)
     root, status, rows = spools_folder(key_file), 0, list[dict[str, Any]]()
     for spool in _spools(arguments.folders, root, key_file, with_served=relays is None):
         is_chosen = bool(arguments.folders) or (spool.folder.parent == root and spool.is_own())

@@ -6,13 +6,14 @@ import argparse
 import sys
 from typing import Any, Final
 
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay._base.times import time_text
 from luxrelay.bus._policy_file import TEXT_BYTES_MAX, parse_policy_file
 from luxrelay.cli._input import input_name, read_input
 from luxrelay.cli.arguments import SubParsers, add_command, add_namespace, chosen_namespace
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import print_json, printable, table
-from luxrelay.errors import ClientRemoteError, ConfigError, InputError
+from luxrelay.errors import ClientRemoteError, ConfigError, InputError, PolicyError
 
 _LOST: Final = "lost"
 
@@ -61,7 +62,13 @@ def _publish(arguments: argparse.Namespace) -> int:
         raise InputError(error.what, where=error.where, hint=hint) from error
     name, encoded = documents[0].namespace_id, [each.encode() for each in documents]
     with chosen_relays(arguments).client() as client:
-        print_versions(arguments, client.publish_policy(name, encoded, backdate=arguments.backdate))
+        answer = client.publish_policy(name, encoded, backdate=arguments.backdate)
+    print_versions(arguments, answer)
+    newest = max((each.policy for each in documents), key=lambda each: each.version)
+    winners = (x["policyHash"] for x in answer["versions"] if x["version"] == newest.version)
+    if any(each != to_hex(newest.policy_hash) for each in winners):
+        hint = "sign your policy again with a higher version"
+        raise PolicyError(f"another document is version {newest.version}", hint=hint)
     return 0
 
 

@@ -34,12 +34,14 @@ class RetryCopies:
 
     def __init__(self, relays: Connection, topic: str) -> None:
         self._topic, self._groups, self._warned = topic, dict[str, _Group](), set[str]()
+        self._are_listed = False
         with relays.client() as client:
             limits = client.described("/v1/limits")
             self.is_shared = client.call(is_shared(topic))
             """Whether the topic crosses to the partners of a consortium."""
             with suppress(ClientRefusedError):  # a limited token may not list groups
                 self._groups = client.call(Call(target="/v1/groups", read=self._read))
+                self._are_listed = True
         peers = limits.get("peerId"), *limits.get("replicaRelays", ())[:_PEERS_MAX]
         self._peers = {str(each) for each in peers if each}
 
@@ -49,6 +51,10 @@ class RetryCopies:
             for x in json.loads(answer.body)["groups"]
             if x["topic"] == self._topic
         }
+
+    def lacks_group(self, name: str | None) -> bool:
+        """Return whether the topic is known not to have this group, or for None any."""
+        return self._are_listed and (name not in self._groups if name else not self._groups)
 
     def blob(
         self, letters: Sequence[PublishedLetter], payload: bytes, *, may_cross: bool

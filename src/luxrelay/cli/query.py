@@ -134,7 +134,7 @@ def _query(arguments: argparse.Namespace) -> int:
                 "messages": [_as_json(h, m) for h, m in shown],
                 "displaced": [_as_json(h, m) for h, m in rivals],
                 "hasMore": more,
-                "complete": all(status.complete for status in statuses.values()),
+                "complete": bool(statuses) and all(x.complete for x in statuses.values()),
                 "gaps": [
                     {"namespaceId": "0x" + name.hex(), "first": gap.first, "last": gap.last}
                     for name, status in statuses.items()

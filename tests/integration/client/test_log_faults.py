@@ -10,6 +10,7 @@ import pytest
 from ports import held_port
 
 from luxrelay._base.os.files import DISK
+from luxrelay.cli.main import main
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 
 from .conftest import started
@@ -185,3 +186,8 @@ def test_a_batch_whose_sequence_the_relay_cannot_show_is_repeated(run, relay, to
     run(program(code))
     found = [(x.text, x.attributes.get("repeated")) for x in records_in(relay, topic)]
     assert found == [("other", None), ("left", "true")]
+
+
+def test_shipping_fails_where_no_handler_has_been(state, capsys):  # noqa: ARG001
+    assert main(["logs", "ship", "--gateway", f"127.0.0.1:{held_port()}"]) == 1
+    assert "as the application's user" in capsys.readouterr().err

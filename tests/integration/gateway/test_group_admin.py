@@ -195,8 +195,8 @@ def test_dead_letters_are_shown_and_put_back_once(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     own = peer_text(relay.stand.relay.parts.identity.public_field[1:])
 
-    def run(action: str, *words: str) -> str:
-        assert main(["group", action, TOPIC, "--gateway", relay.stand.address, *words]) == 0
+    def run(action: str, *words: str, code: int = 0) -> str:
+        assert main(["group", action, TOPIC, "--gateway", relay.stand.address, *words]) == code
         return str(capsys.readouterr().out)
 
     relay.publish(b"bad\x1b[2J")
@@ -229,7 +229,8 @@ def test_dead_letters_are_shown_and_put_back_once(
     words = "--all", "--trust", own, "--key", str(tmp_path / "key.pem")
     assert main(["keys", "new", words[-1]]) == 0
     capsys.readouterr()
-    assert [run("retry", *words)[0] for _ in range(2)] == ["1", "0"]
+    assert run("retry", *words, code=1)[0] == "1"  # the forged one is left out
+    assert run("retry", *words, "--group", "billing")[0] == "0"
     assert payloads_of(delivered(socket, 1)) == [b"bad\x1b[2J"]
 
 

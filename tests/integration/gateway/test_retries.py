@@ -175,3 +175,11 @@ def test_workers_that_know_no_envelopes_get_the_plain_bytes_until_they_are_upgra
     shop.fail("billing")
     assert (shop.retry("--all"), shop.warnings) == (1, "")
     assert unwrap(shop.blobs()[-1])[0].groups == ("billing",)
+
+
+def test_a_retry_for_a_group_that_does_not_exist_fails(shop, capsys):
+    shop.client.publish(TOPIC, "order")
+    shop.fail("billing")
+    words = ["group", "retry", TOPIC, "--all", "--gateway", shop.relay.stand.address]
+    assert main([*words, "--group", "biling"]) == 1
+    assert "neither dead letters nor the group biling" in capsys.readouterr().err

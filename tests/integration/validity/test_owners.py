@@ -145,8 +145,9 @@ def test_the_commands_check_and_a_retry_signs_no_refused_job(unguarded, tmp_path
         key = str(tmp_path / "key.pem")
         assert main(["keys", "new", key]) == 0
         retry = "group", "retry", OPEN, "--all", "--key", key
-        assert "left out 1 dead letters" in run(*retry, "--group", "g")[2]
-        assert "left out 1 dead letters" in run(*retry, "--group", "h", "--owner", owner)[2]
+        for words in (("--group", "g"), ("--group", "h", "--owner", owner)):
+            code, _, errors = run(*retry, *words)
+            assert (code, "left out 1 dead letters" in errors) == (1, True)
         assert sorted(each.text for each in client.history(OPEN)) == ["pay 10", "pay 10", "pay 99"]
 
 

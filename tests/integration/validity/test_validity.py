@@ -200,6 +200,14 @@ def test_both_administrators_see_a_conflict(new_node, eventually):
         assert "lost" in shown.stdout
         assert "several documents were signed as version 2" in shown.stderr
     assert "two documents were signed as version 2" in left.page("healthz")
+    where = {"variables": {"LUXRELAY_TOKEN": left.token}}
+    codes = (
+        run_command(
+            "policy", "publish", f"0x{x.encode().hex()}", "--gateway", left.at.gateway, **where
+        )
+        for x in (removes, keeps.signed_by(signing_key()))
+    )
+    assert sorted(each.returncode for each in codes) == [0, 1]
 
 
 def test_the_signing_mode_does_not_change_over_stored_messages(new_node):
