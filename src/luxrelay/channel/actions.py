@@ -25,7 +25,7 @@ class Purpose(Enum):
     ANSWER = 4
     """The answer to a repair request."""
     REMINDER = 5
-    """A sync message that names our stored, unacknowledged messages; then call `Sds.reminded`."""
+    """A sync message that names our unacknowledged messages; then call `Sds.reminded`."""
 
 
 class Acceptance(Enum):
@@ -59,8 +59,6 @@ class Broadcast:
     """0 for the first transmission, then the number of the retransmission."""
     acknowledges: int = 0
     """For a sync message: how many messages of others it is the first to acknowledge."""
-    names: tuple[str, ...] = ()
-    """For a reminder: the ids that it names."""
 
 
 @dataclass(slots=True)

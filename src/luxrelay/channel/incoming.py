@@ -105,9 +105,14 @@ class Incoming:
         return self._missing
 
     @property
+    def is_recalling(self) -> bool:
+        """Whether a store is being asked for recalled messages."""
+        return bool(self._recalls)
+
+    @property
     def awaits_store(self) -> bool:
         """Whether the buffer is full, and a store is about to supply what it waits for."""
-        return bool(self._recalls) and (
+        return self.is_recalling and (
             len(self._waiting) >= self._config.incoming_max
             or self._size + MESSAGE_BYTES_MAX > self._config.incoming_bytes_max
         )

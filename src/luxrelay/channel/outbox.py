@@ -44,8 +44,8 @@ class Dispatch:
     """No store needs to keep it."""
     ours: bool
     """It is our own message, not the answer to a repair request."""
-    names: tuple[str, ...] = ()
-    """The ids of our messages that it carries or reminds of."""
+    message_id: str = ""
+    """The id of the message that it carries."""
 
 
 @dataclass(slots=True)
@@ -185,6 +185,4 @@ class ChannelOutbox:
         self.stats.dispatched += 1
         ephemeral = broadcast.purpose is Purpose.EPHEMERAL
         ours = broadcast.purpose is not Purpose.ANSWER
-        content = broadcast.purpose in {Purpose.FIRST, Purpose.AGAIN}
-        names = (broadcast.message_id,) if content else broadcast.names
-        self._out.append(Dispatch(ticket, payload, proof, ephemeral, ours, names))
+        self._out.append(Dispatch(ticket, payload, proof, ephemeral, ours, broadcast.message_id))

@@ -6,8 +6,9 @@ of these it is *exhausted*. One that a Bloom filter shows waits a second timeout
 again (the specification asks for unacknowledged ones first).
 
 Time in which the transfer makes progress does not count: the timeout and the count begin again (see
-`TransferProgress`). Nor does a transmission count while we are still reading what was sent before
-it, since its acknowledgement comes after that.
+`TransferProgress`). Nor does time count in which we are behind with reading, as our own
+echoes show: the acknowledgement may be on its way to us. A reminder is sent then, whose echo ends
+that state.
 
 A *stored* message is not sent again. One reminder in each timeout names the oldest of them with
 their retrieval hints, and counts as a transmission of all. In case the store has lost them, or the
@@ -109,7 +110,10 @@ class OutgoingMessages:
         self.progress = TransferProgress(keep_s=2 * self._timeout_s)
         """Whoever sees messages arrive at others notes it here."""
         self.read_at = -math.inf
-        """When new content of another participant last arrived."""
+        """When new content last arrived."""
+        self._read_up_to = -math.inf
+        """When the payload left whose echo we have read last."""
+        self._may_remind = config.causal_history_max > config.causal_history_size
         self.restarts = 0
         """How often progress has begun a count of transmissions again."""
         self._reminded_at = -math.inf
@@ -147,7 +151,7 @@ class OutgoingMessages:
             return
         message.error = error
         message.position = max(message.position, now)
-        if stored and not message.stored:
+        if stored and self._may_remind and not message.stored:
             message.stored = True
             self._save(message)
         self._wait(message, now)
@@ -156,14 +160,16 @@ class OutgoingMessages:
         """Record that the reminder has gone out, or failed."""
         self._reminded_at = now
 
-    def echoed(self, message_id: str, now: float) -> None:
-        """Record that we have read all that the transport had before one of our messages."""
+    def echoed(self, message_id: str, now: float, sent_at: float) -> None:
+        """Record that we have read all that the transport had before one of our payloads."""
+        self._read_up_to = max(self._read_up_to, sent_at)
         message = self._messages.get(message_id)
         if message is None or message.echoed:
             return
         message.echoed = True
         if message_id in self._due and now > message.position + self._timeout_s / 2:
             self.progress.note(message.position, now)
+            self.read_at = now
         message.position = now
 
     def acknowledge(self, ids: Iterable[str]) -> list[str]:
@@ -195,14 +201,16 @@ class OutgoingMessages:
         for message_id in self._due.due(now):
             message = self._messages[message_id]
             progress_at = self.progress.last_up_to(message.position)
-            is_unread = not message.echoed and not message.error and self.read_at > message.since
+            is_unread = self._is_unread(message)
             if progress_at > message.since or is_unread:
                 message.transmissions = 1
                 self.restarts += 1
             if progress_at > message.since and progress_at + self._timeout_s > now:
                 self._wait(message, progress_at)
-            elif message.stored and self._reminded_at == math.inf:
+            elif (message.stored or is_unread) and self._reminded_at == math.inf:
                 self._wait(message, now)
+            elif is_unread:
+                self._remind(message, overdue, now)
             elif message.possible and not message.extended:
                 message.extended = True
                 self._wait(message, now)
@@ -215,6 +223,11 @@ class OutgoingMessages:
             self._reminded_at = math.inf
         return overdue
 
+    def _is_unread(self, message: Unacknowledged) -> bool:
+        """Return whether we are still reading what was sent before its timeout began."""
+        is_behind = self._read_up_to < message.since - self._timeout_s / 2
+        return self._may_remind and not message.error and is_behind and self.read_at > message.since
+
     def _transmit(self, message: Unacknowledged, overdue: Overdue, now: float) -> None:
         attempt = message.transmissions
         message.extended = False
@@ -225,12 +238,15 @@ class OutgoingMessages:
         message.on_trial = message.stored and is_oldest and attempt % period == 0
         if message.on_trial or not message.stored:
             overdue.again.append((message.message_id, attempt))
-            return
+        else:
+            self._remind(message, overdue, now)
+
+    def _remind(self, message: Unacknowledged, overdue: Overdue, now: float) -> None:
         self._wait(message, now)
         # A little less than a timeout, because the last reminder left after its timer.
         if not overdue.remind and now >= self._reminded_at + 0.8 * self._timeout_s:
-            stored = (each.message_id for each in self._messages.values() if each.stored)
-            overdue.remind = list(islice(stored, self._config.causal_history_max))
+            sent = (each.message_id for each in self._messages.values() if each.since > -math.inf)
+            overdue.remind = list(islice(sent, self._config.causal_history_max))
 
     def _wait(self, message: Unacknowledged, since: float) -> None:
         message.since = since

@@ -229,8 +229,7 @@ class Sds:
     def dispatched(self, name: str, hint: bytes, now: float, *, stored: bool = False) -> None:
         """Record that a content message was sent, its retrieval hint, and if a store has it."""
         self._log.publish(name, hint)
-        may_remind = self._config.causal_history_max > self._config.causal_history_size
-        self._outgoing.dispatched(name, now, stored=stored and bool(hint) and may_remind)
+        self._outgoing.dispatched(name, now, stored=stored and bool(hint))
         entry = self._log.get(name)
         if entry is not None:
             self._plan.named(entry.names)
@@ -464,7 +463,8 @@ class Sds:
         """Handle a message with our sender id: ours, of an earlier run, or of another instance."""
         name = message.message_id
         self.stats.own += 1
-        self._outgoing.echoed(name, now)
+        if message.channel_id == self._channel:
+            self._outgoing.echoed(name, now, now)
         if self._incoming.wanted(name):
             self._release(self._incoming.met(name), now, now_ms)
         foreign = message.channel_id != self._channel
@@ -668,7 +668,8 @@ class Sds:
         names = self._log.ordered(self._plan.names(content=False))
         owed = self._owed_among(entry.message_id for entry in names)
         self._plan.sent((entry.message_id for entry in names), now)
-        message = self._sync_message(FETCHING if self._has_fetched else "", now_ms)
+        is_fetching = self._has_fetched or self._incoming.is_recalling
+        message = self._sync_message(FETCHING if is_fetching else "", now_ms)
         message.repair_request = self._repair.due_requests(now)
         if self._bloom is not None and self._filter_wanted and len(self._incoming):
             message.bloom_filter = self._bloom.encode()
@@ -678,14 +679,12 @@ class Sds:
         self._actions.append(Broadcast(message.message_id, data, Purpose.SYNC, acknowledges=owed))
 
     def _remind(self, ids: list[str], now_ms: int) -> None:
-        """Name stored messages of ours, so that others fetch or acknowledge them."""
+        """Name unacknowledged messages of ours, so that others fetch or acknowledge them."""
         message = self._sync_message(REMINDER, now_ms)
         entries = self._log.ordered(name for name in ids if name in self._log)
         data = message.encode([entry.wire() for entry in entries])
         self.stats.reminders += 1
-        self._actions.append(
-            Broadcast(message.message_id, data, Purpose.REMINDER, names=tuple(ids))
-        )
+        self._actions.append(Broadcast(message.message_id, data, Purpose.REMINDER))
 
     def _sync_message(self, suffix: str, now_ms: int) -> SdsMessage:
         clock = self._clock.tick(now_ms)

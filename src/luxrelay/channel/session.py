@@ -184,8 +184,8 @@ class ChannelSession:
         self._events = ChannelEventQueue(config, self._journal)
         self._last_seen_ms = 0
         self._unflushed: int | None = None
-        self._echoes: OrderedDict[int, tuple[tuple[str, ...], int]] = OrderedDict()
-        """By the hash of a payload: the ids that it stands for, and when it left."""
+        self._echoes: OrderedDict[int, tuple[str, float, int]] = OrderedDict()
+        """By the hash of a payload: the id of its content, and when it left by both clocks."""
         self._outcomes: dict[str, list[Outcome]] = {}
         """By the id of an offered message: what is announced with its `DeliverMessage`."""
         self._actions: list[SessionAction] = []
@@ -264,9 +264,9 @@ class ChannelSession:
             return
         if (echo := self._echoes.get(hash(payload))) is not None:
             self.stats.echoes += 1
-            for name in echo[0]:
-                self._sds.echoed(name, now)
-            self._note_activity(echo[1])
+            name, sent_at, sent_ms = echo
+            self._sds.echoed(name, now, sent_at)
+            self._note_activity(sent_ms)
             return
         exempt = fetched and store_checked
         if self.requires_proofs and not exempt and not self._proven(payload, proof, now_ms):
@@ -479,7 +479,7 @@ class ChannelSession:
         out, failures = self._outbox.drain()
         for dispatch in out:
             if dispatch.ours:
-                self._echoes[hash(dispatch.payload)] = dispatch.names, now_ms
+                self._echoes[hash(dispatch.payload)] = dispatch.message_id, now, now_ms
             self._actions.append(dispatch)
         while len(self._echoes) > _ECHOES_MAX:
             del self._echoes[next(iter(self._echoes))]
