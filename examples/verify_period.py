@@ -1,50 +1,113 @@
-"""Check the export of a period without LuxRelay, by docs/reference/seals.md and with PyNaCl.
+"""Check the export of a period without LuxRelay, by docs/reference/seals.md.
 
-Usage: ``python verify_period.py FILE TOPIC SINCE UNTIL PEER_ID...``, with times such as
-2027-03-01T00:00Z. Each relay that is named must have sealed the period.
+Usage: ``python verify_period.py FILE TOPIC SINCE UNTIL SIGNER...``, with times such as
+2027-03-01T00:00Z. A signer is a relay's peer id, or several with commas of which any will do.
 
-It exits with 0 only for `verified`, and with 1 otherwise. It knows Ed25519 senders, literal
-signatures and SHA3 commitments, in a file of up to 32 MB that is as `luxrelay` wrote it. It also
-refuses any doubt, overlapping runs, erased lines, and retries that a named relay does not list.
+It needs PyNaCl and cryptography, and has the exit codes of ``luxrelay verify``. It keeps whole
+files in memory, and fails for ML-DSA senders and KZG commitments, which it does not know.
 """
 
+import argparse
 import json
 import re
 import struct
 import sys
 from base64 import b64decode, b64encode
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import reduce
 from hashlib import sha3_256, sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric import ec, utils
+from cryptography.hazmat.primitives.hashes import SHA256
 from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
+STATES = {"unknown": 5, "open": 3, "lost": 4, "partial": 6}
+"""In the order in which they apply; `failed` ends the program at once."""
 DAY = 86_400_000
 BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
+SECP256K1_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
+RETRY = b"\xfflux.envelope.1\0\1", b"\xfflux.envelope.1\0\3"
+NONE_OMITTED = "+no-retry-omitted"
 N, ID, PLACE = "(0|[1-9][0-9]{0,19})", "([0-9a-f]{40})", "(-|(?:[0-9a-f]{2}){1,128})"
+PEER = f"12D3KooW[{BASE58}]{{44}}"
 NOTE = (
-    f"(luxrelay-seal/1\nnetwork ([a-z0-9-]{{1,32}}) literal\ntopic {ID}\nperiod {N} {N}\n"
-    f"issued (?:0|[1-9][0-9]{{0,19}})\nretries (listed|omitted)\npart {PLACE} {PLACE}\n"
-    "(?:source [!-~]{1,64}\n){0,256}((?:r.*\n){0,4096}))\n— (12D3KooW[^\\W_0OIl]{44}) (.{92})\n"
+    f"(luxrelay-seal/1\nnetwork ([a-z0-9-]{{1,32}}) (literal|bound)\ntopic {ID}\nperiod {N} {N}\n"
+    f"issued {N}\nretries (listed|omitted)\npart {PLACE} {PLACE}\n((?:[ -~]+\n)*))\n"
+    "((?:— [^\\s+]+ [0-9A-Za-z+/]{6,}={0,2}\n){1,64})"
 )
 RUN = f"(run|rival) {ID} {ID} {N} {N} {N} {N} ([0-9a-f]{{64}})"
+LINES = {
+    "format": {"format": (str,), "topic": (str,), "sinceMs": (int,), "untilMs": (int,)},
+    "day": {"day": (str,)},
+    "seal": {"seal": (str,)},
+    "header": {"header": (str,), "blob": (str, type(None))},
+    "erased": {"erased": (str,), "first": (int,), "last": (int,)},
+    "end": {"end": (bool,)},
+}
+
+
+class Run(NamedTuple):
+    """A line ``run`` or ``rival``."""
+
+    is_rival: bool
+    lane: bytes
+    seqs: range
+    times: range
+    digest: bytes
 
 
 class Message(NamedTuple):
-    """In the order of an export."""
+    """The first four fields give the order of an export."""
 
     time: int
     lane: bytes
     seq: int
     id: bytes
+    header: bytes
+    blob: bytes | None
+
+
+@dataclass(eq=False)
+class Seal:
+    """A part of a seal, or all its parts."""
+
+    signers: set[str]
+    network: str
+    is_bound: bool
+    period: range
+    is_for_partner: bool
+    start: str
+    stop: str
+    sources: set[str] = field(default_factory=set)
+    doubts: list[tuple[str, range]] = field(default_factory=list)
+    runs: list[Run] = field(default_factory=list)
+    listed: set[Message] = field(default_factory=set)
+
+    def covers(self, time: int, *without: str) -> bool:
+        """Return whether an instant is in its period, and in no doubt of some kinds."""
+        doubted = any(kind in without and time in times for kind, times in self.doubts)
+        return time in self.period and not doubted
+
+
+class Day(NamedTuple):
+    """What a file has of one UTC day."""
+
+    seals: list[Seal]
+    messages: list[Message]
+    erased: list[tuple[bytes, range]]
 
 
 def require(holds: Any, claim: str) -> Any:
     """Return ``holds``, or end with 1."""
-    return holds or sys.exit(f"does not hold, or is not known to this program: {claim}")
+    return holds or sys.exit(f"does not hold: {claim}")
 
 
 def sha3(*parts: bytes) -> bytes:
@@ -52,118 +115,310 @@ def sha3(*parts: bytes) -> bytes:
     return sha3_256(b"".join(parts)).digest()
 
 
-def read_part(note: str, topic: bytes, day: int) -> tuple[Any, str, str, list[Any]]:
-    """Return what all parts of a seal share, this part's start and stop, and its runs."""
-    found = require(re.fullmatch(NOTE, note, re.ASCII), "the form of a seal without doubts")
-    text, network, its_topic, since, until, retries, start, stop, body, signer, code = (
-        found.groups()
+def overlap(one: range, other: range) -> range:
+    """Return the common part, which is false if it is empty."""
+    return range(max(one.start, other.start), min(one.stop, other.stop))
+
+
+def from_hex(text: str) -> bytes:
+    """Return the bytes of a member."""
+    return bytes.fromhex(require(re.fullmatch("(?:0x)?([0-9a-fA-F]*)", text), "hex")[1])
+
+
+# The formats.
+
+
+def signers_of(text: str, signatures: str) -> Iterator[str]:
+    """Yield the relays that have signed a text; any other signature is ignored."""
+    for signer, code in re.findall(f"— ({PEER}) (.{{91}}=)\n", signatures):
+        peer = reduce(lambda number, digit: 58 * number + BASE58.index(digit), signer, 0)
+        prefix, key, signature = peer >> 256, peer.to_bytes(38)[6:], b64decode(code)
+        key_id = sha256(signer.encode() + b"\n\1" + key).digest()[:4]
+        if (prefix, key_id, code) == (0x2408011220, signature[:4], b64encode(signature).decode()):
+            with suppress(BadSignatureError):
+                VerifyKey(key).verify(text.encode(), signature[4:])
+                yield signer
+
+
+def read_run(line: str, period: range, day: range) -> Run:
+    """Return the run of a line."""
+    kind, lane, _, *numbers, digest = require(re.fullmatch(RUN, line), "a seal's lines").groups()
+    first, last, oldest, newest = map(int, numbers)
+    times = range(oldest, newest + 1)
+    require(0 < first <= last < min(2**64, first + (4096 if kind == "run" else 1)), "sequences")
+    require(times and overlap(times, day) == times and (first < last or oldest == newest), "times")
+    require(kind == "rival" or overlap(times, period), "a run is of its period")
+    seqs = range(first, last + 1)
+    return Run(kind == "rival", bytes.fromhex(lane), seqs, times, bytes.fromhex(digest))
+
+
+def read_part(note: str, topic: bytes, day: range) -> Seal:
+    """Return one part of a seal."""
+    text, network, signing, its_topic, since, until, issued, retries, start, stop, body, codes = (
+        require(re.fullmatch(NOTE, note), "the form of a seal").groups()
     )
-    peer = reduce(lambda number, digit: 58 * number + BASE58.index(digit), signer, 0).to_bytes(38)
-    key, signature, since, until = peer[6:], b64decode(code), int(since), int(until)
-    key_id = sha256(signer.encode() + b"\n\1" + key).digest()[:4]
-    require(peer[:6].hex() == "002408011220" and signature[:4] == key_id, "the key's id")
-    require(b64encode(signature).decode() == code, "canonical base64")
-    VerifyKey(key).verify(text.encode(), signature[4:])
-    require(
-        its_topic == topic.hex() and day <= since < until <= day + DAY, "a seal's topic and day"
-    )
+    period = range(int(since), int(until))
+    require(its_topic == topic.hex(), "a seal's topic")
+    require(period and overlap(period, day) == period, "a seal's day")
     require(stop == "-" or start < stop, "a part starts before it stops")
-    runs = []
-    for line in body.split("\n")[:-1]:
-        kind, lane, _, *numbers, digest = require(re.fullmatch(RUN, line), "a run's form").groups()
-        first, last, oldest, newest = map(int, numbers)
-        require(0 < first <= last < min(2**64, first + (4096 if kind == "run" else 1)), "sequences")
-        require(day <= oldest <= newest < day + DAY and (first < last or oldest == newest), "times")
-        require(kind == "rival" or (oldest < until and since <= newest), "a run is of its period")
-        runs.append((kind, bytes.fromhex(lane), range(first, last + 1), oldest, newest, digest))
-    return (signer, network, since, until, retries), start, stop, runs
+    signers = require(set(signers_of(text, codes)), "a seal's signature")
+    part = Seal(signers, network, signing == "bound", period, retries == "omitted", start, stop)
+    sources = []
+    for line in body.splitlines():
+        if found := re.fullmatch("source ([!-~]{1,64})", line):
+            sources.append(found[1])
+        elif found := re.fullmatch(f"doubt (open|lost|unknown) {N} {N} .{{1,200}}", line):
+            times = range(int(found[2]), int(found[3]))
+            require(times and overlap(times, period) == times, "a doubt is within its period")
+            part.doubts.append((found[1], times))
+        else:
+            part.runs.append(read_run(line, period, day))
+    require(len(sources) <= 256 and len(part.doubts) <= 512 and len(part.runs) <= 4096, "limits")
+    part.sources.update(sources)
+    part.doubts.append(("open", range(int(issued), period.stop)))
+    return part
 
 
-def read_message(header: bytes, blob: Any, topic: bytes, since: int, until: int) -> Message:
-    """Rule 3: return a message once it is valid."""
-    start, lane, seq, time, commitment, size = struct.unpack(">H20sQQ32sI", header[:74])
-    signed, key, plain = sha3(header[:106]), header[108:141], header[141:143] + header[207:]
-    require((start, header[106:109], plain) == (256, b"\0!\1", b"\0@\0\1\0"), "a plain header")
-    VerifyKey(key[1:]).verify(signed, header[143:207])
-    require(lane in {topic, sha3(b"lux.ns.derived.v1", topic, key)[:20]}, "a message's topic")
-    require(seq and time // DAY == since // DAY and size <= 2**21, "a message's day and size")
+def joined(parts: Iterable[Seal]) -> list[Seal]:
+    """Return the seals that some parts make."""
+    seals: list[Seal] = []
+    for part in parts:
+        require(part.start == (seals[-1].stop if seals else "-"), "a seal's next part")
+        if part.start == "-":
+            seals.append(part)
+            continue
+        seal = seals[-1]
+        for name in "network", "is_bound", "period", "is_for_partner":
+            require(getattr(seal, name) == getattr(part, name), "the parts are of one seal")
+        seal.signers = require(seal.signers & part.signers, "the parts have one signer")
+        seal.sources &= part.sources
+        seal.doubts += part.doubts
+        seal.runs += part.runs
+        seal.stop = part.stop
+    require(not seals or seals[-1].stop == "-", "a seal's last part")
+    return seals
+
+
+def read_message(line: dict[str, Any]) -> Message:
+    """Return a message, of which nothing is verified yet."""
+    header = from_hex(line["header"])
+    lane, seq, time, key_bytes = struct.unpack_from(">2x20sQQ68xH", header)
+    content_id = sha3(sha3(header[:106]), header[108 : 108 + key_bytes])
+    blob = None if line["blob"] is None else from_hex(line["blob"])
+    return Message(time, lane, seq, content_id, header, blob)
+
+
+def read_line(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return the object of a line."""
+    line = dict(pairs)
+    forms = [each for each in LINES.values() if sorted(each) == sorted(x for x, _ in pairs)]
+    require(forms and all(type(line[x]) in forms[0][x] for x in line), "the members of a line")
+    return line
+
+
+def read_file(path: str, name: str, topic: bytes) -> tuple[range, dict[int, Day]]:
+    """Return the period that a file claims, and its days by their starts."""
+    texts = filter(bytes.strip, Path(path).read_bytes().split(b"\n"))
+    lines = [json.loads(each, object_pairs_hook=read_line) for each in texts][::-1]
+
+    def take(kind: str) -> Iterator[dict[str, Any]]:
+        while kind in lines[-1]:
+            yield lines.pop()
+
+    head = lines.pop()
+    require((head["format"], head["topic"]) == ("luxrelay-proof/3", name), "format and topic")
+    period, days = require(range(head["sinceMs"], head["untilMs"]), "a period"), {}
+    for start in range(period.start - period.start % DAY, period.stop, DAY):
+        require(lines.pop() == {"day": f"{datetime.fromtimestamp(start // 1000, UTC):%F}"}, "a day")
+        seals = joined(read_part(x["seal"], topic, range(start, start + DAY)) for x in take("seal"))
+        messages = list(map(read_message, take("header")))
+        erased = [(from_hex(x["erased"]), range(x["first"], x["last"] + 1)) for x in take("erased")]
+        require([x[:4] for x in messages] == sorted({x[:4] for x in messages}), "their order")
+        require(all(len(x) == 20 and 0 < y.start < y.stop <= 2**64 for x, y in erased), "erasures")
+        days[start] = Day(seals, messages, erased)
+    require(lines == [{"end": True}], "the last line")
+    return period, days
+
+
+# The rules. Each yields the states other than `failed` that it finds.
+
+
+def check_times(
+    period: range, counted: list[Seal], kept: list[Seal] | None, signers: list[set[str]]
+) -> Iterator[str]:
+    """Rule 1. Nothing changes between two ends of a period or a doubt."""
+    spans = [period, *(x.period for x in counted), *(y for x in counted for _, y in x.doubts)]
+    for time in {end for each in spans for end in (each.start, each.stop) if end in period}:
+        require(kept is None or any(x.covers(time, "open", "unknown") for x in kept), "kept seals")
+        if any(x.covers(time) and not x.covers(time, "lost") for x in counted):
+            yield "lost"
+        for keys in signers:
+            own = require([x for x in counted if x.signers & keys and x.covers(time)], "a seal")
+            closed = [x for x in own if x.covers(time, "open", "unknown")]
+            if not closed:
+                yield "open" if any(x.covers(time, "unknown") for x in own) else "unknown"
+            elif all(x.is_for_partner and NONE_OMITTED not in x.sources for x in closed):
+                yield "partial"
+
+
+def rebuild(seal: Seal, period: range, messages: list[Message]) -> list[tuple[Run, list[Message]]]:
+    """Return the runs that reach into the period with their messages, and fill ``seal.listed``."""
+    rivals = {x.digest for x in seal.runs if x.is_rival}
+    candidates = defaultdict(list)
+    for message in messages:
+        alone = sha3(bytes(32), message.id)
+        candidates[alone if alone in rivals else message.lane].append(message)
+    found = []
+    for run in (x for x in seal.runs if overlap(x.times, period)):
+        own: list[Message] = []
+        for x in candidates[run.digest if run.is_rival else run.lane]:
+            if x.seq in run.seqs and x.time in run.times and (not own or own[-1].seq < x.seq):
+                own.append(x)
+        seal.listed.update(own)
+        found.append((run, own))
+    return found
+
+
+def check_run(run: Run, own: list[Message], erased: list[tuple[bytes, range]]) -> Iterator[str]:
+    """Rule 2."""
+    missing = set(run.seqs) - {x.seq for x in own}
+    for seq in missing:
+        is_erased = any(lane == run.lane and seq in seqs for lane, seqs in erased)
+        require(is_erased, f"{run.lane.hex()} has the sequence {seq}")
+        yield "partial"
+    require(missing or reduce(sha3, (x.id for x in own), bytes(32)) == run.digest, "a run's digest")
+
+
+def check_signature(key: bytes, signed: bytes, signature: bytes) -> None:
+    """Raise unless a sender has signed a hash."""
+    require((key[0], len(key), len(signature)) in {(1, 33, 64), (2, 34, 64)}, "a known scheme")
+    if key[0] == 1:
+        VerifyKey(key[1:]).verify(signed, signature)
+        return
+    r, s = int.from_bytes(signature[:32]), int.from_bytes(signature[32:])
+    require(s <= SECP256K1_ORDER // 2, "a low s")
+    public = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256K1(), key[1:])
+    public.verify(utils.encode_dss_signature(r, s), signed, ec.ECDSA(utils.Prehashed(SHA256())))
+
+
+def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> Iterator[str]:
+    """Rule 3; ``seal`` is any that counts."""
+    header, blob = message.header, message.blob
+    version, flags, commitment, size = struct.unpack_from(">BB36x32sI", header)
+    fields, rest = [], header[106:]
+    for _ in range(3):
+        end = 2 + int.from_bytes(rest[:2])
+        fields.append(require(len(rest) >= end and rest[2:end], "a header's lengths"))
+        rest = rest[end:]
+    key, signature, fee = fields
+    require(version == 1 and flags in {0, 1} and len(rest) == 40 * flags, "a known header")
+    require(message.seq and size <= 2**21 and (fee[0] or len(fee) == 1), "a well-formed header")
     require(commitment != bytes(32) if size else commitment in {bytes(32), sha3()}, "a commitment")
-    require((blob is not None) == (since <= time < until), "payloads for exactly the period")
-    require(
-        blob is None or (len(blob) == size and (not size or sha3(blob) == commitment)), "a blob"
-    )
-    return Message(time, lane, seq, sha3(signed, key))
+    require(message.lane in {topic, sha3(b"lux.ns.derived.v1", topic, key)[:20]}, "its topic")
+    require(message.time // DAY == period.start // DAY, "a message's day")
+    signed = sha3(header[:106])
+    if seal.is_bound:
+        network = bytes([len(seal.network)]) + seal.network.encode()
+        signed = sha3(b"lux.header.bound.v1", network, header[: 108 + len(key)], sha3(fee), rest)
+    elif any(fee + rest):
+        yield "partial"
+    check_signature(key, signed, signature)
+    if blob is not None:
+        require(message.time in period, "no payload outside the period")
+        require(len(blob) == size and (not size or sha3(blob) == commitment), "a payload")
+    elif message.time in period:
+        yield "partial"
 
 
-def listed_by(runs: list[Any], messages: list[Message], since: int, until: int) -> set[Message]:
-    """Rule 2: return the messages that belong to a seal's runs, once each run is rebuilt."""
-    rivals, lanes, listed = {run[-1] for run in runs if run[0] == "rival"}, {}, set()
-    slots = [(lane, seq) for kind, lane, seqs, *_ in runs if kind == "run" for seq in seqs]
-    require(len(slots) == len(set(slots)), "runs that do not overlap")
-    for x in messages:
-        kind = "rival" if sha3(bytes(32), x.id).hex() in rivals else "run"
-        lanes.setdefault((kind, x.lane), []).append(x)
-    for kind, lane, seqs, oldest, newest, digest in runs:
-        if oldest < until and since <= newest:
-            own = [x for x in lanes.get((kind, lane), []) if oldest <= x.time <= newest]
-            own = [x for x in own if x.seq in seqs]
-            require([x.seq for x in own] == list(seqs), f"{lane.hex()} has {seqs[0]} to {seqs[-1]}")
-            require(reduce(sha3, (x.id for x in own), bytes(32)).hex() == digest, "a run's digest")
-            listed.update(own)
-    return listed
+def check_listed(
+    message: Message, witness: list[Seal], others: list[Seal], counted: list[Seal]
+) -> Iterator[str]:
+    """Rule 4; ``others`` are the seals that may list a retry in place of the witness."""
+    certain = [x for x in witness if x.covers(message.time, "open", "unknown", "lost")]
+    if not certain or any(message in x.listed for x in witness):
+        return
+    require(message.blob is None or message.blob.startswith(RETRY), "every message is listed")
+    partners = [x for x in others if message in x.listed]
+    for seal in certain:
+        members = [x for x in seal.sources - {NONE_OMITTED} if not re.fullmatch(PEER, x)]
+        require(seal.is_for_partner or members, "a firm without partners lists every retry")
+        partners = [x for x in partners if not x.signers & (seal.signers | seal.sources)]
+    require(partners, "another firm lists a retry")
+    if not any(x in counted for x in partners):
+        yield "partial"
 
 
-def check_day(lines: list[str], topic: bytes, since: int, until: int, signers: Any) -> Any:
-    """Take one day from the end of the reversed lines; return its networks and its messages."""
-    day, seals, messages, stop = since - since % DAY, [], [], "-"
-    require(lines.pop() == f'{{"day":"{datetime.fromtimestamp(day // 1000, UTC):%F}"}}', "a day")
-    while found := re.fullmatch('{"seal":(".*")}', lines[-1]):
-        subject, start, its_stop, runs = read_part(json.loads(found[1]), topic, day)
-        require(start == stop and (start == "-" or subject == seals[-1][0]), "a seal's next part")
-        seals += [(subject, [])] * (start == "-")
-        seals[-1][1].extend(runs)
-        stop, _ = its_stop, lines.pop()
-    require(stop == "-" and len(seals) <= 256, "whole seals, 256 at most")
-    while found := re.fullmatch(r'{"header":"0x(\w+)","blob":(?:null|"0x(\w*)")}', lines[-1]):
-        header, blob = (x if x is None else bytes.fromhex(x) for x in found.groups())
-        messages.append(read_message(header, blob, topic, since, until))
-        lines.pop()
-    require(messages == sorted(set(messages)), "the order of the messages")
-    seals = [(x, runs) for x, runs in seals if x[0] in signers and x[2] < until and since < x[3]]
-    seals.sort(key=lambda x: x[0])
-    inside = {x for x in messages if since <= x.time < until}
-    for signer in signers:
-        covered, listed = since, set()
-        for (_, _, start, end, _), runs in (x for x in seals if x[0][0] == signer):
-            covered = max(covered, end) if start <= covered else covered
-            listed |= listed_by(runs, messages, since, until)
-        require(covered >= until, f"{signer} covers the period")  # rule 1
-        require(inside <= listed, f"{signer} lists every message")  # rule 4
-    return {x[1] for x, _ in seals}, len(inside)
+def check_day(
+    day: Day, kept: list[list[Seal]], topic: bytes, period: range, signers: list[set[str]]
+) -> Iterator[str]:
+    """Apply the rules; ``kept`` has the seals of each kept file."""
+    earlier = [x for file in kept for x in file]
+    exported = [x for x in day.seals if overlap(x.period, period)]
+    counted = earlier + [x for x in exported if any(x.signers & keys for keys in signers)]
+    yield from check_times(period, counted, earlier if kept else None, signers)
+    require(len({x.is_bound for x in counted}) == 1, "one kind of signatures")
+    for seal in earlier + exported:
+        for run, own in rebuild(seal, period, day.messages):
+            if seal in counted:
+                yield from check_run(run, own, day.erased)
+    witnesses = [(file, file) for file in kept]
+    for keys in signers:
+        witnesses += (([x for x in file if x.signers & keys], file) for file in kept)
+        witnesses.append(([x for x in exported if x.signers & keys], earlier + exported))
+    for message in day.messages:
+        yield from check_message(message, topic, period, counted[0])
+        if message.time in period:
+            for witness, others in witnesses:
+                yield from check_listed(message, witness, others, counted)
+        else:
+            require(any(message in x.listed for x in earlier + exported), "a header has a run")
 
 
-def main(file: str, name: str, start: str, end: str, *signers: str) -> None:
-    """Check the file against the question, one UTC day after another."""
-    times = [datetime.fromisoformat(each) for each in (start, end)]
-    since, until = (round(x.replace(tzinfo=x.tzinfo or UTC).timestamp() * 1000) for x in times)
-    require(0 <= since < until and Path(file).stat().st_size <= 32_000_000, "period and size")
-    lines = Path(file).read_bytes().decode("ascii").removesuffix("\n").split("\n")[::-1]
-    head = {"format": "luxrelay-proof/3", "topic": name, "sinceMs": since, "untilMs": until}
-    require(lines.pop() == json.dumps(head, separators=(",", ":")), "the topic and the period")
-    require(0 < len(name.encode()) <= 4096 and max(map(len, lines)) <= 5 * 2**20, "the lengths")
-    topic, starts = (
-        sha3(b"lux.topic.v1", name.encode())[:20],
-        range(since - since % DAY, until, DAY),
-    )
-    days = [check_day(lines, topic, max(x, since), min(x + DAY, until), signers) for x in starts]
-    networks = set().union(*(each for each, _ in days))
-    require(lines == ['{"end":true}'] and len(networks) == 1, "the last line, and one network")
-    print(f"holds: {sum(count for _, count in days)} messages in the network {networks.pop()}")
+def main(asked: argparse.Namespace) -> int:
+    """Check the file against the question, one UTC day after another; return the exit code."""
+    topic = sha3(b"lux.topic.v1", asked.topic.encode())[:20]
+    signers = [set(each.split(",")) for each in asked.signer]
+    period, days = read_file(asked.file, asked.topic, topic)
+    require(period == range(asked.since, asked.until), "the period")
+    files = [read_file(each, asked.topic, topic)[1] for each in asked.seals]
+    kept = [
+        [x for y in file.values() for x in y.seals if overlap(x.period, period)] for file in files
+    ]
+    require(all(kept), "each kept file has a seal of the period")
+    found: set[str] = set()
+    networks = {x.network for file in kept for x in file}
+    for start, day in days.items():
+        part = overlap(period, range(start, start + DAY))
+        earlier = [[x for x in file if overlap(x.period, part)] for file in kept]
+        found.update(check_day(day, earlier, topic, part, signers))
+        required = (x for x in day.seals if any(x.signers & keys for keys in signers))
+        networks.update(x.network for x in required if overlap(x.period, part))
+    require(len(networks) == 1 and asked.network in {None, *networks}, "the network")
+    if state := next((each for each in STATES if each in found), None):
+        print(state)
+        return STATES[state]
+    count = sum(x.time in period for day in days.values() for x in day.messages)
+    print(f"holds: {count} messages in the network {networks.pop()}")
+    return 0
+
+
+def time_ms(text: str) -> int:
+    """Return a time of ISO 8601 in Unix milliseconds; without a zone it is in UTC."""
+    time = datetime.fromisoformat(text)
+    return round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000)
 
 
 if __name__ == "__main__":
-    require(len(sys.argv) > 5, "usage: verify_period.py FILE TOPIC SINCE UNTIL PEER_ID...")
+    parser = argparse.ArgumentParser(description="Check the export of a period.")
+    parser.add_argument("file")
+    parser.add_argument("topic")
+    parser.add_argument("since", type=time_ms)
+    parser.add_argument("until", type=time_ms)
+    parser.add_argument("signer", nargs="+")
+    parser.add_argument("--seals", action="append", default=[], help="a kept file; repeatable")
+    parser.add_argument("--network", help="its name")
+    signatures = BadSignatureError, InvalidSignature
     try:
-        main(*sys.argv[1:])
-    except (BadSignatureError, IndexError, OSError, ValueError, struct.error) as error:
+        sys.exit(main(parser.parse_args()))
+    except (*signatures, LookupError, OSError, TypeError, ValueError, struct.error) as error:
         require(False, f"valid signatures in a well-formed file ({error})")

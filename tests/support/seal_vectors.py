@@ -34,6 +34,8 @@ from sealed_exports import (
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus._seals.lines import ErasedRange, erased_line
 from luxrelay.bus._seals.seal import SealDoubt, SealPeriod
+from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.header import TFHESidecarRef
 from luxrelay.bus.namespace import topic_namespace
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -43,7 +45,8 @@ A1, A2, A3 = (message(ALICE, seq, hour(8 + seq)) for seq in (1, 2, 3))
 B1 = message(BOB, 1, hour(9.5))
 ALL = A1, A2, A3, B1
 RUNS = run(A1, A2, A3), run(B1)
-OURS, THEIRS = seal(SHIPPER, *RUNS), seal(CARRIER, *RUNS, has_retries=False)
+FOR_PARTNER = {"has_retries": False, "omits_none": True}
+OURS, THEIRS = seal(SHIPPER, *RUNS), seal(CARRIER, *RUNS, **FOR_PARTNER)
 LATE = message(ALICE, 4, hour(12))
 WITH_LATE = seal(SHIPPER, run(A1, A2, A3, LATE), run(B1), issued_ms=hour(99))
 BOTH = [[SHIPPER], [CARRIER]]
@@ -60,11 +63,14 @@ def case(
     period: SealPeriod = DAY,
     signers: Sequence[Sequence[SigningKey]] = ((SHIPPER,),),
     kept: Iterable[bytes] = (),
+    network: str = "",
 ) -> Case:
     file = body if isinstance(body, bytes) else export(body, period)
     given = {"topic": TOPIC, "sinceMs": period.since_ms, "untilMs": period.until_ms}
     given["signers"] = [list(map(peer, each)) for each in signers]
     given |= {"export": file.decode(), "kept": [each.decode() for each in kept]}
+    if network:
+        given["network"] = network
     return {"name": name, "given": given, "expect": {"exitCode": code}}
 
 
@@ -95,6 +101,12 @@ def _coverage() -> Iterator[Case]:
         yield case(name, code, day([OURS], ALL) + day(notes, [], NEXT_DAY), period=TWO_DAYS)
     yield case("a day is left out", 1, day([OURS], ALL), period=TWO_DAYS)
     yield case("a seal of another topic", 1, day([seal(SHIPPER, topic=OTHER_TOPIC)]))
+    yield case("the verifier's network", 0, day([OURS], ALL), network="freight")
+    yield case("another network than the verifier's", 1, day([OURS], ALL), network="test")
+    early = seal(SHIPPER, *RUNS, issued_ms=hour(24) - 1)
+    yield case("a seal that is dated before the period ends", 3, day([early], ALL))
+    morning = day([early], [A1, A2, B1, A3.bare])
+    yield case("a seal that is dated after the verifier's period", 0, morning, period=MORNING)
 
 
 def _doubts() -> Iterator[Case]:
@@ -145,12 +157,19 @@ def _runs() -> Iterator[Case]:
         ("a header before the period is dropped", 1, tail[1:]),
         ("a payload before the period", 1, [A1, *tail[1:]]),
         ("a rival before the period is left out", 0, tail),
-        ("a rival before the period is present", 0, [*tail, rival.bare]),
+        ("a rival before the period is present", 1, [*tail, rival.bare]),
+        ("a header before the period is invented", 1, [*tail, message(BOB, 7, hour(1)).bare]),
     ):
         runs = [RUNS[0], *[run(rival, is_rival=True)] * ("rival" in name)]
         yield case(
             name, code, day([seal(SHIPPER, *runs, period=EVENING)], messages), period=EVENING
         )
+    cut = seal(CARRIER, run(A3), period=EVENING, **FOR_PARTNER)
+    whole = seal(SHIPPER, RUNS[0], period=EVENING)
+    yield case("a run is cut to the period", 0, day([cut], [A3]), period=EVENING, signers=BOTH[1:])
+    for name, signers in ("both count", BOTH), ("only the cut one counts", BOTH[1:]):
+        body = day([whole, cut], tail)
+        yield case(f"a whole run and a cut one: {name}", 0, body, period=EVENING, signers=signers)
 
 
 def _parts() -> Iterator[Case]:
@@ -196,6 +215,16 @@ def _messages() -> Iterator[Case]:
     yield alone("a bound signature", 0, bound, is_bound=True)
     yield alone("a signature bound to another network", 1, bound, is_bound=True, network="test")
     yield alone("a literal signature in a bound network", 1, B1, is_bound=True)
+    paid = replace(A1.header, fee_proof=b"\1" + bytes(64))
+    yield alone("a fee proof with a literal signature", 6, A1._replace(header=paid))
+    signed = sign_header_bound(ALICE, paid, "freight")
+    yield alone("a fee proof with a bound signature", 0, A1._replace(header=signed), is_bound=True)
+    added = bound._replace(header=replace(bound.header, fee_proof=paid.fee_proof))
+    yield alone("a fee proof is added to a bound signature", 1, added, is_bound=True)
+    for name, code, commitment in ("is left out", 0, bytes(32)), ("is present", 6, b"s" * 32):
+        sidecar = TFHESidecarRef(commitment=commitment, epoch=0)
+        header = ALICE.sign_header(replace(A1.header, flags=1, tfhe_sidecar=sidecar))
+        yield alone(f"a sidecar reference {name}", code, A1._replace(header=header))
     yield case("a header of another day", 1, day([OURS], [*ALL, message(BOB, 2, hour(24)).bare]))
     ours = day([OURS], ALL)
     yield case("a message is repeated", 1, [*ours, ours[-1]])
@@ -210,10 +239,30 @@ def _retries() -> Iterator[Case]:
     yield case("a retry", 0, day([listed, THEIRS], every), signers=BOTH)
     yield case("a retry is dropped", 1, day([listed, THEIRS], ALL), signers=BOTH)
     yield case(
-        "no seal that counts lists a retry", 1, day([listed, THEIRS], every), signers=BOTH[1:]
+        "no seal that counts lists a retry", 6, day([listed, THEIRS], every), signers=BOTH[1:]
     )
-    whole = seal(CARRIER, *RUNS)
+    yield case("no seal lists a retry", 1, day([THEIRS], every), signers=BOTH[1:])
+    whole = seal(CARRIER, *RUNS, sources=("shipper",))
     yield case("a retry of the other firm", 0, day([listed, whole], every), signers=BOTH)
+    for name, sources in ("without partners", ()), ("of its cluster", ("north", peer(SHIPPER))):
+        body = day([listed, seal(SPARE, *RUNS, sources=sources)], every)
+        yield case(f"a relay {name} lacks a retry", 1, body, signers=[[SHIPPER], [SPARE]])
+    withheld = seal(CARRIER, *RUNS, has_retries=False)
+    yield case("a signer may have omitted retries", 6, day([OURS, withheld], ALL), signers=BOTH)
+    yield case("an ignored seal has omitted retries", 0, day([OURS, withheld], ALL))
+    yield case("another seal omits none", 0, day([withheld, THEIRS], ALL), signers=BOTH[1:])
+    parts = [
+        seal(CARRIER, RUNS[0], stop=b"\1", **FOR_PARTNER),
+        seal(CARRIER, RUNS[1], start=b"\1", has_retries=False),
+    ]
+    yield case("one part has omitted retries", 6, day(parts, ALL), signers=BOTH[1:])
+    for name, code, notes in (
+        ("a kept file lists a retry", 0, [listed, THEIRS]),
+        ("a later seal lists a retry for two kept ones", 1, [OURS, THEIRS]),
+        ("a later seal lists a retry for a partner's kept one", 1, [THEIRS]),
+    ):
+        body = day([listed, THEIRS], every)
+        yield case(name, code, body, signers=BOTH, kept=[export(day(notes))])
     yield case("a retry was added since", 1, day([listed], every), kept=[export(day([OURS]))])
     yield case("a retry's header", 6, day([listed, THEIRS], [*ALL, retry.bare]), signers=BOTH)
 
@@ -242,7 +291,17 @@ def _kept() -> Iterator[Case]:
     yield case("a message was added between two kept files", 1, longer, kept=[before, since])
     yield case("a kept seal of another signer", 1, longer, kept=[export(day([THEIRS]))])
     opened = export(day([doubting(SHIPPER, "open", since=12)]))
-    yield case("a kept seal that was open", 0, longer, kept=[opened])
+    yield case("a kept seal that was open", 1, longer, kept=[opened])
+    yield case("an open and a closed kept seal", 0, day([OURS], ALL), kept=[opened, before])
+    second = SealPeriod(hour(0), hour(0) + 1000)
+    for name, claimed in ("the day", DAY), ("that second", second):
+        file = export(day([seal(SHIPPER, period=second)]), claimed)
+        yield case(f"a kept seal of one second in a file of {name}", 1, fewer, kept=[file])
+    early = export(day([seal(SHIPPER, issued_ms=hour(1))]))
+    yield case("a kept seal that is dated before the period ends", 1, fewer, kept=[early])
+    halves = seal(SHIPPER, *RUNS, period=MORNING), seal(SHIPPER, RUNS[0], period=EVENING)
+    files = [export(day(halves[:1]), MORNING), export(day(halves[1:]), EVENING)]
+    yield case("two kept files share the period", 0, day([OURS], ALL), kept=files)
     later = day([seal(SHIPPER, period=NEXT_DAY)], [], NEXT_DAY)
     yield case("a kept file of more days", 1, fewer, kept=[export(day([OURS]) + later, TWO_DAYS)])
     yield case("a kept file of another day", 1, day([OURS], ALL), kept=[export(later, NEXT_DAY)])
@@ -268,10 +327,22 @@ def _forms() -> Iterator[Case]:
     yield case(
         "a seal that does not count is changed",
         1,
-        day([OURS, THEIRS.replace("omitted", "listed")], ALL),
+        day([OURS, THEIRS.replace("retries omitted", "retries listed")], ALL),
     )
+    own, further = (signed_note(x, text).removeprefix(text + "\n") for x in (SHIPPER, SPARE))
+    unknown = "\N{EM DASH} witness.example/größe " + "A" * 104 + "\n"
+    for name, code, signatures in (
+        ("a further relay's signature", 0, own + further),
+        ("a further relay's signature in front", 0, further + own),
+        ("an unknown signature", 0, own + unknown),
+        ("an unknown signature in front", 0, unknown + own),
+        ("only unknown signatures", 1, unknown + further),
+        ("a malformed signature line", 1, own + "witnessed\n"),
+        ("65 signatures", 1, own + unknown * 64),
+    ):
+        yield case(name, code, day([f"{text}\n{signatures}"], ALL))
     yield case(
-        "two signatures", 1, day([OURS + signed_note(SPARE, text).removeprefix(text + "\n")], ALL)
+        "both signers on one note", 0, day([OURS + further], ALL), signers=[[SHIPPER], [SPARE]]
     )
     at = OURS.rindex(" ") + 1
     yield case("another key id", 1, day([OURS[:at] + "AAAA" + OURS[at + 4 :]], ALL))
@@ -298,7 +369,7 @@ def files() -> dict[Path, bytes]:
     doubts = (SealDoubt("open", hour(20), hour(24), "a relay is away"),)
     note = seal(SHIPPER, *RUNS, rival, sources=("carrier",), doubts=doubts)
     sample = seal(SHIPPER, *RUNS, sources=("carrier",))
-    partner = seal(CARRIER, *RUNS, sources=("shipper",), has_retries=False)
+    partner = seal(CARRIER, *RUNS, sources=("shipper",), **FOR_PARTNER)
     return {
         ROOT / "vectors/seals/exports.jsonl": cases.encode(),
         ROOT / "vectors/seals/note.txt": note.encode(),

@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 import shlex
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator
 
 from luxrelay.bus._seals.export import TopicRecords, export_lines
 from luxrelay.bus._seals.lines import ExportReader, time_text
-from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.bus._seals.verdict import ExportVerdict
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.cli._verify_period import EXIT_CODES, verdict_lines
 from luxrelay.cli.output import printable
@@ -25,47 +25,58 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
 
 
 def write_export(
-    arguments: argparse.Namespace,
-    question: ExportQuestion,
-    records: TopicRecords,
-) -> int:
-    """Write an export to standard output, and its verdict to standard error; return the exit code.
+    arguments: argparse.Namespace, question: ExportQuestion, records: TopicRecords
+) -> ExportVerdict:
+    """Write an export to standard output, and return its verdict.
 
-    ``question`` requires each firm that has the topic. Content that the user has chosen to leave
-    out does not change the exit code.
+    ``question`` requires each firm that has the topic.
     """
-    topic, period, _ = question
-    has_messages, has_payloads = not arguments.seals_only, not arguments.without_payload
+    has_messages = not arguments.seals_only
+    lines = export_lines(
+        question.topic,
+        question.period,
+        records,
+        messages=has_messages,
+        payloads=not arguments.without_payload,
+    )
 
     def written() -> Iterator[bytes]:
-        for line in export_lines(
-            topic, period, records, messages=has_messages, payloads=has_payloads
-        ):
+        for line in lines:
             sys.stdout.buffer.write(line)
             yield line
 
     verdict = verify_export(question, ExportReader(written(), "the export"), runs=has_messages)
     sys.stdout.flush()
-    lines = list(verdict_lines(question, verdict))
-    if not has_messages:
-        lines = [x for x in lines if not x.startswith(("verified:", "messages "))]
-    print(*lines, "An auditor checks it with:", sep="\n", file=sys.stderr)
-    print(printable(_command(topic, period, question.signers, has_messages)), file=sys.stderr)
-    is_chosen = verdict.state == "partial" and not (has_payloads or verdict.erased)
+    return verdict
+
+
+def report_export(
+    arguments: argparse.Namespace, question: ExportQuestion, verdict: ExportVerdict
+) -> int:
+    """Write a verdict to standard error, and return the exit code.
+
+    Payloads that the user has chosen to leave out do not change the exit code.
+    """
+    lines = verdict_lines(question, verdict, seals_only=arguments.seals_only)
+    command = _command(question._replace(network=verdict.network), seals_only=arguments.seals_only)
+    print(*lines, "An auditor checks it with:", printable(command), sep="\n", file=sys.stderr)
+    is_chosen = verdict.state == "partial" and arguments.without_payload and verdict.is_vouched_for
     return 0 if is_chosen else EXIT_CODES[verdict.state]
 
 
-def _command(
-    topic: str, period: SealPeriod, signers: Sequence[Collection[str]], has_messages: bool
-) -> str:
-    words = ["luxrelay", "verify", *(["FILE"] if has_messages else ["EXPORT", "--seals", "FILE"])]
-    words += (
-        "--topic",
-        topic,
-        "--since",
-        time_text(period.since_ms),
-        "--until",
-        time_text(period.until_ms),
-    )
-    words += (word for keys in signers for word in ("--stored-by", ",".join(keys)))
+def subject_words(question: ExportQuestion) -> list[str]:
+    """Return the options that name its topic and period."""
+    since, until = map(time_text, question.period)
+    return ["--topic", question.topic, "--since", since, "--until", until]
+
+
+def _command(question: ExportQuestion, *, seals_only: bool) -> str:
+    words = ["luxrelay", "verify", "FILE"]
+    if seals_only:
+        words.append("--seals-only")
+    words += subject_words(question)
+    if question.network:
+        words += "--network", question.network
+    for keys in question.signers:
+        words += "--stored-by", ",".join(keys)
     return "  " + shlex.join(words)

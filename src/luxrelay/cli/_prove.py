@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 import time
+from collections.abc import Collection
 from typing import Final
 
 from luxrelay.bus._patterns import is_name, looks_like_pattern
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
+from luxrelay.bus._seals.verdict import ExportVerdict
 from luxrelay.bus._seals.verifier import ExportQuestion
 from luxrelay.cli._dates import add_period
-from luxrelay.cli._export import add_export_options, write_export
+from luxrelay.cli._export import add_export_options, report_export, subject_words, write_export
 from luxrelay.cli._relay_records import RelayRecords
 from luxrelay.cli._verify_period import EXIT_CODES, period_of
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
@@ -23,6 +26,11 @@ _DAYS_MAX: Final = 32
 """A relay can sign for no more."""
 _WAIT_S: Final = 90
 """A period closes about 35 s after its end, and the runs that reach beyond it as much later."""
+_EXPIRED: Final = (
+    "expired: the relay has deleted messages that the period needs, for their age or for room, so "
+    "this export is incomplete.\nExport the period from an archive, or raise store.ttl_ms for "
+    "later ones:"
+)
 
 
 def register(commands: SubParsers) -> None:
@@ -59,12 +67,26 @@ def _run(arguments: argparse.Namespace) -> int:
         what = f"a relay signs for the last 30 days, so the period may have {_DAYS_MAX} at most"
         raise BusArgumentError(what, hint="export a longer one with `luxrelay archive prove`")
     with chosen_relays(arguments).client() as client:
-        records = RelayRecords(client, topic, arguments.wait, _warn)
+        records = RelayRecords(client, topic, arguments.wait, _warn, is_exact=arguments.seals_only)
         question = ExportQuestion(topic, period, _required(records, period))
-        code = write_export(arguments, question, records)
-        if code == EXIT_CODES["failed"] and records.resolved(period).expired:
-            _warn("the relay has deleted messages of that time; export them from an archive")
-    return code
+        verdict = write_export(arguments, question, records)
+        day_ms = period.day * DAY_MS  # a run that could not be cut begins before the period
+        if not (
+            _only_lacks(verdict, own=question.signers[0])
+            and records.resolved(period._replace(since_ms=day_ms)).expired
+        ):
+            return report_export(arguments, question, verdict)
+    print(_EXPIRED, file=sys.stderr)
+    words = ["luxrelay", "archive", "prove", "--out", "ARCHIVE", *subject_words(question)]
+    print(printable(f"  {shlex.join(words)}"), file=sys.stderr)
+    return EXIT_CODES["failed"]
+
+
+def _only_lacks(verdict: ExportVerdict, own: Collection[str]) -> bool:
+    """Return whether all that is wrong is that messages are missing which this firm has stored."""
+    lanes = {each.lane for each in verdict.faults if each.signer in own}
+    is_explained = all(each.kind == "missing" and each.lane in lanes for each in verdict.faults)
+    return bool(lanes) and is_explained and not verdict.unsealed
 
 
 def _required(records: RelayRecords, period: SealPeriod) -> list[list[str]]:

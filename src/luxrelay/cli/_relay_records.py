@@ -39,11 +39,18 @@ class RelayRecords:
         topic: Its name.
         wait_s: How long to wait, in all, for a period that has ended and is still open.
         warn: Shows a sentence to the user.
+        is_exact: See `SealRequest.is_exact`.
 
     """
 
     def __init__(
-        self, client: RelayClient, topic: str, wait_s: float, warn: Callable[[str], None]
+        self,
+        client: RelayClient,
+        topic: str,
+        wait_s: float,
+        warn: Callable[[str], None],
+        *,
+        is_exact: bool = False,
     ) -> None:
         self._client, self._name, self._topic = client, topic, topic_namespace(topic)
         self._wait_s, self._warn = wait_s, warn
@@ -51,18 +58,14 @@ class RelayRecords:
         """The relays that are asked for their seals, with their members; see `survey`."""
         self._failed: set[str] = set()
         self._until_ms = 0
+        self._is_exact = is_exact
         client.name_topic(topic)
 
     def survey(self, period: SealPeriod) -> str:
         """Learn the `signers` of a period; return the peer id of the relay itself."""
         self._until_ms, own = period.until_ms, ""
         for day in period.days():
-            try:
-                answer, own, _ = next(seal_parts(self._ask, SealRequest(self._topic, day)))
-            except ClientRefusedError as error:
-                if error.status == 404:
-                    error.hint = "a relay signs seals from release 0.7.0 on"
-                raise
+            answer, own, _ = next(seal_parts(self._ask, SealRequest(self._topic, day)))
             self.signers |= {own: ""} | dict(answer.signers)
         return own
 
@@ -140,6 +143,13 @@ class RelayRecords:
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
         query = urlencode(fields | {"start": request.start.hex()})
+        if self._is_exact:
+            try:
+                return self._call(Call(target=f"/v1/seals?{query}&exact=true", read=_answer))
+            except ClientRefusedError as error:
+                if error.status != 400:
+                    raise
+            self._is_exact = False  # a relay of 0.7.0 does not have the parameter
         return self._call(Call(target=f"/v1/seals?{query}", read=_answer))
 
     def _call(self, call: Call[_Result]) -> _Result:

@@ -6,6 +6,7 @@ import argparse
 import errno
 import os
 import stat
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from itertools import chain
@@ -21,6 +22,7 @@ from luxrelay.bus._seals.seal import TIME_MAX_MS, SealPeriod
 from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict, SealSummary
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_key
+from luxrelay.cli._verified_records import verified_records
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import BusArgumentError, InputError
 
@@ -31,7 +33,7 @@ _SUMMARIES: Final = {
     "open": "a signer was still expecting messages when it signed",
     "lost": "the export has what the signers have stored, but messages may not have reached them",
     "unknown": "a signer cannot tell whether it has every message",
-    "partial": "the export leaves out content, for which there is only its owner's word",
+    "partial": "for some of the content there is only the word of the export's owner",
 }
 _FAULTS: Final = {
     "missing": "{signer} lists {which} of sender {sender}; the export lacks {them}",
@@ -63,15 +65,30 @@ def verify_period(arguments: argparse.Namespace) -> int:
     if arguments.root is not None or arguments.sender is not None:
         raise BusArgumentError("--root and --sender are for the proof of one message")
     period = period_of(arguments.since, arguments.until)
-    question = ExportQuestion(arguments.topic, period, _signers(arguments.stored_by))
-    with ExitStack() as files:
-        export, *kept = (open_export(x, files) for x in (arguments.file, *arguments.seals))
-        verdict = verify_export(question, export, kept)
+    if arguments.seals_only and (arguments.seals or arguments.records):
+        raise BusArgumentError("--seals-only checks one file, and no messages")
+    signers = _signers(arguments.stored_by)
+    question = ExportQuestion(arguments.topic, period, signers, arguments.network or "")
+    verdict = _verdict(arguments, question)
     if arguments.json:
         print_json(_json(question, verdict))
     else:
-        print(*verdict_lines(question, verdict), sep="\n")
+        print(*verdict_lines(question, verdict, seals_only=arguments.seals_only), sep="\n")
+    if verdict.faults and not verdict.messages:
+        print("luxrelay: to check a file of seals alone, add --seals-only", file=sys.stderr)
     return EXIT_CODES[verdict.state]
+
+
+def _verdict(arguments: argparse.Namespace, question: ExportQuestion) -> ExportVerdict:
+    with ExitStack() as files:
+        export, *kept = (open_export(x, files) for x in (arguments.file, *arguments.seals))
+        if arguments.records is None:
+            return verify_export(question, export, kept, runs=not arguments.seals_only)
+        records = files.enter_context(verified_records(arguments.records))
+        verdict = verify_export(question, export, kept, read=records.add)
+        if verdict.state == "verified":
+            records.publish()
+        return verdict
 
 
 def _signers(given: Sequence[str]) -> list[list[str]]:
@@ -113,17 +130,24 @@ def _open_at_once(path: str, flags: int) -> int:
     return handle
 
 
-def verdict_lines(question: ExportQuestion, verdict: ExportVerdict) -> Iterator[str]:
+def verdict_lines(
+    question: ExportQuestion, verdict: ExportVerdict, *, seals_only: bool = False
+) -> Iterator[str]:
     """Yield a verdict for people, with the findings before the evidence."""
-    yield f"{verdict.state}: {_SUMMARIES[verdict.state]}"
+    if seals_only and verdict.state == "verified":
+        yield "sealed: the seals bind the whole period; no message was checked"
+    else:
+        yield f"{verdict.state}: {_SUMMARIES[verdict.state]}"
     network = f" in the network {verdict.network}" * bool(verdict.network)
     rows = [
         *_findings(verdict),
+        *_on_trust(verdict),
         ("topic", question.topic + network),
         ("period", _times(*question.period)),
-        ("messages", f"{verdict.messages:,}"),
-        *(("seal", _seal_text(each)) for each in verdict.seals),
     ]
+    if not seals_only:
+        rows.append(("records", _records_text(verdict)))
+    rows += (("seal", _seal_text(each)) for each in verdict.seals)
     if verdict.other_signers:
         rows.append(("ignored", f"the seals of {', '.join(sorted(verdict.other_signers))}"))
     yield from (f"{name:10} {printable(text)}" for name, text in rows)
@@ -132,17 +156,30 @@ def verdict_lines(question: ExportQuestion, verdict: ExportVerdict) -> Iterator[
 def _findings(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
     for signer, period in verdict.unsealed:
         yield "no seal", f"of {signer} for {_times(*period)}"
+    for _, period in verdict.unbound:
+        yield "not kept", f"no seal from --seals has closed {_times(*period)}"
     for fault, ranges in verdict.faults.items():
         yield fault.kind, _fault_text(fault, ranges)
     if verdict.unshown:
         yield "and", f"{verdict.unshown:,} further faults"
     for signer, (kind, since_ms, until_ms, cause) in verdict.doubts:
         yield kind, f"{_times(since_ms, until_ms)}, says {signer}: {cause}"
+
+
+def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
+    """Yield what not every signer vouches for."""
     if verdict.erased:
         others = f"; {verdict.uncompared:,} beside them can no longer be compared with the seals"
         yield "erased", _messages(verdict.erased) + others * bool(verdict.uncompared)
     if verdict.without_payload:
         yield "omitted", f"the payloads of {_messages(verdict.without_payload)}"
+    if verdict.unsigned:
+        what = "with a fee proof or a sidecar reference that no signature covers"
+        yield "unsigned", f"{_messages(verdict.unsigned)} {what}"
+    for signer, period in verdict.withheld:
+        yield "withheld", f"{signer} may have stored retries of its own firm in {_times(*period)}"
+    if verdict.unvouched:
+        yield "unvouched", f"{_messages(verdict.unvouched)}, which only an ignored seal lists"
     if verdict.retries:
         yield "retries", f"{_messages(verdict.retries)}, which only their own firm's seals list"
 
@@ -169,6 +206,14 @@ def _seal_text(seal: SealSummary) -> str:
         *["from --seals"] * seal.is_kept,
     ]
     return ", ".join(notes)
+
+
+def _records_text(verdict: ExportVerdict) -> str:
+    if verdict.without_payload:  # a header does not say how many records its message has
+        return f"at least {verdict.records:,}"
+    if verdict.records == verdict.messages:
+        return f"{verdict.records:,}"
+    return f"{verdict.records:,}, in {_messages(verdict.messages)}"
 
 
 def _messages(count: int) -> str:
@@ -203,14 +248,19 @@ def _json(question: ExportQuestion, verdict: ExportVerdict) -> dict[str, Any]:
         "network": verdict.network or None,
         **times(*question.period),
         "messages": verdict.messages,
+        "records": verdict.records,
         "seals": seals,
         "ignoredSigners": sorted(verdict.other_signers),
         "unsealed": [{"signer": signer, **times(*period)} for signer, period in verdict.unsealed],
+        "notKept": [times(*period) for _, period in verdict.unbound],
         "faults": faults,
         "furtherFaults": verdict.unshown,
         "doubts": doubts,
         "erased": verdict.erased,
         "uncompared": verdict.uncompared,
         "withoutPayload": verdict.without_payload,
+        "unsigned": verdict.unsigned,
+        "withheld": [{"signer": signer, **times(*period)} for signer, period in verdict.withheld],
         "retries": verdict.retries,
+        "unvouched": verdict.unvouched,
     }

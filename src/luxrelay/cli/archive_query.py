@@ -6,17 +6,19 @@ import argparse
 import json
 import sys
 from dataclasses import replace
-from datetime import UTC, date, datetime
+from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
+from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus._seals.verdict import add_time
 from luxrelay.bus._seals.verifier import ExportQuestion
 from luxrelay.cli._dates import add_period, moment_ms
 from luxrelay.cli._envelope import envelope_json, labelled
-from luxrelay.cli._export import add_export_options, write_export
+from luxrelay.cli._export import add_export_options, report_export, write_export
 from luxrelay.cli._verify_period import period_of
 from luxrelay.cli.archive_common import add_out
 from luxrelay.cli.arguments import (
@@ -187,15 +189,17 @@ def _prove_period(arguments: argparse.Namespace) -> int:
     records = ArchivedTopic(open_folder(arguments.out), topic_namespace(arguments.topic), period)
     for reason in records.absences():
         print(f"luxrelay: {printable(reason)}", file=sys.stderr)
-    return write_export(
-        arguments, ExportQuestion(arguments.topic, period, records.signers), records
-    )
+    question = ExportQuestion(arguments.topic, period, records.signers)
+    verdict = write_export(arguments, question, records)
+    for member, day in records.unsealed:
+        add_time(verdict.unsealed, member, day)
+    return report_export(arguments, question, verdict)
 
 
 def run_query(arguments: argparse.Namespace) -> int:
     """Answer one question and return the exit code."""
     from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.query.store_query import message_json, sealed_page  # noqa: PLC0415  as above
+    from luxrelay.archive.query.store_query import messages_json, sealed_page  # noqa: PLC0415  as above
     from luxrelay.archive.rows.schema import PEOPLE, TOPICS  # noqa: PLC0415  as above
 
     reader = ArchiveReader(arguments.out)
@@ -213,15 +217,18 @@ def run_query(arguments: argparse.Namespace) -> int:
     cursor = hex_bytes(arguments.cursor, None, "--cursor")
     page = sealed_page(asked, cursor, partial(_page, reader, arguments))
     if arguments.json:
-        messages = [
-            message_json(reader, each, proof=arguments.proof) | envelope_json(_signed(each))
-            for each in page.messages
-        ]
+        messages = messages_json(reader, page.messages, proof=arguments.proof)
+        for value, each in zip(messages, page.messages, strict=True):
+            value.update(envelope_json(_signed(each)))
         print_json({"messages": messages, "nextCursor": page.next_cursor.hex()})
         return 0
     head = ("time", "namespace", "seq", "sender", "copies", "payload", "proof")
     names = reader.names(TOPICS) | reader.names(PEOPLE)
-    lines = [_as_row(reader, each, names, proof=arguments.proof) for each in page.messages]
+    proofs = reader.prove_all(page.messages) if arguments.proof else [None] * len(page.messages)
+    lines = [
+        _as_row(each, names, root=found[1] if found else b"")
+        for each, found in zip(page.messages, proofs, strict=True)
+    ]
     print(table(head, lines))
     if page.next_cursor:
         print(f"more: --cursor {page.next_cursor.hex()}")
@@ -294,21 +301,17 @@ def _page(reader: ArchiveReader, arguments: argparse.Namespace, cursor: bytes) -
     )
 
 
-def _as_row(
-    reader: ArchiveReader, message: ArchivedMessage, names: dict[bytes, str], *, proof: bool
-) -> tuple[Any, ...]:
-    stamp = datetime.fromtimestamp(message.place.timestamp / 1000, UTC)
-    found = reader.prove(message) if proof else None
+def _as_row(message: ArchivedMessage, names: dict[bytes, str], *, root: bytes) -> tuple[Any, ...]:
     payload, label = labelled(_signed(message))
     lane, sender = message.place.namespace_id, message.sender_address
     return (
-        stamp.isoformat(sep=" ", timespec="milliseconds"),
+        time_text(message.place.timestamp, "%Y-%m-%d %H:%M:%S.%f+00:00"),
         names.get(message.parent_id or lane, lane.hex()),
         message.place.seq,
         names.get(sender, sender.hex()) if sender else "–",
         message.copies,
         printable(payload.decode(errors="replace"))[:_TEXT_SHOWN] + printable(label),
-        found[1].hex() if found else "–",
+        root.hex() or "–",
     )
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
 from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay._base.parsing.wire import to_hex
+from luxrelay._base.times import time_text
 from luxrelay.bus._seals.lines import FORMAT
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
 from luxrelay.cli._dates import add_period
@@ -27,7 +27,7 @@ def register(commands: SubParsers) -> None:
         commands,
         "verify",
         "verify a proof offline; exit 1 if it is invalid, and for a period 3 (open), 4 (lost), "
-        "5 (unknown) or 6 (content left out)",
+        "5 (unknown) or 6 (content on its owner's word)",
         "luxrelay verify day.proof --topic /orders --since 2027-03-01 --until 2027-03-02 "
         "--stored-by PEER_ID",
         _verify,
@@ -53,13 +53,27 @@ def register(commands: SubParsers) -> None:
         default=[],
         type=local_path,
         metavar="FILE",
-        help="an earlier export, whose seals this one must satisfy too; repeatable",
+        help="an earlier export, whose seals this one must satisfy too; repeatable. Together they "
+        "must close the whole period",
+    )
+    parser.add_argument("--network", metavar="NAME", help="the network that the seals must be of")
+    parser.add_argument(
+        "--seals-only",
+        action="store_true",
+        help="check that a file from `prove --seals-only` binds the period, and no messages",
+    )
+    parser.add_argument(
+        "--records",
+        type=local_path,
+        metavar="FILE",
+        help="write the period's records to this new file as JSON lines, if the exit code is 0",
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def _verify(arguments: argparse.Namespace) -> int:
-    if arguments.seals or {arguments.topic, arguments.since, arguments.until} != {None}:
+    named = arguments.topic, arguments.since, arguments.until, arguments.network, arguments.records
+    if arguments.seals or arguments.seals_only or any(each is not None for each in named):
         return verify_period(arguments)
     root = None if arguments.root is None else hex_bytes(arguments.root, 32, "--root")
     sender = None if arguments.sender is None else hex_bytes(arguments.sender, None, "--sender")
@@ -112,7 +126,6 @@ def _is_export(path: Path) -> bool:
 def _print(proof: MessageProof, *, compared: bool) -> None:
     """Print what is proven, and what the file only claims."""
     header, place = proof.header, proof.inclusion
-    stamp = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=header.timestamp)
     network = f" for the network {proof.bound_network}" if proof.bound_network else ""
     payload = f"left out; its commitment is {header.blob_commitment.hex()}"
     if proof.blob is not None:
@@ -121,7 +134,7 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
         payload = repr(data[:_TEXT_SHOWN].decode(errors="replace")) + more + label
     rows = {
         "signed by": header.sender_address.hex() + network,
-        "signed at": f"{stamp:%Y-%m-%d %H:%M:%S} UTC by the sender's clock",
+        "signed at": f"{time_text(header.timestamp)} by the sender's clock",
         "sequence": f"{header.seq} in {proof.topic or header.namespace_id.hex()}",
         "payload": f"{header.blob_len:,} bytes, {payload}",
     }

@@ -119,7 +119,7 @@ class RelayStore(StoreReading):
         self._deliveries = DeliveryRecords(
             database, self._gate, config, lambda: self._ledger, self._read_row
         )
-        self._seals = SealRecords(self._gate, lambda: (self._ledger.runs, self._writer))
+        self._seals = SealRecords(self._gate, lambda: (self._ledger, self._writer))
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )

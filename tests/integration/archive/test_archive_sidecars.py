@@ -13,7 +13,7 @@ from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.query.serving import ArchiveStore
-from luxrelay.archive.query.store_query import message_json
+from luxrelay.archive.query.store_query import messages_json
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import (
@@ -112,6 +112,6 @@ def held(out: Path) -> list[bytes | None]:
     reader = ArchiveReader(out)
     found = sorted(reader.by_namespace(NS).messages, key=lambda each: each.place.seq)
     for each in found:
-        shown = message_json(reader, each, proof=False).get("sidecar")
+        shown = messages_json(reader, [each], proof=False)[0].get("sidecar")
         assert shown == (None if each.sidecar is None else "0x" + each.sidecar.hex())
     return [each.sidecar for each in found]

@@ -102,6 +102,7 @@ def the_export_verifies_against_both_firms(scene):
     theirs = scene.prove(at=scene.north)
     (kept := scene.folder / "day.seals").write_text(scene.prove("--seals-only").stdout)
     assert "header" not in kept.read_text()
+    assert scene.verify(kept.read_text(), "--seals-only").returncode == 0
     for text in scene.export.stdout, theirs.stdout:
         assert b"after the period".hex() not in text
         done = scene.verify(text, "--seals", kept, "--json")

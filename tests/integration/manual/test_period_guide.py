@@ -1,5 +1,6 @@
 """The guide to proving a period works as typed beside `luxrelay dev`."""
 
+import json
 import time
 
 import pytest
@@ -12,7 +13,7 @@ PAGE = "docs/how-to/prove-a-period.md"
 
 
 def test_an_audit_log_is_proven(terminal, eventually):  # noqa: F811
-    prove, verify, keep, verify_kept = typed(PAGE)[:4]
+    prove, verify, keep, check_kept, verify_kept = typed(PAGE)[:5]
     terminal.begin("luxrelay dev --port 0")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text(), 120)
     since_ms = int(time.time() * 1000) + 1
@@ -26,7 +27,12 @@ def test_an_audit_log_is_proven(terminal, eventually):  # noqa: F811
 
     with ShownOutput(PAGE) as shown:
         peer_id = shown.check(typed_now(prove)).split()[-1]
-        typed_now(keep), typed_now(verify, peer_id), typed_now(verify_kept, peer_id)
+        for line in verify, keep, check_kept, verify_kept:
+            typed_now(line, peer_id)
+        records = terminal.folder / "day.jsonl"
+        texts = [json.loads(each)["text"] for each in records.read_text().splitlines()]
+        assert texts == ["one", "two", "three"]
+        records.unlink()
         *most, _, end = export.read_text().splitlines(keepends=True)
         export.write_text("".join([*most, end]))
         shown.check(typed_now(f"{verify}; test $? = 1", peer_id))

@@ -2,7 +2,7 @@
 
 import json
 import random
-import runpy
+import re
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,35 +16,17 @@ from luxrelay.cli.main import main
 
 ROOT = seal_vectors.ROOT
 CASES = list(map(json.loads, (ROOT / "vectors/seals/exports.jsonl").read_text().splitlines()))
+EXAMPLE = compile((ROOT / "examples/verify_period.py").read_text("utf-8"), "example", "exec")
 SAMPLE = ROOT / "examples/period.proof"
-NOT_IN_THE_EXAMPLE = {
-    "any id of a signer",
-    "two ids share a day",
-    "a part of a later time",
-    "a day of bound signatures",
-    "a later seal clears open and unknown",
-    "a doubt after the period",
-    "runs overlap",
-    "a secp256k1 sender",
-    "a bound signature",
-    "a retry",
-    "a retry of the other firm",
-    "nothing that is erased is missing",
-    "kept seals cover the period",
-    "blank lines, spaces, UTF-8 and hex without 0x",
-}
 
 
-def example(file: Path, topic: str, period: SealPeriod, signers: list[str]) -> bool:
-    """Whether the example exits with 0. It must never end with a traceback."""
+def example(file: Path, topic: str, period: SealPeriod, words: list[str]) -> int:
+    """The example's exit code. It must never end with a traceback."""
     times = [datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=each) for each in period]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sys, "argv", ["", str(file), topic, *map(str, times), *signers])
-        try:
-            runpy.run_path(str(ROOT / "examples/verify_period.py"), run_name="__main__")
-        except SystemExit as end:
-            return not end.code
-    return True
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as end:  # noqa: PT012
+        patch.setattr(sys, "argv", ["", str(file), topic, *map(str, times), *words])
+        exec(EXAMPLE, {"__name__": "__main__"})  # noqa: S102
+    return 1 if isinstance(end.value.code, str) else end.value.code
 
 
 def test_the_files_are_those_of_the_generator():
@@ -73,27 +55,27 @@ def test_a_vector(case, tmp_path):
     for path, text in zip(paths, [given["export"], *given["kept"]], strict=True):
         path.write_bytes(text.encode())
 
-    words = [*flags(period, signers), *(f"--seals={each}" for each in kept)]
-    assert main(["verify", str(file), *words]) == code
+    options = [f"--seals={each}" for each in kept]
+    if "network" in given:
+        options.append(f"--network={given['network']}")
 
-    if code == 0:
-        is_known = case["name"] not in NOT_IN_THE_EXAMPLE
-        assert example(file, given["topic"], period, signers) == is_known
-    elif not kept:  # it takes no kept seals, and only one id for a signer
-        assert not example(file, given["topic"], period, [x.split(",")[0] for x in signers])
+    assert main(["verify", str(file), *flags(period, signers), *options]) == code
+    assert example(file, given["topic"], period, [*signers, *options]) == code
 
 
 def test_no_changed_character_or_line_of_the_sample_verifies(tmp_path):
     good, file, rng = SAMPLE.read_bytes(), tmp_path / "day.proof", random.Random(1)
     signers, lines = [peer(SHIPPER), peer(CARRIER)], good.splitlines(keepends=True)
     assert main(["verify", str(SAMPLE), *flags(DAY, signers)]) == 0
-    assert example(SAMPLE, seal_vectors.TOPIC, DAY, signers)
-    changed = [b"".join(lines[:at] + lines[at + 1 :]) for at in range(len(lines))]
-    for at in rng.sample(range(len(good) - 1), 100):
+    assert example(SAMPLE, seal_vectors.TOPIC, DAY, signers) == 0
+    fees = {found.start() + x for found in re.finditer(b'00","blob', good) for x in (0, 1)}
+    changed = [(b"".join(lines[:at] + lines[at + 1 :]), 1) for at in range(len(lines))]
+    for at in *rng.sample(range(len(good) - 1), 100), min(fees):
         other = rng.choice(b"0123456789abcdef".replace(good[at : at + 1].lower(), b""))
-        changed += good[:at] + bytes([other]) + good[at + 1 :], good[:at]
+        changed.append((good[:at] + bytes([other]) + good[at + 1 :], 6 if at in fees else 1))
+        changed.append((good[:at], 1))
 
-    for each in changed:
+    for each, code in changed:
         file.write_bytes(each)
-        assert main(["verify", str(file), *flags(DAY, signers)]) == 1, each
-        assert not example(file, seal_vectors.TOPIC, DAY, signers), each
+        assert main(["verify", str(file), *flags(DAY, signers)]) == code, each
+        assert example(file, seal_vectors.TOPIC, DAY, signers) == code, each

@@ -12,7 +12,9 @@ import threading
 import tracemalloc
 import zipfile
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from seal_vectors import A1, A2, A3, ALL, B1, EVENING, OURS, ROOT, RUNS
@@ -34,10 +36,14 @@ from sealed_exports import (
     seal_in_parts,
 )
 
-from luxrelay.bus._seals import tally, verifier
+from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._pack import encode_attributes, pack
+from luxrelay.bus._seals import day_seals, tally, verifier
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ErasedRange, erased_line, order_of
-from luxrelay.bus._seals.seal import SealDoubt, read_seal
+from luxrelay.bus._seals.seal import SealDoubt, SealPeriod, read_seal
+from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.header import TFHESidecarRef
 from luxrelay.cli.main import main
 from luxrelay.store import RelayStoreConfig
 
@@ -68,7 +74,80 @@ def test_the_verdict_gives_the_time_of_each_seal(verify):
     assert (code, said.partition(":")[0]) == (0, "verified")
     for relay in SHIPPER, CARRIER:
         assert f"{peer(relay)} for 2027-03-01, signed 2027-03-02 00:01:00 UTC" in said
-    assert said.count("without its firm's retries") == 1
+
+
+def test_the_verdict_names_a_signer_that_may_have_omitted_retries(verify):
+    file = export(day([OURS, seal(CARRIER, *RUNS, has_retries=False)], ALL))
+
+    code, said = verify(file, *flags(DAY, [peer(SHIPPER), peer(CARRIER)]))
+
+    assert (code, said.count("without its firm's retries")) == (6, 1)
+    assert f"withheld   {peer(CARRIER)} may have stored retries" in said
+
+
+def test_a_file_of_seals_is_checked_alone(verify):
+    second = SealPeriod(hour(0), hour(0) + 1000)
+    opened = seal(SHIPPER, doubts=[SealDoubt("open", *DAY, "away")])
+
+    code, said = verify(export(day([OURS])), *flags(), "--seals-only")
+    assert (code, said.partition(":")[0], "records" in said) == (0, "sealed", False)
+    for note, code in (seal(SHIPPER, period=second), 1), (opened, 3), (seal(CARRIER), 1):
+        assert verify(export(day([note])), *flags(), "--seals-only")[0] == code
+    code, said = verify(export(day([OURS])))
+    assert (code, "add --seals-only" in said) == (1, True)
+
+
+def test_the_verdict_names_the_time_that_kept_seals_leave_open(verify, tmp_path):
+    (kept := tmp_path / "kept").write_bytes(export(day([seal(SHIPPER, RUNS[0], period=EVENING)])))
+
+    code, said = verify(SAMPLE, *flags(), f"--seals={kept}")
+
+    assert (code, "has closed 2027-03-01 00:00:00 to 2027-03-01 10:30:00" in said) == (1, True)
+
+
+def test_records_are_counted_and_written_only_if_the_export_is_verified(verify, tmp_path):
+    rows = [(b"line %d" % n, encode_attributes({"n": str(n)})) for n in range(3)]
+    blobs = (
+        pack(rows),
+        wrap(b"\xff", MessageEnvelope(id="7", attributes={"a": "b"})),
+    )
+    both = [message(ALICE, seq, hour(seq), blob) for seq, blob in enumerate(blobs, 1)]
+    notes = [seal(SHIPPER, run(*both))]
+    (folder := tmp_path / "out").mkdir()
+    words = *flags(), f"--records={folder / 'records'}"
+
+    for spoilt in both[:1], [both[0], both[1].bare]:
+        assert verify(export(day(notes, spoilt)), *words)[0] != 0
+    assert verify(export(day(notes, both))[:-5], *words)[0] == 1
+    assert not list(folder.iterdir())
+    code, said = verify(export(day(notes, both)), *words)
+
+    assert (code, "records    4, in 2 messages" in said) == (0, True)
+    *lines, last = map(json.loads, (text := (folder / "records").read_text()).splitlines())
+    assert [(x["text"], x["attributes"], x["index"]) for x in lines] == [
+        (f"line {n}", {"n": str(n)}, n) for n in range(3)
+    ]
+    assert (last["base64"], last["attributes"], last["id"]) == ("/w==", {"a": "b"}, "7")
+    sender = A1.header.sender_address.hex()
+    assert (last["sender"], last["time"]) == (sender, "2027-03-01T02:00:00Z")
+    code, said = verify(SAMPLE, *words)
+    assert (code, "exists" in said, (folder / "records").read_text()) == (1, True, text)
+    code, said = verify(SAMPLE, *flags(), f"--records={folder / 'absent/records'}")
+    assert (code, "cannot be written" in said) == (1, True)
+
+
+@pytest.mark.parametrize("is_bound", [False, True])
+def test_an_export_has_only_the_fee_proofs_that_are_signed(verify, is_bound):
+    sidecar = TFHESidecarRef(commitment=b"s" * 32, epoch=1)
+    paid = replace(A1.header, fee_proof=b"\1paid", flags=1, tfhe_sidecar=sidecar)
+    header = sign_header_bound(ALICE, paid, "freight") if is_bound else ALICE.sign_header(paid)
+    stored = A1._replace(header=header)
+    notes = [seal(SHIPPER, run(stored), is_bound=is_bound)]
+    records = SimpleNamespace(seals=lambda _: notes, messages=lambda _: [stored])
+
+    file = b"".join(export_lines(TOPIC, DAY, records))
+
+    assert (verify(file)[0], b"paid".hex().encode() in file) == (0, is_bound)
 
 
 def test_the_verdict_names_signer_sender_and_missing_sequences(verify):
@@ -225,7 +304,7 @@ DOUBTS = tuple(SealDoubt("open", hour(at), hour(at + 1), "away") for at in range
 )
 def test_the_limits_of_a_day(verify, monkeypatch, limit, body):
     for most in 3, 2:
-        monkeypatch.setattr(verifier, limit, most)
+        monkeypatch.setattr(verifier if limit == "ERASED_MAX" else day_seals, limit, most)
         code, said = verify(export(body))
         assert (code == 1, "a day has more than" in said) == (most == 2, most == 2)
 
@@ -308,4 +387,4 @@ def test_a_day_with_as_many_senders_as_a_store_has_lanes(verify):
 
     code, said = verify(_busy_day(senders, 2))
 
-    assert (senders, code, "messages   200,000" in said) == (100_000, 0, True)
+    assert (senders, code, "records    200,000" in said) == (100_000, 0, True)

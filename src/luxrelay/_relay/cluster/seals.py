@@ -132,5 +132,6 @@ def _request(frame: bytes) -> SealRequest:
         period, rest = SealPeriod(since_ms, until_ms), frame[_REQUEST.size :]
         if period.is_within_a_day and length <= CURSOR_BYTES_MAX:
             name = rest[length:].decode(errors="replace")
-            return SealRequest(topic, period, start=rest[:length], name=name)
+            # The relay that exports may no longer have what this one has outside the period.
+            return SealRequest(topic, period, start=rest[:length], name=name, is_exact=True)
     raise FrameError("the frame is malformed", where="a request for a seal")

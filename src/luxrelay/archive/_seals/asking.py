@@ -19,7 +19,7 @@ from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.bus._seals.collect import SealRequest, seal_parts
 from luxrelay.bus._seals.seal import NOTE_BYTES_MAX, Seal
-from luxrelay.errors import LuxRelayError, ProofError, SyncRemoteError, SyncUnreachableError
+from luxrelay.errors import LuxRelayError, ProofError, SyncUnreachableError
 from luxrelay.sync.rpc._seal_calls import ask_seal
 from luxrelay.sync.rpc.client import RelaySyncClient
 
@@ -168,12 +168,10 @@ class _Queue:
             except LuxRelayError as error:
                 if self.left_s <= 0:
                     break
-                is_old = isinstance(error, SyncRemoteError) and error.unimplemented
-                reason = f"{question.relay} is of a release before 0.7.0" if is_old else error.what
-                self.answers.append(self.absent(question, reason))
+                self.answers.append(self.absent(question, error.what))
                 failures += 1
-                if is_old or failures >= _FAILURES_MAX or isinstance(error, SyncUnreachableError):
-                    self.fault = reason
+                if failures >= _FAILURES_MAX or isinstance(error, SyncUnreachableError):
+                    self.fault = error.what
                     return
             is_over = time.monotonic() > self._began + _ROUND_S or self._bytes > _ROUND_BYTES
             if is_over or self.left_s <= 0:

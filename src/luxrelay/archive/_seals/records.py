@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import pyarrow.compute as pc
 
 from luxrelay.archive._seals.deleted import DeletedSequences
-from luxrelay.archive._seals.kept import exported
+from luxrelay.archive._seals.kept import KeptSeal, exported
 from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive._seals.stream import ORDER, in_order, rows_of_day
 from luxrelay.archive._seals.table import SealTable, date_of, seals_of, summaries
@@ -18,13 +18,13 @@ from luxrelay.archive.rows.schema import MESSAGES, SEALS, Row
 from luxrelay.archive.tables.delta import is_in, reading, scan_of
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import MsgHeader, seq_ranges
-from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.bus._seals.seal import SealPeriod, members_among, read_seal
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import ArchiveError
 
 _NEVER: Final = (
-    "no ingest has collected any. That takes relays of release 0.7.0 or later that state a resolved"
-    " time, which those of the open network do not, and an ingest of whole topics from relays"
+    "no ingest has collected any. That takes relays that state a resolved time, which those of"
+    " the open network do not, and an ingest of whole topics from relays"
 )
 _REASONS_MAX: Final = 10
 
@@ -61,6 +61,10 @@ class ArchivedTopic:
         self.signers = [sorted(groups[member]) for member in required]
         """The relays of each member that was asked about all days, whether or not it has signed."""
         self._unrequired = sorted(groups.keys() - required)
+        self._required = set(required)
+        self.unsealed: list[tuple[str, SealPeriod]] = []
+        """Further members, each with a day on which a signer has waited for it, and of which the
+        archive lacks its seal; `seals` adds them."""
         if all(row["messages"] is None for row in self._rows):
             raise ArchiveError(
                 f"the archive has no seals for this period: {'; '.join(self.absences())}",
@@ -113,6 +117,8 @@ class ArchivedTopic:
             where = str(self._folder.table(SEALS))
             what = f"a seal of {damaged.signer} for {date_of(period.day)}: {damaged.reason}"
             raise ArchiveError(what, where=where, hint="restore the table", code="archive.failed")
+        absent = _awaited(exported(kept)) - {each.member for each in kept if each.content}
+        self.unsealed += ((member, period) for member in sorted(absent - self._required))
         for seal in exported(kept):
             for run in seal.runs():
                 self._lanes.add(run.lane)
@@ -137,3 +143,12 @@ class ArchivedTopic:
     def erased(self, missing: Mapping[bytes, SeqRanges]) -> dict[bytes, SeqRanges]:
         """Return which of the day's sealed sequences the archive has deleted on purpose."""
         return {x: seq_ranges.union(self._deleted[x]) for x in missing if x in self._deleted}
+
+
+def _awaited(seals: Iterable[KeptSeal]) -> set[str]:
+    """Return the members for which the archive's own relays have waited.
+
+    A partner's relay may also have waited for a member that shares the topic only with it.
+    """
+    parts = (read_seal(each.notes[0])[1] for each in seals)
+    return {member for each in parts if each.has_retries for member in members_among(each.sources)}

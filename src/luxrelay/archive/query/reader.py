@@ -25,15 +25,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay.archive.query._proofs import PageProver
 from luxrelay.archive.query._sender_order import first_in_lanes
 from luxrelay.archive.query._sql import answer
 from luxrelay.archive.query.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
-from luxrelay.archive.rows.proofs import prove
 from luxrelay.archive.rows.schema import (
     MAX_I64,
     MAX_TIMESTAMP_MS,
     MS_PER_DAY,
-    ROOTS,
     SERVED,
     TOPICS,
     Table,
@@ -66,10 +65,6 @@ _ROW_COLUMNS: Final = (
     *_PLACE_COLUMNS, "date", "header", "blob", "received_at", "expires_at", "finality", "copies",
     "sender_address", "parent_id", "sidecar",
 )  # fmt: skip
-
-
-_Leaves = list[tuple[int, bytes]]
-"""Sequence and content id of each message of a day."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,11 +103,11 @@ class ArchiveReader:
         self._folder = open_folder(path)
         self._bytes_max = page_bytes_max
         self._table = TableSnapshot(self._folder)
-        self._day: tuple[tuple[int, date, bytes], _Leaves, tuple[bytes, int] | None] | None = None
+        self._prover = PageProver(self._folder, self._table)
 
     def refresh(self) -> bool:
         """Load the current version of the tables; return whether messages have changed."""
-        self._day = None
+        self._prover = PageProver(self._folder, self._table)
         return self._table.refresh()
 
     def by_namespace(
@@ -251,21 +246,13 @@ class ArchiveReader:
                 messages have now.
 
         """
-        place = message.place
-        leaves, root = self._leaves(message.date, place.namespace_id)
-        wanted = (place.seq, place.content_id)
-        day = (message.date - _EPOCH).days
-        proof = prove(place.namespace_id, day, leaves, wanted)
-        if root is None or root[1] != proof.count:
-            return None
-        if not proof.holds(*wanted, root[0]):
-            raise ArchiveError(
-                "the root of the day is not the one of its messages",
-                where=f"namespace {place.namespace_id.hex()}, {message.date}",
-                hint="run `luxrelay archive audit`",
-                code="archive.failed",
-            )
-        return proof, root[0]
+        return self._prover.prove([message])[0]
+
+    def prove_all(
+        self, messages: Sequence[ArchivedMessage]
+    ) -> list[tuple[InclusionProof, bytes] | None]:
+        """Return `prove` of each message; a page of them costs about as much as one."""
+        return self._prover.prove(messages)
 
     def message_proof(self, content_id: bytes, *, bound_network: str | None = None) -> MessageProof:
         """Return the checked proof of one message; scans every file.
@@ -325,22 +312,6 @@ class ArchiveReader:
         """Return the names in ``TOPICS`` by namespace, or those in ``PEOPLE`` by address."""
         key, name = table.names[:2]
         return {row[key]: row[name] for row in all_rows(self._folder, table)}
-
-    def _leaves(self, day: date, namespace_id: bytes) -> tuple[_Leaves, tuple[bytes, int] | None]:
-        """Return what a day's root is over, and the root and the count that are written.
-
-        The last day asked for is kept: a page asks for the same one again and again.
-        """
-        asked = (self._table.version, day, namespace_id)
-        if self._day is None or self._day[0] != asked:
-            condition = _is("date", day) & _of(namespace_id)
-            rows = self._table.rows(["seq", "content_id"], condition)
-            leaves = list(zip(*(rows.column(at).to_pylist() for at in (0, 1)), strict=True))
-            named = _is("date", day) & _is("namespace_id", namespace_id)
-            found = table_rows(self._folder, ROOTS, ["root", "messages"], named).to_pylist()
-            root = (found[0]["root"], found[0]["messages"]) if found else None
-            self._day = (asked, sorted(leaves), root)
-        return self._day[1:]
 
     def namespaces(self) -> list[bytes]:
         """Return every archived namespace, ascending; scans one column of every file."""

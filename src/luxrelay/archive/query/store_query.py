@@ -98,7 +98,7 @@ class StoreQueryService:
             cursor = _bytes(question, "cursor", None) or b""
             page = sealed_page(asked, cursor, partial(self._page, question))
             proof = question.get("proof") == "true"
-            messages = [message_json(self._reader, each, proof=proof) for each in page.messages]
+            messages = messages_json(self._reader, page.messages, proof=proof)
         return {"messages": messages, "nextCursor": page.next_cursor.hex()}
 
     def _page(self, question: Mapping[str, str], cursor: bytes) -> ArchivePage:
@@ -170,8 +170,23 @@ def sealed_page(
     return replace(page, next_cursor=seal.seal(page.next_cursor))
 
 
-def message_json(reader: ArchiveReader, message: ArchivedMessage, *, proof: bool) -> dict[str, Any]:
-    """Return a message as a value of JSON, on request with its proof; null without a root yet."""
+def messages_json(
+    reader: ArchiveReader, messages: Sequence[ArchivedMessage], *, proof: bool
+) -> list[dict[str, Any]]:
+    """Return messages as values of JSON, on request with their proofs; null without a root yet."""
+    values = list(map(_message_json, messages))
+    for value, found in zip(values, reader.prove_all(messages), strict=True) if proof else ():
+        value["proof"] = found and {
+            "day": found[0].day,
+            "count": found[0].count,
+            "index": found[0].index,
+            "path": ["0x" + node.hex() for node in found[0].path],
+            "root": "0x" + found[1].hex(),
+        }
+    return values
+
+
+def _message_json(message: ArchivedMessage) -> dict[str, Any]:
     value = {
         "namespaceId": "0x" + message.place.namespace_id.hex(),
         "seq": message.place.seq,
@@ -187,15 +202,6 @@ def message_json(reader: ArchiveReader, message: ArchivedMessage, *, proof: bool
     }
     if message.sidecar is not None:
         value["sidecar"] = "0x" + message.sidecar.hex()
-    if proof:
-        found = reader.prove(message)
-        value["proof"] = found and {
-            "day": found[0].day,
-            "count": found[0].count,
-            "index": found[0].index,
-            "path": ["0x" + node.hex() for node in found[0].path],
-            "root": "0x" + found[1].hex(),
-        }
     return value
 
 

@@ -9,6 +9,7 @@ Does no I/O.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from functools import reduce
 
@@ -56,34 +57,38 @@ class GrowingTree:
         return seal(namespace, day, self.count, top)
 
 
-def prove(
-    namespace: bytes, day: int, messages: Iterable[tuple[int, bytes]], wanted: tuple[int, bytes]
-) -> InclusionProof:
-    """Return the proof that ``wanted`` is one of ``messages``.
+class DayTree:
+    """The whole tree of a day, from the sequence and the content id of each of its messages."""
 
-    Raises:
-        ArchiveArgumentError: it is none of them.
+    def __init__(self, namespace: bytes, day: int, messages: Iterable[tuple[int, bytes]]) -> None:
+        self._namespace = namespace
+        self._day = day
+        self._messages = sorted(messages)
+        self._levels = [[leaf(*each) for each in self._messages]]
+        while len(self._levels[-1]) > 1:
+            self._levels.append(_level(self._levels[-1]))
 
-    """
-    ordered = sorted(messages)
-    if wanted not in ordered:
-        raise ArchiveArgumentError("the message does not belong to that day", where="prove")
-    index = ordered.index(wanted)
-    path = tuple(_path([leaf(*each) for each in ordered], index))
-    return InclusionProof(namespace=namespace, day=day, count=len(ordered), index=index, path=path)
+    def prove(self, wanted: tuple[int, bytes]) -> InclusionProof:
+        """Return the proof of one of the messages; it hashes nothing.
+
+        Raises:
+            ArchiveArgumentError: it is none of them.
+
+        """
+        index = bisect_left(self._messages, wanted)
+        if self._messages[index : index + 1] != [wanted]:
+            raise ArchiveArgumentError("the message does not belong to that day", where="prove")
+        siblings = ((nodes, (index >> height) ^ 1) for height, nodes in enumerate(self._levels))
+        return InclusionProof(
+            namespace=self._namespace,
+            day=self._day,
+            count=len(self._messages),
+            index=index,
+            path=tuple(nodes[at] for nodes, at in siblings if at < len(nodes)),
+        )
 
 
 def _level(nodes: Sequence[bytes]) -> list[bytes]:
     """Return the next level; an odd last node rises as it is."""
     joined = [join(*nodes[at : at + 2]) for at in range(0, len(nodes) - 1, 2)]
     return joined + list(nodes[len(joined) * 2 :])
-
-
-def _path(nodes: Sequence[bytes], index: int) -> list[bytes]:
-    path = []
-    while len(nodes) > 1:
-        sibling = index ^ 1
-        if sibling < len(nodes):
-            path.append(nodes[sibling])
-        nodes, index = _level(nodes), index >> 1
-    return path

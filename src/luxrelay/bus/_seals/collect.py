@@ -29,6 +29,12 @@ class SealRequest(NamedTuple):
     """`Seal.stop` of the part before."""
     name: str = ""
     """The topic's name, without which a relay that lacks it cannot tell who shares the topic."""
+    is_exact: bool = False
+    """Cut the runs to the period wherever possible, so that the seal needs no message outside it.
+
+    Otherwise a run stays whole while the relay has all of it: an export then has the headers that
+    a kept seal of a longer period needs.
+    """
 
 
 class SealAnswer(NamedTuple):

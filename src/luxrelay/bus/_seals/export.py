@@ -7,7 +7,7 @@ from typing import Protocol
 
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals import lines
-from luxrelay.bus._seals.lines import ErasedRange
+from luxrelay.bus._seals.lines import ErasedRange, signed_part
 from luxrelay.bus._seals.seal import SealPeriod, read_seal
 from luxrelay.bus._seals.tally import RunTally
 from luxrelay.bus.header import MsgHeader
@@ -49,32 +49,35 @@ def export_lines(
     for day in period.days():
         yield lines.day_line(day)
         tallies: list[RunTally] = []
+        is_bound = False
         for note in records.seals(day):
             if messages:
                 _, part = read_seal(note)
                 if not (part.start and tallies):
                     tallies.append(RunTally(day))
                 tallies[-1].add(part.runs)
+                is_bound = part.is_bound
             yield lines.seal_line(note)
         if messages:
-            yield from _messages(day, records, tallies, payloads=payloads)
+            for header, blob in _messages(day, records, tallies, payloads=payloads):
+                yield lines.message_line(header if is_bound else signed_part(header), blob)
             yield from _erased(records, tallies)
     yield lines.end_line()
 
 
 def _messages(
     day: SealPeriod, records: TopicRecords, tallies: list[RunTally], *, payloads: bool
-) -> Iterator[bytes]:
+) -> Iterator[tuple[MsgHeader, bytes | None]]:
     since, until = zip(day, *(each.reach for each in tallies), strict=True)
     for header, blob in records.messages(SealPeriod(min(since), max(until))):
         is_listed = any([each.take(header) for each in tallies])  # noqa: C419  each must see it
         if not day.meets(header.timestamp, header.timestamp):
             if is_listed:  # it only completes a run, so the auditor needs no payload
-                yield lines.message_line(header, None)
+                yield header, None
         elif not header.blob_len:
-            yield lines.message_line(header, b"")
+            yield header, b""
         elif is_listed or blob is not None:  # no relay seals a header without its payload
-            yield lines.message_line(header, blob if payloads else None)
+            yield header, blob if payloads else None
 
 
 def _erased(records: TopicRecords, tallies: list[RunTally]) -> Iterator[bytes]:

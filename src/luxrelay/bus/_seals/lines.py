@@ -5,15 +5,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator
-from datetime import date, timedelta
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from luxrelay._base import times
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import clean, parse_json
 from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
-from luxrelay.bus._seals.seal import DAY_MS, TIME_MAX_MS, Seal, SealPeriod, read_seal
-from luxrelay.bus.header import MsgHeader
+from luxrelay.bus._seals.seal import TIME_MAX_MS, Seal, SealPeriod, read_note
+from luxrelay.bus.header import MsgHeader, TFHESidecarRef
 from luxrelay.errors import HeaderError, ProofError
 
 FORMAT: Final = "luxrelay-proof/3"
@@ -31,6 +32,7 @@ _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "end": {"end": bool},
 }
 """For each kind of line, its members with their types."""
+_NO_SIDECAR: Final = TFHESidecarRef(commitment=c.ZERO_HASH, epoch=0)
 _ONE_MESSAGE: Final = "this file is the proof of one message, or no export of a period"
 _INDENTED: Final = "this file is the proof of one message, or an export whose JSON was indented"
 _CUT_SHORT: Final = "it was cut short; get it again"
@@ -69,6 +71,18 @@ def message_line(header: MsgHeader, blob: bytes | None) -> bytes:
     return b'{"header":"0x%b","blob":%b}\n' % (header.encode().hex().encode(), payload)
 
 
+def signed_part(header: MsgHeader) -> MsgHeader:
+    """Return a header without the fee proof and the sidecar reference.
+
+    Neither a literal signature nor a seal covers them. A signed flag announces the reference, so
+    zeros take its place.
+    """
+    sidecar = header.tfhe_sidecar and _NO_SIDECAR
+    if (header.fee_proof, header.tfhe_sidecar) == (c.FEE_NONE, sidecar):
+        return header
+    return replace(header, fee_proof=c.FEE_NONE, tfhe_sidecar=sidecar)
+
+
 def erased_line(erased: ErasedRange) -> bytes:
     """Return the line of erased messages."""
     return _line(erased=to_hex(erased.lane), first=erased.first, last=erased.last)
@@ -81,14 +95,13 @@ def end_line() -> bytes:
 
 def day_text(period: SealPeriod) -> str:
     """Return the UTC date on which a period begins."""
-    return (date(1970, 1, 1) + timedelta(days=period.day)).isoformat()
+    return times.time_text(period.since_ms, "%Y-%m-%d")
 
 
 def time_text(time_ms: int) -> str:
     """Return a time in ISO 8601, with its milliseconds if it has any."""
-    day, rest_ms = day_text(SealPeriod(min(time_ms, TIME_MAX_MS - 1), 0)), time_ms % DAY_MS
-    clock = f"{rest_ms // 3_600_000:02}:{rest_ms // 60_000 % 60:02}:{rest_ms // 1000 % 60:02}"
-    return f"{day}T{clock}" + f".{rest_ms % 1000:03}" * bool(rest_ms % 1000) + "Z"
+    form = "%Y-%m-%dT%H:%M:%S.%fZ" if time_ms % 1000 else "%Y-%m-%dT%H:%M:%SZ"
+    return times.time_text(time_ms, form)
 
 
 def _line(**members: object) -> bytes:
@@ -134,21 +147,24 @@ class ExportReader:
         if self._next_line():
             raise self.error("something follows the last line", _SAVED_AGAIN)
 
-    def seals(self) -> Iterator[tuple[str, Seal]]:
-        """Yield the parts of the day's seals with their signers, whose signatures are valid."""
-        before: tuple[str, Seal] | None = None
+    def seals(self) -> Iterator[tuple[list[str], Seal]]:
+        """Yield the parts of the day's seals, each with those who have signed all parts so far."""
+        before: tuple[list[str], Seal] | None = None
         for members in self._each("seal"):
             try:
-                signer, part = read_seal(members["seal"])
+                signers, part = read_note(members["seal"])
             except ProofError as error:
                 raise self.error(error.what, error.hint) from error
-            is_next = before is not None and signer == before[0] and part.continues(before[1])
-            if (part.start or before is not None) and not is_next:
-                raise self.error(f"a part of the seal of {(before or [signer])[0]} is missing")
-            before = (signer, part) if part.stop else None
-            yield signer, part
+            if before is not None:
+                signers = [each for each in before[0] if each in signers]
+                if not (signers and part.continues(before[1])):
+                    raise self.error(f"a part of the seal of {before[0][0]} is missing")
+            elif part.start:
+                raise self.error(f"a part of the seal of {signers[0]} is missing")
+            before = (signers, part) if part.stop else None
+            yield signers, part
         if before is not None:
-            raise self.error(f"the last part of the seal of {before[0]} is missing")
+            raise self.error(f"the last part of the seal of {before[0][0]} is missing")
 
     def messages(self) -> Iterator[tuple[MsgHeader, bytes | None]]:
         """Yield the day's headers with their payloads; nothing but their order is verified."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import sha3_256, sha256
 from typing import Final, Literal, NamedTuple, cast
@@ -12,7 +12,7 @@ from typing import Final, Literal, NamedTuple, cast
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import clean
 from luxrelay.bus import constants as c
-from luxrelay.bus._storage_receipt import is_signed, peer_key, peer_text
+from luxrelay.bus._storage_receipt import PEER_ID_PATTERN, is_signed, peer_key, peer_text
 from luxrelay.bus.keys import SigningKey
 from luxrelay.errors import ProofError
 
@@ -24,6 +24,7 @@ RUN_MESSAGES_MAX: Final = 4096
 PART_RUNS_MAX: Final = 4096
 DOUBTS_MAX: Final = 512
 SOURCES_MAX: Final = 256
+SIGNATURES_MAX: Final = 64
 CAUSE_CHARS_MAX: Final = 200
 CURSOR_BYTES_MAX: Final = 128
 NOTE_BYTES_MAX: Final = 1024 * 1024 + 256 * 1024
@@ -49,7 +50,10 @@ _DOUBT: Final = re.compile(
 _RUN: Final = re.compile(
     f"(run|rival) {_ID} {_ID} {_NUMBER} {_NUMBER} {_NUMBER} {_NUMBER} ([0-9a-f]{{64}})"
 )
-_SIGNATURE: Final = re.compile("\N{EM DASH} (12D3KooW[0-9A-Za-z]{44}) ([0-9A-Za-z+/]{91}=)\n")
+_ANY_SIGNATURE: Final = re.compile("\N{EM DASH} [^\\s+]+ [0-9A-Za-z+/]{6,}={0,2}")
+_RELAY_SIGNATURE: Final = re.compile("\N{EM DASH} (12D3KooW[0-9A-Za-z]{44}) ([0-9A-Za-z+/]{91}=)")
+_NONE_OMITTED: Final = "+no-retry-omitted"
+"""Stands in the place of a source, because every reader of the format accepts it there."""
 _KEY_ID_BYTES: Final = 4
 
 
@@ -125,6 +129,8 @@ class Seal:
     issued_ms: int
     has_retries: bool = True
     """False in a seal for a partner, because the retries of a group stay within their firm."""
+    omits_none: bool = False
+    """A part for a partner states that it had no retry to leave out."""
     start: bytes = b""
     """Where this part begins in the signer's own order of runs; empty in the first part."""
     stop: bytes = b""
@@ -152,6 +158,8 @@ class Seal:
         yield f"retries {'listed' if self.has_retries else 'omitted'}"
         yield f"part {self.start.hex() or '-'} {self.stop.hex() or '-'}"
         yield from (f"source {re.sub('[^!-~]', '?', x[:64]) or '?'}" for x in self.sources)
+        if self.omits_none:
+            yield f"source {_NONE_OMITTED}"
         for kind, since_ms, until_ms, cause in self.doubts:
             plain = re.sub("[^ -~]", "?", cause[:CAUSE_CHARS_MAX]) or "?"
             yield f"doubt {kind} {since_ms} {until_ms} {plain}"
@@ -171,28 +179,50 @@ class Seal:
 
 
 def read_seal(note: str) -> tuple[str, Seal]:
-    """Return the peer id of a note's signer, and what it has signed.
+    """Return the peer id of a note's first signer, and the seal; raises as `read_note`."""
+    signers, seal = read_note(note)
+    return signers[0], seal
+
+
+def read_note(note: str) -> tuple[list[str], Seal]:
+    """Return the peer ids of the relays that have signed a note, and the seal.
+
+    Any other signature is ignored, as C2SP requires of one whose key the reader does not know.
 
     Raises:
-        ProofError: the note is malformed, or its signature is invalid.
+        ProofError: the note is malformed, or has no valid signature of a relay.
 
     """
     _require(len(note) <= NOTE_BYTES_MAX, f"it has more than {NOTE_BYTES_MAX:,} characters")
     if version := _VERSION.match(note):
         check_version(int(version[1]), supported=1, name="a seal", where="seal", error=ProofError)
     text, _, last = note.rpartition("\n\n")
-    head, signed = _HEAD.match(text := text + "\n"), _SIGNATURE.fullmatch(last)
+    text += "\n"
     _require(text.isascii(), "it is not ASCII; an editor may have replaced its punctuation")
-    if head is None or signed is None:
-        raise _malformed("its first lines or its signature line have another form")
-    signer, signature = signed[1], b64decode(signed[2])
-    if not (
+    head = _HEAD.match(text)
+    *lines, rest = last.split("\n")
+    _require(len(lines) <= SIGNATURES_MAX, f"it has more than {SIGNATURES_MAX} signatures")
+    claimed = list(filter(None, map(_RELAY_SIGNATURE.fullmatch, lines)))
+    if head is None or rest or not claimed or not all(map(_ANY_SIGNATURE.fullmatch, lines)):
+        raise _malformed("its first lines or its signature lines have another form")
+    signers = [each[1] for each in claimed if _is_valid(text, each[1], each[2])]
+    if not signers:
+        raise ProofError(f"a seal does not have a valid signature of {claimed[0][1]}")
+    return signers, _parsed(head, text[head.end() :].split("\n")[:-1])
+
+
+def _is_valid(text: str, signer: str, encoded: str) -> bool:
+    signature = b64decode(encoded)
+    return (
         is_signed(signer, text.encode(), signature[_KEY_ID_BYTES:])
         and signature.startswith(_key_id(signer))
-        and b64encode(signature).decode() == signed[2]
-    ):
-        raise ProofError(f"a seal does not have a valid signature of {signer}")
-    return signer, _parsed(head, text[head.end() :].split("\n")[:-1])
+        and b64encode(signature).decode() == encoded
+    )
+
+
+def members_among(sources: Iterable[str]) -> list[str]:
+    """Return the other firms among a seal's sources; the rest are the signer's own relays."""
+    return [each for each in sources if not re.fullmatch(PEER_ID_PATTERN, each)]
 
 
 def _parsed(head: re.Match[str], lines: list[str]) -> Seal:
@@ -223,9 +253,10 @@ def _parsed(head: re.Match[str], lines: list[str]) -> Seal:
         period=period,
         issued_ms=int(issued),
         has_retries=retries == "listed",
+        omits_none=_NONE_OMITTED in sources,
         start=start,
         stop=stop,
-        sources=tuple(sources),
+        sources=tuple(each for each in sources if each != _NONE_OMITTED),
         doubts=tuple(doubts),
         runs=tuple(runs),
     )

@@ -34,6 +34,7 @@ class SealSummary(NamedTuple):
     issued_ms: int
     sources: tuple[str, ...]
     has_retries: bool
+    """Whether it lists all retries that its signer had."""
     is_kept: bool
     """Whether the verifier had it before, and not from the export."""
 
@@ -48,12 +49,16 @@ class ExportVerdict:
     """Whose seals are in the export, and do not count."""
     messages: int = 0
     """Of the period."""
+    records: int = 0
+    """In those messages: all of a pack, and one for any other."""
     faults: dict[ExportFault, list[tuple[int, int]]] = field(default_factory=dict)
     """Each with its sequences."""
     unshown: int = 0
     """Further ranges of sequences with a fault."""
     unsealed: list[tuple[str, SealPeriod]] = field(default_factory=list)
     """The required signers, each with a time for which it has no seal."""
+    unbound: list[tuple[str, SealPeriod]] = field(default_factory=list)
+    """The times that no kept seal has closed; they have no signer."""
     doubts: list[tuple[str, SealDoubt]] = field(default_factory=list)
     """Those that count, with their signers."""
     erased: int = 0
@@ -61,19 +66,30 @@ class ExportVerdict:
     uncompared: int = 0
     """The other messages of their runs, which only their senders' signatures vouch for."""
     without_payload: int = 0
+    unsigned: int = 0
+    """Headers with a fee proof or a sidecar reference that nothing covers."""
+    withheld: list[tuple[str, SealPeriod]] = field(default_factory=list)
+    """The required signers, each with a time of which its seals may leave out retries."""
     retries: int = 0
     """Messages that a partner's seal need not list."""
+    unvouched: int = 0
+    """Those of them that only a seal lists which does not count."""
     _doubted: set[str] = field(default_factory=set)
 
     @property
     def state(self) -> VerdictState:
         """The worst finding."""
-        if self.faults or self.unsealed:
+        if self.faults or self.unsealed or self.unbound:
             return "failed"
         for kind in "unknown", "open", "lost":
             if kind in self._doubted:
                 return kind
-        return "partial" if self.erased or self.without_payload else "verified"
+        return "partial" if self.without_payload or not self.is_vouched_for else "verified"
+
+    @property
+    def is_vouched_for(self) -> bool:
+        """Whether nothing but omitted payloads rests on the word of the export's owner."""
+        return not (self.erased or self.unsigned or self.withheld or self.unvouched)
 
     def add_fault(self, fault: ExportFault, first: int, last: int) -> None:
         """Record wrong sequences."""
@@ -92,11 +108,12 @@ class ExportVerdict:
             self.doubts.append((signer, doubt))
         self._doubted.add(doubt.kind)
 
-    def add_unsealed(self, signer: str, period: SealPeriod) -> None:
-        """Record a time without a seal, and join it to that of the day before."""
-        for at, (other, before) in enumerate(self.unsealed):
-            if (other, before.until_ms) == (signer, period.since_ms):
-                self.unsealed[at] = signer, SealPeriod(before.since_ms, period.until_ms)
-                return
-        if len(self.unsealed) < SHOWN_MAX:
-            self.unsealed.append((signer, period))
+
+def add_time(times: list[tuple[str, SealPeriod]], signer: str, period: SealPeriod) -> None:
+    """Record a time of a signer, and join it to that of the day before."""
+    for at, (other, before) in enumerate(times):
+        if (other, before.until_ms) == (signer, period.since_ms):
+            times[at] = signer, SealPeriod(before.since_ms, period.until_ms)
+            return
+    if len(times) < SHOWN_MAX:
+        times.append((signer, period))

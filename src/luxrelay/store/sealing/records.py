@@ -3,29 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from luxrelay.bus._seals.seal import DAY_MS, SealedRun, SealPeriod
+from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.store._locks import CallBarrier
-from luxrelay.store.sealing.table import RunKind, RunTable
+from luxrelay.store.ledger import Ledger
+from luxrelay.store.sealing.paging import RunPage, RunPager, RunQuery
 from luxrelay.store.writing.writer import StoreWriter
-
-_PAGE_RUNS: Final = 512
-"""About 100 kB in a seal, which cross a link of 64 kbit/s within `FETCH_S`."""
-
-
-class RunPage(NamedTuple):
-    """The runs of one part of a seal, and what they may lack."""
-
-    runs: list[SealedRun]
-    stop: bytes
-    """The position of the next run; empty after the last."""
-    floor_ms: int
-    """Messages dated before this time may have no run."""
-    partners_floor_ms: int
-    """The same for those that partners have brought."""
-    is_overflown: bool
-    """Whether the topic has begun more runs on that day than it may."""
 
 
 class RunPressure(NamedTuple):
@@ -40,10 +24,9 @@ class RunPressure(NamedTuple):
 class SealRecords:
     """Any thread may call it; all but `pressure` may raise `StoreError`."""
 
-    def __init__(
-        self, gate: CallBarrier, parts: Callable[[], tuple[RunTable, StoreWriter]]
-    ) -> None:
-        self._gate, self._parts = gate, parts
+    def __init__(self, gate: CallBarrier, parts: Callable[[], tuple[Ledger, StoreWriter]]) -> None:
+        self._gate = gate
+        self._parts = parts
 
     def record_from(self, floor_ms: int, signing: bytes = b"") -> None:
         """Begin to record runs, unless the store does so already.
@@ -54,38 +37,24 @@ class SealRecords:
 
         """
         with self._gate.passage():
-            table, writer = self._parts()
+            ledger, writer = self._parts()
             with writer.lock:
-                table.begin(floor_ms, signing)
+                ledger.runs.begin(floor_ms, signing)
 
-    def page(
-        self,
-        topic: bytes,
-        period: SealPeriod,
-        start: bytes,
-        wanted: Callable[[SealedRun, bool], bool],
-    ) -> RunPage:
-        """Return the runs that reach into a period, and the rivals of its day, from a position on.
-
-        ``wanted`` gets each of them, and whether it consists of retries.
-        """
-        runs, stop = list[SealedRun](), b""
+    def page(self, query: RunQuery) -> RunPage:
+        """Return the runs of one part of a seal."""
         with self._gate.passage():
-            table, writer = self._parts()
-            for position, kind, run in table.runs(topic, period.day, start):
-                is_due = run.is_rival or period.meets(run.oldest_ms, run.newest_ms)
-                if is_due and wanted(run, RunKind.RETRY in kind):
-                    if len(runs) == _PAGE_RUNS:
-                        stop = position
-                        break
-                    runs.append(run)
+            ledger, writer = self._parts()
+            page = RunPager(ledger, query).page()
             with writer.lock:  # a batch is readable a moment before it is published
-                marks = (((each, period.day), topic) in table.overflown for each in (False, True))
-                return RunPage(runs, stop, table.floors_ms[0], table.floors_ms[1], any(marks))
+                page.floor_ms, page.partners_floor_ms = ledger.runs.floors_ms
+                days = ((is_foreign, query.period.day) for is_foreign in (False, True))
+                page.is_overflown = any((x, query.topic) in ledger.runs.overflown for x in days)
+            return page
 
     def pressure(self, now_ms: int) -> RunPressure:
         """Return it for the health check; takes no lock, and reads no disk."""
-        table, today, days = self._parts()[0], now_ms // DAY_MS, []
+        table, today, days = self._parts()[0].runs, now_ms // DAY_MS, []
         rows, overflown = dict(table.rows), [*table.overflown]
         for is_foreign in False, True:
             counts = {day: count for (x, day), count in rows.items() if x == is_foreign}

@@ -26,16 +26,15 @@ def ask_seal(client: RelayConnection, request: SealRequest) -> SealAnswer:
         SyncRemoteError: the signer cannot be reached or refuses.
 
     """
-    topic, (since_ms, until_ms), signer, start, name = request
     asked = pb.SealRequest(
-        parent_id=topic,
-        since_ms=since_ms,
-        until_ms=until_ms,
-        signer=signer,
-        start=start,
-        topic=name,
+        parent_id=request.topic,
+        since_ms=request.period.since_ms,
+        until_ms=request.period.until_ms,
+        signer=request.signer,
+        start=request.start,
+        topic=request.name,
     )
-    timeout_s = client.config.call_s + FETCH_S * bool(signer)
+    timeout_s = client.config.call_s + FETCH_S * bool(request.signer)
     found = client._unary(lambda x: RelaySyncStub(x).GetSeal(asked, timeout=timeout_s))  # noqa: SLF001
     return SealAnswer(found.note, dict(found.signers))
 

@@ -13,6 +13,8 @@ from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.query.answers import ArchivedMessage, ArchivePage
 from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows import proofs
+from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync import WireMessage
@@ -125,6 +127,21 @@ def test_every_message_is_proven(reader: ArchiveReader, messages: list[WireMessa
         proof, root = answer
         assert proof.holds(message.place.seq, message.place.content_id, root)
         assert not proof.holds(message.place.seq + 1, message.place.content_id, root)
+
+
+def test_the_proofs_of_a_page_read_and_hash_each_day_once(reader, monkeypatch):
+    """Its senders take turns."""
+    found = _all(lambda cursor: reader.by_time(0, T0 + 9 * DAY, cursor=cursor))
+    found.sort(key=lambda each: each.place.seq)
+    single = [reader.prove(each) for each in found]
+    reader.refresh()
+    leaves, scans = [], []
+    leaf, rows = proofs.leaf, TableSnapshot.rows
+    monkeypatch.setattr(proofs, "leaf", lambda *x: leaves.append(x) or leaf(*x))
+    monkeypatch.setattr(TableSnapshot, "rows", lambda *x: scans.append(x) or rows(*x))
+
+    assert reader.prove_all(found) == single
+    assert (len(leaves), len(scans)) == (len(found), len({each.date for each in found}))
 
 
 def test_a_day_without_a_root_has_no_proof(

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay.archive.rows.proofs import GrowingTree, prove
+from luxrelay.archive.rows.proofs import DayTree, GrowingTree
 from luxrelay.bus.inclusion import leaf, seal
 from luxrelay.errors import ArchiveArgumentError
 
@@ -47,7 +47,7 @@ def test_every_message_of_a_day_is_proven(count: int) -> None:
 
     assert root == seal(NS, 19_723, count, _slow_top([leaf(*each) for each in day]))
     for each in day:
-        proof = prove(NS, 19_723, day, each)
+        proof = DayTree(NS, 19_723, day).prove(each)
         assert proof.holds(*each, root)
         assert proof.index == each[0] - 1
 
@@ -57,7 +57,7 @@ def test_a_false_proof_does_not_hold(count: int) -> None:
     """Another message, place, day, namespace, count or sibling leads elsewhere or nowhere."""
     day = _day(count)
     root = day_root(NS, 5, day)
-    proof = prove(NS, 5, day, day[0])
+    proof = DayTree(NS, 5, day).prove(day[0])
     stranger = (1, b"\x07" * 32)
 
     assert not proof.holds(*stranger, root)
@@ -73,7 +73,9 @@ def test_a_false_proof_does_not_hold(count: int) -> None:
 
 def test_a_proof_has_a_bound() -> None:
     """A path longer than any tree is refused before it is hashed."""
-    proof = replace(prove(NS, 5, _day(2), _day(2)[0]), path=(b"\x00" * 32,) * 65, count=2**63)
+    proof = replace(
+        DayTree(NS, 5, _day(2)).prove(_day(2)[0]), path=(b"\x00" * 32,) * 65, count=2**63
+    )
 
     assert proof.root(*_day(2)[0]) is None
 
@@ -83,4 +85,4 @@ def test_refuse_what_is_not_there() -> None:
     with pytest.raises(ArchiveArgumentError, match="no root"):
         day_root(NS, 5, [])
     with pytest.raises(ArchiveArgumentError, match="does not belong to that day"):
-        prove(NS, 5, _day(3), (9, b"\x00" * 32))
+        DayTree(NS, 5, _day(3)).prove((9, b"\x00" * 32))

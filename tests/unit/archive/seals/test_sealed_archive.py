@@ -56,6 +56,7 @@ class Signer:
     def __init__(self, member):
         self.key, self.member, self.headers, self.invented = SigningKey.generate(), member, [], ()
         self.peer, self.fault = peer_text(self.key.public_field[1:]), None
+        self.sources = ()
 
     def note(self, request, now_ms):
         if self.fault:
@@ -82,6 +83,8 @@ class Signer:
             period=request.period,
             issued_ms=now_ms,
             has_retries=self.member == "shipper",
+            omits_none=self.member != "shipper",
+            sources=self.sources,
             doubts=(SealDoubt("open", closed_ms, until_ms, "waiting"),) * (closed_ms < until_ms),
             start=request.start,
             stop=(place + 1).to_bytes(4) * (place + 1 < len(runs)),
@@ -400,6 +403,17 @@ def test_a_member_that_has_joined_within_the_period_is_not_required(world):
     assert (world.prove(0, 2), world.said.count("--stored-by")) == (0, 1)
     assert "the seals of carrier do not count" in world.said
     assert (world.prove(1, 2), world.said.count("--stored-by")) == (0, 2)
+
+
+def test_a_member_that_was_waited_for_and_has_left_has_no_seal(world):
+    """The relays no longer name it as a signer, so the archive has never asked it."""
+    world.publish(ANN, 0.1)
+    world.own.sources = "carrier", "north", world.own.peer
+    world.partner.sources = "shipper", "south"  # which shares the topic only with the carrier
+    world.ingest(1.1)
+
+    assert world.prove(0, 1) == 1
+    assert [x.split()[3] for x in world.said.splitlines() if x.startswith("no seal")] == ["north"]
 
 
 def test_an_idle_topic_is_asked_for_by_name_and_after_30_days_only_if_it_is_named(world):

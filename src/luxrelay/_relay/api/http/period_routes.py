@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from luxrelay._relay.api.http.exchange import HttpRequest, Response, Route
-from luxrelay._relay.api.http.parameters import Param, cursor_of, text_of, whole
+from luxrelay._relay.api.http.parameters import FLAG, Param, cursor_of, text_of, whole
 from luxrelay._relay.api.http.routes import read
 from luxrelay._relay.core.relay import Relay
 from luxrelay.bus import topic_namespace
@@ -80,6 +80,12 @@ def _seal_route(relay: Relay) -> Route:
             default=b"",
             sentence="Where the part before has stopped.",
         ),
+        Param(
+            name="exact",
+            kind=FLAG,
+            default=False,
+            sentence="Cut this relay's runs to the period, also if it has their other messages.",
+        ),
         sentence="The period must lie within one UTC day. The answer is 404 if the signer cannot "
         "be reached, or refuses.",
         by_topic=True,
@@ -95,6 +101,8 @@ async def _seal(relay: Relay, request: HttpRequest) -> Response:
         topic_namespace(values["topic"]),
         SealPeriod(values["since_ms"], values["until_ms"]),
     )
-    asked = SealRequest(topic, period, values["signer"], values["start"], values["topic"])
+    asked = SealRequest(
+        topic, period, values["signer"], values["start"], values["topic"], values["exact"]
+    )
     found = await relay.queries(request.caller).seal(asked)
     return Response(body=json.dumps(found._asdict(), separators=(",", ":")).encode() + b"\n")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from luxrelay._relay.core.resolved.periods import Period, without
 from luxrelay._relay.core.resolved.sharing import crosses
 from luxrelay._relay.core.resolved.values import Sharing, TopicCover
 from luxrelay.bus._model.resolution import Resolution
@@ -57,6 +58,15 @@ def unshared_times(history: Sequence[Sharing], topic: TopicCover) -> Iterator[Se
         since_ms = each.until_ms
     if not history:
         yield SealPeriod(0, MAX_U64)
+
+
+def outside(times: Sequence[Period], doubts: Iterable[SealDoubt]) -> list[SealDoubt]:
+    """Return the parts of some doubts that say nothing of some times."""
+    return [
+        SealDoubt(kind, *part, cause)
+        for kind, since_ms, until_ms, cause in doubts
+        for part in without([(since_ms, until_ms)], times)
+    ]
 
 
 def within(period: SealPeriod, doubts: Iterable[SealDoubt]) -> tuple[SealDoubt, ...]:

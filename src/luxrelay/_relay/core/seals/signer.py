@@ -6,17 +6,19 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from luxrelay._relay.core.membership import PeerMembership
+from luxrelay._relay.core.resolved.periods import Period, joined, without
 from luxrelay._relay.core.resolved.service import ResolvedTime
 from luxrelay._relay.core.resolved.sharing import crossed
 from luxrelay._relay.core.resolved.values import MarkSource, Sharing, TopicCover
-from luxrelay._relay.core.seals.doubts import resolved_doubts, unshared_times, within
+from luxrelay._relay.core.seals.doubts import outside, resolved_doubts, unshared_times, within
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._seals.collect import SealRequest
-from luxrelay.bus._seals.seal import SOURCES_MAX, Seal, SealDoubt, SealedRun, SealPeriod
+from luxrelay.bus._seals.seal import SOURCES_MAX, Seal, SealDoubt, SealPeriod
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.store.sealing.records import RunPage, SealRecords
+from luxrelay.store.sealing.paging import RunPage, RunQuery
+from luxrelay.store.sealing.records import SealRecords
 
 
 class SealSigner:
@@ -77,31 +79,48 @@ class SealSigner:
 
         """
         topic, period, issued_ms = self.topic(request), request.period, self._resolved.clock_ms()
-        wanted = TopicPattern.exactly(topic.name) if topic.name else topic.id
+        unshared = joined(self._unshared(member, topic) if member else ())
         # In this order: all that was stored when the period closed is among the runs afterwards.
-        doubts, sources = resolved_doubts(partial(self._resolved.ask, [wanted]), period)
-        unshared = self._unshared(member, topic) if member else []
-
-        def is_shown(run: SealedRun, is_retry: bool) -> bool:
-            is_private = any(x <= run.oldest_ms and run.newest_ms < y for x, y in unshared)
-            return not (is_private or (member and is_retry))
-
-        page = self._records.page(topic.id, period, request.start, is_shown)
-        doubts += (
-            SealDoubt("unknown", *x, f"the topic was not shared with {member}") for x in unshared
+        doubts, sources = self._expected(topic, without([period], unshared))
+        query = RunQuery(
+            topic=NamespaceId(request.topic),
+            name=topic.name,
+            period=period,
+            start=request.start,
+            now_ms=issued_ms,
+            visible=[SealPeriod(*each) for each in without([(0, MAX_U64)], unshared)],
+            with_retries=not member,
+            is_exact=request.is_exact,
         )
+        page = self._records.page(query)
+        doubts = outside(unshared, [*doubts, *self._unrecorded(topic, page)])
+        cause = f"the topic was not shared with {member}"
+        doubts += (SealDoubt("unknown", *x, cause) for x in joined([*unshared, *page.hidden]))
         seal = self._seal(
             topic=topic.id,
             period=period,
             issued_ms=issued_ms,
             has_retries=not member,
+            omits_none=bool(member) and not page.omits_retries,
             start=request.start,
             stop=page.stop,
-            sources=tuple(sorted(sources)[:SOURCES_MAX]),
-            doubts=within(period, [*doubts, *self._unrecorded(topic, page)]),
+            sources=tuple(sorted(sources)[: SOURCES_MAX - 1]),  # `omits_none` takes a line
+            doubts=within(period, doubts),
             runs=tuple(page.runs),
         )
         return seal.signed(self._identity)
+
+    def _expected(
+        self, topic: TopicCover, periods: Sequence[Period]
+    ) -> tuple[list[SealDoubt], set[str]]:
+        """Return `resolved_doubts` of all periods together."""
+        wanted = TopicPattern.exactly(topic.name) if topic.name else topic.id
+        doubts, sources = list[SealDoubt](), set[str]()
+        for each in periods:
+            found = resolved_doubts(partial(self._resolved.ask, [wanted]), SealPeriod(*each))
+            doubts += found[0]
+            sources |= found[1]
+        return doubts, sources
 
     def _history(self, member: str) -> Sequence[Sharing]:
         return self._resolved.book.table.shared.get(MarkSource(member, is_member=True), ())

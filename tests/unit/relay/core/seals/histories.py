@@ -1,8 +1,9 @@
-"""Random histories of two firms, checked against the six properties of seals.
+"""Random histories of two firms, checked against the properties of seals.
 
 Two relays of one firm and one of a partner store what senders publish, in any order and with
-restarts, expiry and repeats. A faulty history adds a sender that signs twice, losses, erasure,
-wipes and rollbacks. The first firm then exports random periods.
+restarts, expiry, repeats and changes of what they share. A faulty history adds a sender that signs
+twice, losses, erasure, wipes and lost records. The first firm then exports random periods, and
+signs changed ones with all its keys.
 """
 
 from __future__ import annotations
@@ -15,16 +16,18 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from luxrelay.bus import seq_ranges
+from tests.support.sealed_exports import run
+
+from luxrelay.bus import seq_ranges, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._retry import is_private_retry
-from luxrelay.bus._seals.seal import SealPeriod, read_seal
+from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 
 from . import world
 from .world import HOUR_MS, MIDNIGHT_MS, PRIVATE, SHARED, Holdings, seals_of, sent, verdict_of
 
-TWICE, RETRYING, SECRET, FORGER = 5, 6, 7, 8
+TWICE, RETRYING, SECRET, FORGER, PARTNERS = 5, 6, 7, 8, 9
 """Senders beside the ordinary 1 to 4."""
 RETRY = MessageEnvelope(retry=True, groups=("workers",))
 
@@ -40,6 +43,11 @@ class SealHistory:
         ]
         self.first, self.second, self.partner = self.relays
         self.signers = (self.first, ""), (self.second, ""), (self.partner, "partner")
+        self.first.cluster = self.second.cluster = self.first.id, self.second.id
+        self.crossed, self.partners_retries = set(), []
+        self.private = []
+        """The dates of the messages that may have been accepted while the topic was not shared."""
+        self.is_shared = True
         self.published, self.seqs, self.last_ms = [], {}, {}
         self.ttl_ms, self.has_doubts = ttl_ms, False
         self.earlier = []
@@ -64,14 +72,36 @@ class SealHistory:
             dated_ms = self.now_ms + rng.choice((0, 0, 0, rng.randint(-30_000, 30_000)))
             batch.append(sent(sender, seq, dated_ms, blob, topic, in_lane=sender != 4))
         self.published += batch
-        for relay in self.relays:
-            is_own = relay is not self.partner
-            relay.expected += (x for x in batch if is_own or self.crosses(x))
+        self.first.expected += batch
+        self.second.expected += batch
+        self.pass_on(batch if self.is_shared else [])
         at.offer(batch)
 
-    @staticmethod
-    def crosses(message):
-        return message.topic == SHARED and not is_private_retry(message.blob)
+    def pass_on(self, messages):
+        new = [x for x in messages if x.topic == SHARED and not is_private_retry(x.blob)]
+        self.partner.expected += (x for x in new if x not in self.crossed)
+        self.crossed.update(new)
+
+    def crosses(self, message):
+        return message in self.crossed
+
+    def retry_at_the_partner(self):
+        retry = sent(PARTNERS, len(self.partners_retries) + 1, self.now_ms, wrap(b"", RETRY))
+        self.partners_retries.append(retry)
+        self.partner.offer([retry])
+
+    def change_sharing(self, is_shared=None):
+        """Most changes leave the topic as it is, and only begin another interval."""
+        if is_shared is None:
+            is_shared = self.is_shared != (self.rng.random() < 0.5)
+        for relay in self.relays:
+            relay.share(f"/other/{self.rng.randrange(9)}", *["/freight/**"] * is_shared)
+        if self.is_shared and not is_shared:
+            self.private.append(SealPeriod(self.now_ms - 30_000, 2**63))
+        elif is_shared and not self.is_shared:
+            self.private[-1] = self.private[-1]._replace(until_ms=self.now_ms)
+            self.pass_on([x for x in self.published if x.header.timestamp >= self.now_ms])
+        self.is_shared = is_shared
 
     def deliver(self):
         relay = self.rng.choice(self.relays)
@@ -103,7 +133,7 @@ class SealHistory:
 
     def accident(self):
         relay, self.has_doubts = self.rng.choice(self.relays), True
-        relay.wipe() if self.rng.random() < 0.5 else relay.restart(as_older_release=True)
+        relay.wipe() if self.rng.random() < 0.5 else relay.restart(without_records=True)
 
     def erase(self):
         for victim in self.rng.sample(self.published, min(1, len(self.published))):
@@ -114,7 +144,7 @@ class SealHistory:
     def keep_seals(self):
         period = self.some_period()
         had = {relay: set(relay.had) for relay in self.relays}
-        self.earlier.append((period, seals_of(period, *self.signers), had))
+        self.earlier.append((period, seals_of(period, *self.signers, is_exact=True), had))
 
     def some_period(self):
         times = [self.began_ms - 40_000, MIDNIGHT_MS, self.now_ms - 31_000]
@@ -126,25 +156,31 @@ class SealHistory:
 
     def run(self):
         steps = {self.publish: 10, self.deliver: 8, self.wait: 4, self.repeat: 1, self.restart: 0.3}
-        steps |= {self.keep_seals: 0.7}
+        steps |= {self.keep_seals: 1.5}
+        if self.rng.random() < 0.5:
+            steps |= {self.change_sharing: 1.5}
+        if self.rng.random() < 0.2:
+            steps |= {self.retry_at_the_partner: 0.5}
         if self.is_faulty:
             steps |= {self.accident: 0.1, self.erase: 0.3}
         for step in self.rng.choices([*steps], [*steps.values()], k=self.rng.randint(10, 70)):
             step()
+        self.change_sharing(is_shared=True)
         self.settle()
+        self.now_ms += 31_000
+        self.check_recent()
         self.now_ms = max(self.now_ms, MIDNIGHT_MS) + 120_000
         for period, notes, had in self.earlier:
             self.check_sound(period, notes, had)
-            # A wiped relay no longer lists the headers outside the period that its kept runs need.
-            if not self.has_doubts or not any(each % HOUR_MS for each in period):
-                self.check_whole(period, kept=notes)
+            self.check_whole(period, kept=notes)
+            self.check_signing_again(period, notes)
         for period in SealPeriod(self.began_ms - 40_000, self.now_ms - 40_000), self.some_period():
             notes = seals_of(period, *self.signers)
             self.check_sound(period, notes, {relay: relay.had for relay in self.relays})
             if self.check_whole(period):
                 self.check_tampering(period, notes)
                 self.check_liar(period, notes)
-            self.check_private(notes)
+            self.check_private(period)
 
     # The properties.
 
@@ -159,34 +195,125 @@ class SealHistory:
     def within(self, period, messages):
         return [x for x in messages if period.meets(x.header.timestamp, x.header.timestamp)]
 
+    def is_private(self, since_ms, until_ms):
+        """Return whether the topic was not shared at some time of a period."""
+        return any(each.meets(since_ms, until_ms - 1) for each in self.private)
+
     def check_sound(self, period, notes, had):
         """Exit code 0 implies all that a required signer had, and that it expected no more."""
+        inside = self.within(period, [*self.shared, *self.partners_retries])
+        rest = [x for x in self.shared if not self.within(period, [x])]
         for relay in self.relays:
-            theirs = [x for x in self.within(period, self.shared) if x in had[relay]]
-            due = [x for x in self.within(period, self.shared) if self.crosses(x)]
-            rest = [x for x in self.shared if not self.within(period, [x])]
-            for held in theirs, [x for x in theirs if self.rng.random() < 0.95]:
-                if (
-                    verdict_of(period, Holdings(notes, [*held, *rest]), [[relay]]).state
-                    == "verified"
-                ):
+            theirs = [x for x in inside if x in had[relay]]
+            due = [x for x in inside if self.crosses(x)]
+            some = [x for x in theirs if self.rng.random() < 0.95]
+            for held in theirs, some, list(filter(self.crosses, theirs)):
+                verdict = verdict_of(period, Holdings(notes, [*held, *rest]), [[relay]])
+                if verdict.state == "verified":
                     assert set(held) >= set(theirs), "an export lacks what its signer had"
                     assert set(held) >= set(due), "a signer still expected a message"
 
     def check_whole(self, period, kept=None):
-        """A whole export verifies, also against earlier seals; only a fault may keep it from it."""
+        """A whole export verifies, also against earlier seals that their own check has passed."""
         notes = seals_of(period, *self.signers)
-        verdict = verdict_of(period, Holdings(notes, self.shared), self.firms, kept)
+        if kept and self.has_doubts:  # an archive also has the seals from before a wipe
+            notes = {day: [*kept[day], *each] for day, each in notes.items()}
+        holdings = Holdings(notes, self.shared)
+        verdict = verdict_of(period, holdings, self.firms, kept)
         culprits = {fault.sender for fault in verdict.faults}
         # Only their own firm seals retries, and both of its relays may have lost their records.
         suspects = TWICE, *[RETRYING] * self.has_doubts
         assert culprits <= {sent(x, 1, 0).header.sender_address for x in suspects}, verdict.faults
         assert not verdict.unsealed
-        if not self.has_doubts and not any(each.losses for each in self.relays) and not culprits:
-            assert verdict.state == "verified", verdict
-            assert verdict.messages == len(set(self.within(period, self.shared)))
-        assert self.is_faulty or verdict.state == "verified", verdict
+        if kept and world.verdict_of_seals(period, kept, self.firms[:1]).state != "verified":
+            return False
+        if not (self.has_doubts or culprits or any(each.losses for each in self.relays)):
+            own = verdict_of(period, holdings, self.firms[:1], kept)
+            assert own.state == "verified", own
+            assert own.messages == len(set(self.within(period, self.shared)))
+            assert verdict.state in self.states_with_the_partner(period), verdict
+        else:
+            assert self.is_faulty, verdict
         return verdict.state == "verified"
+
+    def states_with_the_partner(self, period):
+        """Return what the partner's seal can support; it cuts runs only while it has them."""
+        if self.is_private(*period):
+            return {"unknown"}
+        states = {"partial" if self.within(period, self.partners_retries) else "verified"}
+        had = (x for x in self.partner.had if x.header.timestamp >= period.since_ms)
+        if self.is_faulty or not all(map(self.partner.serves, had)):
+            states |= {"unknown"} if self.private else set()
+            states |= {"partial"} if self.partners_retries else set()
+        return states
+
+    def check_recent(self):
+        """A period that the relays still have verifies, whatever has gone before it."""
+        gone = (x for x in self.shared if not (self.first.serves(x) and self.second.serves(x)))
+        since_ms = max([self.began_ms - 40_000, *(x.header.timestamp + 1 for x in gone)])
+        period = SealPeriod(since_ms, self.now_ms - world.CLOSING_MS)
+        if not self.is_faulty and period.since_ms < period.until_ms:
+            held = list(filter(self.first.serves, self.shared))
+            holdings = Holdings(seals_of(period, *self.signers), held)
+            verdict = verdict_of(period, holdings, self.firms[:1])
+            assert verdict.state == "verified", verdict
+
+    def check_signing_again(self, period, kept):
+        """Nothing that is signed later makes two different exports verify against kept seals.
+
+        Nor does a further required signer turn a failure into exit code 0.
+        """
+        rng, inside = self.rng, self.within(period, self.shared)
+        outside = [x for x in self.shared if x not in inside]
+        dated_ms = rng.randrange(*period)
+        changes = [
+            [*inside, sent(FORGER, 1, dated_ms)],
+            [*inside, sent(FORGER, 1, dated_ms, wrap(b"", RETRY))],
+        ]
+        had = [x for x in inside if x in self.first.had and x in self.second.had]
+        changes += [[x for x in inside if x != victim] for victim in had[-1:]]
+        first, second, partner = [self.first], [self.second], [self.partner]
+        for changed in changes:
+            notes = {}
+            for day in period.days():
+                listed = (rng.choice((changed, changed, inside)) for _ in range(4))
+                forged = (self.forged(at, day, each) for at, each in enumerate(listed))
+                notes[day.day] = [*forged, *kept[day.day] * rng.randrange(2)]
+            holdings = Holdings(notes, [*changed, *outside])
+            required = rng.choice(([first], [first + second], [partner]))
+            more = [*required, rng.choice((first, second, partner, second + partner))]
+            fewer, all_of = (verdict_of(period, holdings, x).state for x in (required, more))
+            assert (fewer, all_of) != ("failed", "verified")
+            for each in required, more:
+                if verdict_of(period, holdings, each, kept).state == "verified":
+                    assert set(changed) == self.listed_in(kept, inside), "a change verifies"
+
+    def forged(self, number, day, messages):
+        """Return a seal of some messages by a relay's key or a new one, with any claims."""
+        runs = [run(x) for x in self.within(day, dict.fromkeys(messages))]
+        return Seal(
+            network="model",
+            is_bound=False,
+            topic=topic_namespace(SHARED),
+            period=day,
+            issued_ms=self.now_ms,
+            has_retries=self.rng.random() < 0.5,
+            omits_none=True,
+            sources=("partner",) * self.rng.randrange(2),
+            runs=tuple(runs),
+        ).signed(world.key_of(1000 + number))
+
+    @staticmethod
+    def listed_in(notes, messages):
+        runs = [x for each in notes.values() for note in each for x in read_seal(note)[1].runs]
+        return {
+            message
+            for message in messages
+            for x in runs
+            if x.lane == message.header.namespace_id
+            and x.first <= message.header.seq <= x.last
+            and x.oldest_ms <= message.header.timestamp <= x.newest_ms
+        }
 
     def check_tampering(self, period, notes):
         """Dropping, altering or adding a message never leaves exit code 0."""
@@ -242,15 +369,16 @@ class SealHistory:
             honest = Holdings(lies, list(filter(self.crosses, self.shared)))
             assert verdict_of(period, honest, self.firms[1:]).state == "verified"
 
-    def check_private(self, notes):
-        """A seal for a partner has runs only of the messages that have crossed."""
-        crossed = {(x.header.namespace_id, x.header.seq) for x in self.shared if self.crosses(x)}
-        for day in notes:
-            for note in self.first.seal(
-                SealPeriod(day * world.DAY_MS, (day + 1) * world.DAY_MS), "partner"
-            ):
-                for run in read_seal(note)[1].runs:
-                    assert {(run.lane, x) for x in range(run.first, run.last + 1)} <= crossed
+    def check_private(self, period):
+        """A seal for a partner has only what has crossed, and nothing of private times."""
+        crossed = {(x.header.namespace_id, x.header.seq) for x in self.crossed}
+        for day in period.days():
+            for _, seal in map(read_seal, self.first.seal(day, "partner")):
+                for each in seal.runs:
+                    assert {(each.lane, x) for x in range(each.first, each.last + 1)} <= crossed
+                    assert not self.is_private(each.oldest_ms, each.newest_ms + 1)
+                for _, since_ms, until_ms, cause in seal.doubts:
+                    assert "not shared" in cause or not self.is_private(since_ms, until_ms)
 
 
 def check(seed):

@@ -5,11 +5,11 @@ from tests.unit.relay.core.seals.histories import check, failure
 
 
 @pytest.mark.parametrize("seed", [0, 1, 3, 222])
-def test_a_history_has_the_six_properties(seed):
+def test_a_history_has_the_properties(seed):
     check(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_many_histories_have_the_six_properties():
+def test_many_histories_have_the_properties():
     assert not next(filter(None, map(failure, range(100))), "")

@@ -5,6 +5,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from sealed_exports import run
 from tests.unit.relay.core.seals import world
 from tests.unit.relay.core.seals.world import (
     HOUR_MS,
@@ -19,6 +20,8 @@ from tests.unit.relay.core.seals.world import (
 
 from luxrelay._relay.core.resolved.values import Sharing, SharingTerms
 from luxrelay._relay.core.seals.doubts import resolved_doubts, within
+from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, SealDoubt, SealPeriod, read_seal
 from luxrelay.node._health.seals import seal_problems
@@ -27,6 +30,7 @@ from luxrelay.store._routes import Provenance
 from luxrelay.store.rocks import RocksTable
 
 DAY = SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + DAY_MS)
+RETRY = wrap(b"", MessageEnvelope(retry=True))
 ROOM_FOR_1000 = {"max_storage_bytes": 1_280_000, "namespace_quota_bytes": 1_280_000}
 
 
@@ -160,15 +164,15 @@ def test_a_full_table_gives_up_its_oldest_day(new_relay, clock):
     assert "only 2 of 3 days" in warning_of(relay)
 
 
-@pytest.mark.parametrize("cause", ["rollback", "other signatures"])
+@pytest.mark.parametrize("cause", ["repair", "other signatures"])
 def test_a_time_without_records_is_unknown_and_the_rest_of_its_day_is_proven(
     new_relay, clock, cause
 ):
     relay = new_relay()
     relay.offer([sent(1, 1, clock.now_ms)])
     clock.now_ms += HOUR_MS
-    if cause == "rollback":
-        relay.restart(as_older_release=True)
+    if cause == "repair":
+        relay.restart(without_records=True)
     else:
         relay.store._seals.record_from(clock.now_ms, b"bound")
     clock.now_ms += HOUR_MS
@@ -203,10 +207,114 @@ def test_a_partner_gets_no_run_from_before_the_topic_was_shared(new_relay, clock
     relay.offer([sent(1, 1, MIDNIGHT_MS), *going_on])
     clock.now_ms += 2 * DAY_MS
 
-    assert [x.lane for x in runs_of(relay, member="partner")] == [going_on[0].header.namespace_id]
-    assert state_of(relay, going_on, member="partner") == "unknown"
     rest = SealPeriod(shared_ms, DAY.until_ms)
-    assert state_of(relay, going_on, rest, member="partner") == "verified"
+    assert runs_of(relay, member="partner") == [run(going_on[1])]
+    assert state_of(relay, going_on, member="partner") == "unknown"
+    assert state_of(relay, going_on[1:], rest, member="partner") == "verified"
+
+    relay.store.expire(clock.now_ms)  # so the run can no longer be cut
+    assert runs_of(relay, member="partner") == []
+    assert state_of(relay, going_on[1:], rest, member="partner") == "unknown"
+
+
+def test_a_partners_seal_is_the_same_whatever_happened_in_private_times(tmp_path, clock):
+    """The private time has several intervals, which a run and a loss span."""
+    notes = []
+    for is_busy in False, True:
+        clock.now_ms = MIDNIGHT_MS
+        with world.opened(tmp_path / str(is_busy), 0, clock, cold_store_ttl_ms=DAY_MS) as relay:
+            for seq in range(1, 5):
+                relay.share(f"/other/{seq}")
+                clock.now_ms += 60_000
+                if is_busy:
+                    relay.offer(
+                        [sent(1, seq, clock.now_ms - 1), sent(2, seq, clock.now_ms - 1, RETRY)]
+                    )
+            if is_busy:
+                relay.losses.append(PossibleLoss("north", SHARED, MIDNIGHT_MS, clock.now_ms, "x"))
+            relay.share("/freight/**")
+            clock.now_ms += 2 * DAY_MS
+            notes.append(relay.seal(DAY, "partner"))
+
+    assert notes[0] == notes[1]
+
+
+def test_a_partners_seal_says_whether_the_period_has_a_retry(new_relay, clock):
+    relay = new_relay()
+    relay.offer([sent(1, 1, clock.now_ms, RETRY), sent(1, 2, clock.now_ms + 20, RETRY)])
+    clock.now_ms += 60_000
+
+    for since_ms, until_ms, state in (0, 1, "partial"), (1, 20, "verified"), (1, 21, "partial"):
+        period = SealPeriod(MIDNIGHT_MS + since_ms, MIDNIGHT_MS + until_ms)
+        assert state_of(relay, [], period, member="partner") == state
+
+
+def steady(relay, clock, count=6):
+    """Return a run with one message a minute."""
+    held = []
+    for seq in range(1, count + 1):
+        relay.offer([message := sent(1, seq, clock.now_ms)])
+        held.append(message)
+        clock.now_ms += 60_000
+    return held
+
+
+def erase(relay, message):
+    order = Order(OrderScope.MESSAGE, message.header.content_id, relay.clock_ms())
+    relay.store.eraser.enforce([order]), relay.store.eraser.sweep([order])
+
+
+MINUTES_4_AND_5 = SealPeriod(MIDNIGHT_MS + 150_000, MIDNIGHT_MS + 270_000)
+
+
+@pytest.mark.parametrize("cause", ["expired", "deleted", "erased"])
+def test_what_has_gone_before_a_period_does_not_spoil_it(new_relay, clock, cause):
+    relay = new_relay(cold_store_ttl_ms=600_000)
+    held = steady(relay, clock)
+    if cause == "erased":
+        erase(relay, held[2])
+    else:
+        clock.now_ms = MIDNIGHT_MS + 600_000 + 140_000
+    if cause == "deleted":
+        relay.store.expire(clock.now_ms)
+    left = list(filter(relay.serves, held))
+
+    assert held[2] not in left
+    assert state_of(relay, left, MINUTES_4_AND_5) == "verified"
+    for lacking in held[3:5]:
+        assert state_of(relay, [x for x in left if x != lacking], MINUTES_4_AND_5) == "failed"
+
+
+@pytest.mark.parametrize("gone", [3, 4])
+def test_a_run_is_not_cut_at_a_deleted_message_of_the_period(new_relay, clock, gone):
+    relay = new_relay()
+    held = steady(relay, clock)
+    erase(relay, held[gone])
+
+    assert runs_of(relay, MINUTES_4_AND_5, "partner") == [run(*held)]
+
+
+def test_a_part_of_an_hour_verifies_against_the_kept_seal_of_its_day(new_relay, clock):
+    relay = new_relay(cold_store_ttl_ms=3 * DAY_MS)
+    held = steady(relay, clock)
+    clock.now_ms += DAY_MS
+    holdings = Holdings(seals_of(MINUTES_4_AND_5, (relay, "")), held)
+
+    verdict = verdict_of(MINUTES_4_AND_5, holdings, [[relay]], seals_of(DAY, (relay, "")))
+
+    assert verdict.state == "verified"
+
+
+def test_a_page_ends_when_it_has_read_many_messages(new_relay, clock, monkeypatch):
+    monkeypatch.setattr("luxrelay.store.sealing.paging._PAGE_ROWS", 10)
+    relay = new_relay()
+    held = [sent(x, seq, clock.now_ms + seq) for x in range(3) for seq in range(1, 12)]
+    relay.offer(held)
+    clock.now_ms += 60_000
+    period = SealPeriod(MIDNIGHT_MS + 5, MIDNIGHT_MS + 7)
+
+    assert len(relay.seal(period, "partner")) == 3
+    assert state_of(relay, held, period, member="partner") == "verified"
 
 
 def test_a_floor_from_a_clock_that_was_far_ahead_is_corrected(new_relay, clock):

@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
+from luxrelay._relay.core.resolved.sharing import continued
 from luxrelay._relay.core.resolved.values import (
     AHEAD_MS,
     MarkSource,
@@ -17,7 +18,7 @@ from luxrelay._relay.core.resolved.values import (
 )
 from luxrelay._relay.core.seals.signer import SealSigner
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_namespace
-from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
+from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ExportReader, order_of
@@ -76,6 +77,7 @@ class Relay:
         self.had: set[Sent] = set()
         self.losses: list[PossibleLoss] = []
         self.known_since_ms = 0
+        self.cluster = (self.id,)
         shared = {MarkSource("partner", is_member=True): (Sharing(SharingTerms(("/freight/**",))),)}
         table = SimpleNamespace(own=MarkSource(self.id), shared=shared, joined_ms=lambda _: 0)
         self.book = SimpleNamespace(table=table)
@@ -88,8 +90,8 @@ class Relay:
         parts = self._identity, self.store._seals, self, None
         self.signer = SealSigner(*parts, network="model", is_bound=False)
 
-    def restart(self, *, as_older_release=False):
-        if as_older_release:
+    def restart(self, *, without_records=False):
+        if without_records:
             self.store._database.drop(layout.RUNS)
         self.close()
         self._open(self.clock_ms() + AHEAD_MS)
@@ -121,9 +123,18 @@ class Relay:
             offered = set(messages)
             self.expected = [each for each in self.expected if each not in offered]
 
-    def seal(self, period, member="", topic=SHARED):
+    def share(self, *patterns):
+        """Change what it shares with the partner."""
+        ((member, history),) = self.book.table.shared.items()
+        sharing = Sharing(SharingTerms(patterns, theirs=("/**",)))
+        self.book.table.shared[member] = continued(history, sharing, self.clock_ms())
+
+    def serves(self, message):
+        return bool(self.store.get_contents([message.header.content_id], self.clock_ms())[0])
+
+    def seal(self, period, member="", topic=SHARED, *, is_exact=False):
         """Return the notes of a period of one day."""
-        request = SealRequest(topic_namespace(topic), period)
+        request = SealRequest(topic_namespace(topic), period, is_exact=is_exact or bool(member))
         parts = seal_parts(lambda asked: SealAnswer(self.signer.sign(asked, member), {}), request)
         return [answer.note for answer, _, _ in parts]
 
@@ -138,7 +149,8 @@ class Relay:
         pending = (each.header.timestamp for each in self.expected if each.topic == name)
         resolved_ms = min([self.clock_ms() - CLOSING_MS, *pending])
         losses = [x for x in self.losses if x.topic == name and since_ms <= x.since_ms < until_ms]
-        found = Resolution(state="lost" if losses else "complete", losses=tuple(losses))
+        state, members = "lost" if losses else "complete", (MemberShare("partner", (name,)),)
+        found = Resolution(state=state, losses=tuple(losses), cluster=self.cluster, members=members)
         if since_ms < self.known_since_ms:
             return replace(found, state="unknown", known_since_ms=self.known_since_ms)
         if resolved_ms < until_ms:
@@ -166,10 +178,12 @@ class Holdings:
         return self.declared or {}
 
 
-def seals_of(period: SealPeriod, *signers, topic=SHARED):
+def seals_of(period: SealPeriod, *signers, topic=SHARED, **how):
     """Return the notes by day; each signer is a relay with the member for which it signs."""
     return {
-        day.day: [note for relay, member in signers for note in relay.seal(day, member, topic)]
+        day.day: [
+            note for relay, member in signers for note in relay.seal(day, member, topic, **how)
+        ]
         for day in period.days()
     }
 
@@ -181,6 +195,13 @@ def verdict_of(period, holdings, required, kept=None, topic=SHARED, **options):
     earlier = [reader(Holdings(kept, []), messages=False)] if kept else []
     question = ExportQuestion(topic, period, [[each.id for each in group] for group in required])
     return verify_export(question, reader(holdings, **options), earlier)
+
+
+def verdict_of_seals(period, notes, required):
+    """Return that of the auditor's check of a file of seals."""
+    lines = export_lines(SHARED, period, Holdings(notes, []), messages=False)
+    question = ExportQuestion(SHARED, period, [[each.id for each in group] for group in required])
+    return verify_export(question, ExportReader(lines, "seals"), runs=False)
 
 
 def opened(folder, number, clock, **limits):

@@ -1,0 +1,95 @@
+"""The file of `verify --records`: it gets its name only once the export is verified."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from luxrelay._base.os.files import write_whole
+from luxrelay._base.parsing.wire import to_hex
+from luxrelay.bus._envelope import unwrap
+from luxrelay.bus._model.record import Record, records_of
+from luxrelay.bus._pack import rows_of
+from luxrelay.bus._seals.lines import time_text
+from luxrelay.bus.header import MsgHeader
+from luxrelay.errors import BusArgumentError, InputError
+
+
+class VerifiedRecords:
+    """Collects the lines in a file without a name, of which even a killed process leaves nothing.
+
+    Its methods raise `InputError`.
+    """
+
+    def __init__(self, path: Path, draft: BinaryIO) -> None:
+        self._path = path
+        self._draft = draft
+
+    def add(self, header: MsgHeader, blob: bytes) -> None:
+        """Take the records of a message."""
+        # A key without an address has no valid signature either, so the export fails.
+        with _writing(self._path), suppress(BusArgumentError):
+            self._draft.writelines(json.dumps(x).encode() + b"\n" for x in _lines(header, blob))
+
+    def publish(self) -> None:
+        """Write the file."""
+        with _writing(self._path):
+            self._draft.seek(0)
+            write_whole(self._path, iter(lambda: self._draft.read(1024 * 1024), b""), fresh=True)
+
+
+@contextmanager
+def verified_records(path: Path) -> Iterator[VerifiedRecords]:
+    """Yield the collector for a file that does not exist yet; raises `InputError`."""
+    if path.exists():
+        hint = "remove it, so that it cannot be taken for the result of this check"
+        raise InputError("the file for the records exists", where=str(path), hint=hint)
+    with _writing(path):
+        draft = tempfile.TemporaryFile(dir=path.parent)  # noqa: SIM115  closed below
+    try:
+        yield VerifiedRecords(path, draft)
+    finally:
+        with suppress(OSError):  # after a full disk, which has been reported
+            draft.close()
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        what = f"the records cannot be written: {error.strerror or error}"
+        raise InputError(what, where=str(path)) from error
+
+
+def _lines(header: MsgHeader, blob: bytes) -> Iterator[dict[str, Any]]:
+    envelope, payload = unwrap(blob)
+    message = {
+        "time": time_text(header.timestamp),
+        "timestamp": header.timestamp,
+        "sender": header.sender_address.hex(),
+        "seq": header.seq,
+        "contentId": to_hex(header.content_id),
+        "id": envelope.id if envelope else None,
+        "retry": bool(envelope and envelope.retry),
+    }
+    rows = rows_of(blob)
+    plain = [Record(payload, envelope.attributes if envelope else {}, 0)]
+    for record in plain if rows is None else records_of(rows):
+        yield message | {
+            "index": record.index,
+            "attributes": dict(record.attributes),
+            **_content(record.payload),
+        }
+
+
+def _content(payload: bytes) -> dict[str, str]:
+    try:
+        return {"text": payload.decode()}
+    except UnicodeDecodeError:
+        return {"base64": b64encode(payload).decode()}
