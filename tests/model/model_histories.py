@@ -44,7 +44,7 @@ KEYS = [SigningKey.from_seed(SignatureScheme.ED25519, bytes([n]) * 32) for n in 
 LANES = [LaneSigner(key, PARENT).namespace_id for key in KEYS]
 STORES = {
     "roomy": "",
-    "evicting": "namespace_quota_bytes = 12000",
+    "evicting": 'namespace_quota_bytes = 12000\nwhen_full = "evict"',
     "refusing": 'namespace_quota_bytes = 12000\nwhen_full = "refuse"',
 }
 MEMORY = Path("/dev/shm")  # noqa: S108  syncs are modelled, so no disk is needed

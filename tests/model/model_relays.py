@@ -87,6 +87,7 @@ known_ms_per_s = 0
 [gateway]
 listen = "127.0.0.1:0"
 admin_listen = "127.0.0.1:0"
+anonymous = "loopback"
 requests_per_s = 1000000
 [[namespace]]
 content_topic = "{topic}"

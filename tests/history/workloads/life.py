@@ -25,10 +25,10 @@ from .node import COMMAND
 
 PREFIX = "/history/life/"
 PATTERN, JOBS = f"{PREFIX}*", f"{PREFIX}jobs"
-LANES_MAX = 64
+LANES_MAX = 72
 KEYS, TOPICS, NODE_TOPICS, RETURNING = 4, 9, 6, 2
 NEW_LANES = KEYS + 2 * TOPICS + NODE_TOPICS
-"""Of one round. Those of two rounds live at a time, and must stay below `LANES_MAX`."""
+"""Of one round. Those of two rounds live at a time, and must stay below 7/8 of `LANES_MAX`."""
 TTL_MS = 1000 * PATIENCE_S + 60_000
 STEP_MS = TTL_MS * 11 // 20
 ROUNDS_A_FAULT = 12

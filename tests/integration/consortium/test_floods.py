@@ -21,12 +21,15 @@ def reaches(source, target, topic, payload):
     wait_for(lambda: payload in target.payloads(topic), f"the arrival of {topic}", BOUND_S)
 
 
+@pytest.mark.parametrize("when_full", ["refuse", "evict"])
 @pytest.mark.parametrize("flood", FLOODS)
-def test_a_flood_evicts_nothing_of_others_and_leaves_them_room(firms, new_partner, flood):
+def test_a_flood_evicts_nothing_of_others_and_leaves_them_room(
+    firms, new_partner, flood, when_full
+):
     (shipper,), (carrier,), liar = firms.found("shipper"), firms.found("carrier"), new_partner()
     for relay in firms.relays:
         relay.set("store", max_storage_bytes=24 * MIB, namespace_quota_bytes=12 * MIB)
-        relay.set("store", lanes_max=800)
+        relay.set("store", lanes_max=800, when_full=when_full)
     firms.start(shipper)
     reaches(shipper, shipper, OWN, b"private")
     reaches(shipper, shipper, ORDERS, b"history")
@@ -60,6 +63,7 @@ def test_a_flood_evicts_no_refilled_lane_whoever_brings_either(firms, new_partne
     third, old = new_partner("third"), signed(ORDERS, b"history " * 7_000)
     for relay in firms.relays:
         relay.set("store", max_storage_bytes=8 * MIB, namespace_quota_bytes=4 * MIB)
+        relay.set("store", when_full="evict")
     firms.start(carrier)
     third.call(carrier.address, frame([old]))
     if first == "liar":

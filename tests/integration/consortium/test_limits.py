@@ -87,7 +87,7 @@ def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
     firms.steward("limit", alone, "--to", "shipper")
     north, south, traces = new_partner("north"), new_partner("south"), Traces()
     firms.steward("limit", NORTH, "--to", "shipper", "north")
-    shipper.set("store", namespace_quota_bytes=4 * 2**20)
+    shipper.set("store", namespace_quota_bytes=4 * 2**20, when_full="evict")
     start(firms, shipper)
     for topic in (ORDERS, NEWS) * 5:  # the quotas evict before anybody has subscribed
         publish(shipper, topic, bytes(2**20))
@@ -242,6 +242,7 @@ def test_a_wider_share_that_would_evict_is_refused(firms):
     (relay,) = firms.found("shipper", share=[NORTH])
     table = '\n[[namespace]]\npattern = "/freight/*/rush-orders"\nquota_bytes = "4MiB"\n'
     relay.config.write_text(relay.config.read_text() + table)
+    relay.set("store", when_full="evict")
     start(firms, relay)
     for _ in range(5):
         publish(relay, ORDERS, bytes(2**20))

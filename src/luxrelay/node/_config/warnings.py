@@ -70,13 +70,21 @@ NEEDS: Final = (
 """Keys, and the key without which they do nothing."""
 
 _USED_BY_COMMANDS: Final = frozenset({"gateway.tokens_max", "gateway.token_lock_ms"})
-_MOVED: Final = frozenset(
-    f"node.{name}"
-    for name in (
-        "blobs", "catch_up", "modules", "network_health", "rounds", "_damage", "_displaced_sync",
-        "_displacements", "_first_catch_up", "_known_peers", "_policy_sync", "_refill", "_repair",
-    )
+_MOVED_IN_NODE: Final = (
+    "archive_fallback", "blobs", "catch_up", "erasure", "gateway.server", "ingress", "modules",
+    "network_health", "resolved", "rounds", "_damage", "_displaced_sync", "_displacements",
+    "_first_catch_up", "_known_peers", "_policy_sync", "_refill", "_repair", "_topic_stream",
 )  # fmt: skip
+_MOVED: Final = frozenset(
+    {
+        "net",
+        "net.peer_streams",
+        "_cluster",
+        "_cluster.consortium",
+        "_cluster.consortium.versions",
+        *(f"node.{name}" for name in _MOVED_IN_NODE),
+    }
+)
 """Loggers that have kept their names when their modules moved."""
 _PACKAGE: Final = Path(__file__).parents[2]
 
