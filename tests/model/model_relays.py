@@ -53,11 +53,11 @@ LATE_MAX = 2
 WAIT_S = 120.0
 """Real seconds after which a node is taken to hang."""
 CLOCK_READERS = (
-    "_relay.clock",
-    "_relay.subscriptions.reading",
+    "_relay.core.clock",
+    "_relay.core.subscriptions.reading",
     "node._parts.message_limits",
     "node.node",
-    "net.bans",
+    "_relay.net.bans",
     "cli.store",
     "cli.store_import",
 )
@@ -168,9 +168,9 @@ class Network:
             "node._lifecycle.first_catch_up.StartupBarrier": partial(
                 StartupBarrier, clock=self.monotonic
             ),
-            "_mesh.catch_up.driver.run_catchup": _catch_up_without_retry,
-            "_api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
-            "_relay.subscriptions.late.LATE_MAX": LATE_MAX,
+            "_relay.mesh.catch_up.driver.run_catchup": _catch_up_without_retry,
+            "_relay.api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
+            "_relay.core.subscriptions.late.LATE_MAX": LATE_MAX,
             "sync.rpc.workers.Workers.submit": lambda _, work: work() or True,
             "sync.rpc._error_counter.ErrorCounter.note": lambda _, __, error: self.failures.append(
                 error
