@@ -33,6 +33,7 @@ data_dir = "data"
 
 [gossip]
 listen = ["/ip4/127.0.0.1/tcp/{port}"]
+open = true
 bootstrap = [{bootstrap}]
 
 [sync]

@@ -107,6 +107,9 @@ UNLIMITED = {f"{layer}_messages_per_s": 0 for layer in ("peer", "node", "namespa
 class NodeProcess:
     """A relay as users run it: the command, a configuration file, a data folder."""
 
+    is_open = False
+    """Whether relays are on the open network unless a test says otherwise; see `open_relays`."""
+
     def __init__(self, folder: Path) -> None:
         """Describe a node in ``folder`` whose ports the system chooses."""
         self.folder = folder
@@ -150,6 +153,8 @@ class NodeProcess:
             # Tests publish while a peer is away; one about a cluster's receipts sets 0.
             if sections["gossip"].get("peers"):
                 sections["node"] = {"default_replicas": 1} | sections["node"]
+            if self.is_open:
+                sections["gossip"] = {"open": True} | sections["gossip"]
         if sections.get("gateway", {}).get("listen"):  # the default admin port is a fixed one
             usual = {"admin_listen": "127.0.0.1:0", "anonymous": "loopback"}
             sections["gateway"] = usual | sections["gateway"]
@@ -265,6 +270,14 @@ def new_node(
     yield make
     for node in nodes:
         node.kill()
+
+
+@pytest.fixture(scope="module")
+def open_relays() -> Iterator[None]:
+    """For a file whose relays are joined by peers that they do not list."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NodeProcess, "is_open", True)
+        yield
 
 
 @pytest.fixture(scope="module")

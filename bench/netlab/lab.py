@@ -261,6 +261,8 @@ class LabRelay:
                 "namespace_messages_per_s": 5 * plan.publishes_per_s,
             },
         }
+        if self.source is None:  # peers join one-sidedly, and the sync port has no certificates
+            sections["gossip"]["open"] = True
         lines = []
         for section, values in sections.items():
             lines.append(f"[{section}]")

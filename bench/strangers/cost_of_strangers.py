@@ -267,7 +267,7 @@ def prepare(folder: Path) -> None:
     (folder / "key.pem").chmod(0o600)
     text = (
         f'[node]\nname = "cost"\nnetwork = "{NETWORK}"\ndata_dir = "data"\n'
-        '[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\n'
+        '[gossip]\nopen = true\nlisten = ["/ip4/127.0.0.1/tcp/0"]\n'
         '[sync]\nlisten = "127.0.0.1:0"\nallow_publish = true\n[http]\nlisten = "127.0.0.1:0"\n'
         '[gateway]\nlisten = "127.0.0.1:0"\nadmin_listen = ""\ngrpc_listen = "127.0.0.1:0"\n'
     )

@@ -68,7 +68,7 @@ class Relay(RelayProcess):
             f'[node]\ndata_dir = "data"\nnetwork = "bench"\n'
             f'[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\npeers = {json.dumps(list(peers))}\n'
             # Without the exemption, five peers at one address all get a score below zero.
-            "exempt_loopback = true\nexchange = false\n"
+            "exempt_loopback = true\nexchange = false\nopen = true\n"
             f"heartbeat_ms = 200\n[store]\nttl_ms = {TTL_MS}\nmax_storage_bytes = {2**36}\n"
             '[sync]\nlisten = "127.0.0.1:0"\nallow_publish = true\n[http]\nlisten = "127.0.0.1:0"\n'
             "[limits]\nsender_messages_per_s = 1000000\nnamespace_messages_per_s = 1000000\n"
@@ -103,7 +103,7 @@ def configure(
 def default_relay(
     folder: Path, topics: Sequence[str], *peers: RuntimeInfo, more: str = ""
 ) -> Iterator[tuple[RuntimeInfo, str]]:
-    """Run a relay whose settings are the defaults; yield where it listens, and a token.
+    """Run a relay with the open network's defaults; yield where it listens, and a token.
 
     Args:
         folder: Its folder.
@@ -118,6 +118,7 @@ def default_relay(
         'gossip.listen = ["/ip4/127.0.0.1/tcp/0"]',
         *(f'{section}.listen = "127.0.0.1:0"' for section in ("sync", "http", "gateway")),
         'gateway.admin_listen = ""',
+        "gossip.open = true",
         f"gossip.peers = {json.dumps([peer.gossip[0] for peer in peers])}",
         f"sync.peers = {json.dumps([peer.sync for peer in peers])}",
         more,

@@ -27,7 +27,7 @@ from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.client import RelayClient
 from luxrelay.testing.cases._policy_sync import version
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 SEED = int(os.environ.get("LUXRELAY_ADVERSARY_SEED", "15"))
 SEQUENCES = int(os.environ.get("LUXRELAY_ADVERSARY_SEQUENCES", "600"))
 CORPUS = Path(__file__).parent / "corpus"

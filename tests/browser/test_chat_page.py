@@ -38,6 +38,8 @@ from luxrelay.node.folder import DataFolder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem, RelaySyncClient
 
+pytestmark = pytest.mark.usefixtures("open_relays")
+
 __all__ = ["certificate"]
 ROOT = Path(__file__).resolve().parents[2]
 TUTORIAL = (ROOT / "docs/tutorial/browser-chat.md").read_text()

@@ -32,7 +32,7 @@ from luxrelay.node.folder import DataFolder, peer_id_of
 
 from .conftest import Browser
 
-pytestmark = [pytest.mark.browser, pytest.mark.slow]
+pytestmark = [pytest.mark.browser, pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPICS = ("/chat/1/room", "/weather/1/stations")
 ORDERS = "/shop/1/orders"
 VIEWS = {"light": (1440, 1140), "dark": (1440, 1140), "phone-light": (390, 844)}

@@ -16,7 +16,7 @@ from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Gap, Query, SubscriberConfig
 
-pytestmark = [pytest.mark.slow, pytest.mark.chaos]
+pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 PATIENCE_S = 180
 

@@ -12,6 +12,8 @@ from ports import held_port
 from luxrelay import Client, connect
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 
+pytestmark = pytest.mark.usefixtures("open_relays")
+
 TOPIC = "/chat/1/room"
 DEADLINE_S = 120
 

@@ -77,7 +77,7 @@ class OpenNetwork:
             gossip, sync, monitor, gateway = ports = [held_port() for _ in range(4)]
             self.relays.append(relay := Relay(folder / f"relay-{site + 1}", ports, self.token))
             self._announced.append(announced := Announced(gossip, self.relays))
-            relay.set("gossip", peers=None, listen=[f"/ip4/127.0.0.1/tcp/{gossip}"])
+            relay.set("gossip", open=True, peers=None, listen=[f"/ip4/127.0.0.1/tcp/{gossip}"])
             relay.set("gossip", announce=[f"/ip4/127.0.0.1/tcp/{announced.port}"])
             relay.set("sync", peers=None, listen=f"127.0.0.1:{sync}")
             relay.set("http", listen=f"127.0.0.1:{monitor}")

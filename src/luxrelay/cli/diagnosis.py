@@ -170,7 +170,10 @@ def _peers(status: JsonObject) -> Iterator[Finding]:
     count, named = len(status["peers"]), status.get("configured_peers")
     found = f"{count} connected" + ("" if named is None else f", {named} configured")
     if named:
-        remedy = "check addresses, peer ids and firewalls of gossip.peers and gossip.bootstrap"
+        remedy = (
+            "check addresses, peer ids and firewalls of gossip.peers and gossip.bootstrap; each "
+            "of those relays must list this one, or be on the open network"
+        )
         yield _unless(
             "peers", found, remedy, wrong=count < named, state="note" if count else "fail"
         )

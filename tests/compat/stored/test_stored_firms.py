@@ -54,6 +54,9 @@ def test_a_relay_dials_the_peer_that_it_remembers(stored, eventually):
     ):
         path = Path("firms", name)
         path.write_text(path.read_text().replace(old, address))
+    for path in Path("firms/seed/relay.toml"), Path("firms/joiner/relay.toml"):
+        # The upgrade step for a relay of the open network without `bootstrap`.
+        path.write_text(path.read_text().replace("[gossip]\n", "[gossip]\nopen = true\n"))
 
     def meshes():
         with urlopen(f"http://{joiner.http}/status", timeout=60) as answer:

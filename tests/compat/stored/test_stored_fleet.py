@@ -29,7 +29,10 @@ def tokens(stored, monkeypatch):
 
 
 @pytest.fixture
-def relay(stored, tokens, eventually):  # noqa: ARG001
+def relay(stored, tokens, eventually, request):  # noqa: ARG001
+    if getattr(request, "param", "") == "open":
+        config = Path("relay.toml")
+        config.write_text(config.read_text().replace("[gossip]\n", "[gossip]\nopen = true\n"))
     with stored.running_relay(eventually, "fleet") as runtime:
         yield runtime
 
@@ -100,6 +103,7 @@ def test_a_users_group_keeps_its_dead_letters(relay, tokens, eventually):
     assert letter.payload.endswith(b"a note")
 
 
+@pytest.mark.parametrize("relay", ["open"], indirect=True)
 def test_a_recorded_message_is_completed(stored, relay, eventually):
     """Its publisher was killed before any relay had it; a second relay is its replica."""
     config = Path("relay.toml").read_text()

@@ -289,6 +289,7 @@ class Policies(Workload):
         relay = self.relays[0]
         stop_as_planned(self.run, relay)
         relay.set("fees", free_tier=True)
+        relay.set("gossip", open=True)
         bring_back(self.run, relay)
         lines = [
             {

@@ -16,7 +16,7 @@ from luxrelay.bus import MsgHeader
 from luxrelay.cli.main import main
 
 __all__ = ["chain"]
-pytestmark = [pytest.mark.spark, pytest.mark.slow]
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.errors import ArchiveError
 from luxrelay.testing.cases._policy_sync import version
 
-pytestmark = [pytest.mark.spark, pytest.mark.slow]
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 def test_a_missing_version_fails_the_batch_and_the_next_run_archives_it(spark, new_node, tmp_path):

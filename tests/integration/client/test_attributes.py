@@ -33,7 +33,7 @@ from luxrelay.node.folder import read_runtime
 
 from .conftest import PATIENCE_S, ROOM, held, now_ms, started
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PAGE = Path(__file__).resolve().parents[3] / "docs/how-to/attributes.md"
 JSON = {"content-type": "application/json"}
 HOSTILE = "\x1b[2J\n\t\u202e$(touch hacked)"

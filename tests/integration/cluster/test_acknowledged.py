@@ -37,7 +37,7 @@ from luxrelay.sync.messages import Watermark, WireMessage
 from luxrelay.sync.rpc.config import WITHOUT_MAX
 from luxrelay.sync.rpc.reconcile_driver import ROUND_IDS
 
-pytestmark = pytest.mark.regression
+pytestmark = [pytest.mark.regression, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 GATEWAY = {"listen": "127.0.0.1:0", "admin_listen": ""}
 AHEAD_MS = 25_000

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from luxrelay.node.folder import RuntimeInfo
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 ROOM, HALL = "/chat/1/room", "/chat/1/hall"
 ALONE: dict[str, object] = {"exchange": False, "outbound_target": 0}
 """Only the connections that a test asks for."""

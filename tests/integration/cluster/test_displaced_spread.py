@@ -8,7 +8,7 @@ from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 PAYLOADS = [b"small", b"x" * 20_000, b"x" * 300_000]
 

@@ -15,7 +15,7 @@ from luxrelay.sync import PublishItem, RelaySyncClient
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 FILE = b"the same file " * 5_000
 

@@ -205,6 +205,7 @@ def test_an_order_by_a_clock_that_is_behind_its_only_peer_is_not_confirmed(
 
 def test_a_connected_relay_that_is_not_listed_is_named(relays, eventually):
     relays.edit(r"(?ms)^peers = \[.*?\]\n", "", 1)
+    relays.edit(r"\[gossip\]", "[gossip]\nopen = true", 1)
     relays.start(1, 2)
     eventually(lambda: relays.status(1)["peers"], WAIT_S)
 

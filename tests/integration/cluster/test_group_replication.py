@@ -185,7 +185,7 @@ def test_jobs_run_whose_slots_were_used_again_and_released_while_their_relay_was
 def test_progress_is_taken_only_from_a_configured_peer(relays, eventually):
     relays.stop(2)
     config = relays.folder / "relay-2" / "relay.toml"
-    config.write_text(re.sub(r'(?m)^peers = \["/ip4.*\n', "", config.read_text()))
+    config.write_text(re.sub(r'(?m)^peers = \["/ip4.*\n', "open = true\n", config.read_text()))
     relays.start(2)
     relays.submit(1, range(3))
     eventually(lambda: relays.lags(2) == {GROUP: 3})

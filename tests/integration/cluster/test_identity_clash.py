@@ -12,7 +12,7 @@ import pytest
 
 from luxrelay.cli.main import main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 def page(node: Any, path: str) -> str:

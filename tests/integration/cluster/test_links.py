@@ -393,6 +393,8 @@ def _init_with_outsider(cluster):
         cluster.edit(number, r"(peers = \[\n.*\n).*\n", r"\1")
     cluster.edit(3, r'(peers = \[\n).*\n(.*"/ip4)', r"\1\2")
     cluster.edit(3, r'peers = \[\n\s*"127[^\]]*\]', "refill_wait_ms = 100")
+    for number in (2, 3):
+        cluster.edit(number, r"\[gossip\]", "[gossip]\nopen = true")
     for number in (1, 2, 3):
         cluster.edit(number, r"\[gossip\]", "[gossip]\noutbound_target = 0\nexchange = false")
 

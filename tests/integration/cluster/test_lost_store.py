@@ -18,7 +18,7 @@ from luxrelay.store import RelayStore
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.testing.certificates import TestAuthority
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 LONG_MS = 600_000
 

@@ -300,7 +300,7 @@ def test_a_peer_that_lists_a_topic_gets_it_live_and_its_name(two, eventually):
 
 
 def test_a_peer_that_does_not_list_the_relay_sends_nothing_and_is_reported(two, eventually):
-    two.edit(r'(?m)^peers = \["/ip4.*\n', "", 2)
+    two.edit(r'(?m)^peers = \["/ip4.*\n', "open = true\n", 2)
     two.start(1, 2)
     two.publish(2, devices(1))
     eventually(lambda: {*two.status(1)["topic_streams"].values()} & {"refused", "live"}, WAIT_S)

@@ -14,7 +14,7 @@ from luxrelay.node._deployment.can_stop import can_stop
 from luxrelay.node.config import load_config
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 def holding(new_node, name, some=(), peers=()):

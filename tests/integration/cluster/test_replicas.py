@@ -36,7 +36,7 @@ from luxrelay.errors import (
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 STRANGER = SigningKey.generate()
 ABSENT = peer_text(SigningKey.generate().public_field[1:])

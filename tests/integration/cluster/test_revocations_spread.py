@@ -76,7 +76,7 @@ def test_it_reaches_peers_that_run_were_down_or_have_lost_their_data(relays, eve
 
 
 def test_a_relay_takes_none_from_a_peer_that_it_does_not_list(relays, eventually):
-    relays.edit(r'(?ms)^peers = \[\s*"/.*?\]', "peers = []", 2)
+    relays.edit(r'(?ms)^peers = \[\s*"/.*?\]', "open = true", 2)
     Cluster.start(relays, 1, 2)
     revoke(relays, 1, f"user:{user_id('ben')}")
 

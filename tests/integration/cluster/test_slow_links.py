@@ -20,7 +20,7 @@ from luxrelay.client import LaneSigner
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 RATE = 40_000
 """Bytes a second that the link carries in one direction, by its own clock."""

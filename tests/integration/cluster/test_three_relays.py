@@ -13,7 +13,7 @@ from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 POLICY = default_policy(PARENT).policy_hash
 

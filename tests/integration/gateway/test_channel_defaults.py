@@ -16,7 +16,7 @@ from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli.main import main
 from luxrelay.client import AsyncRelayClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.regression]
+pytestmark = [pytest.mark.slow, pytest.mark.regression, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 
 

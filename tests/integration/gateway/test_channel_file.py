@@ -15,7 +15,7 @@ from ports import held_port  # in tests/support
 
 from luxrelay.cli.main import main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 FILE_BYTES = int(os.environ.get("LUXRELAY_FILE_BYTES", str(1024 * 1024)))
 """Size of the file; `make nightly PART=chaos` sends 5 MiB."""

@@ -15,7 +15,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import RelayClient
 from luxrelay.errors import ClientRefusedError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 def test_the_command_shows_each_term_of_a_score(

@@ -19,7 +19,12 @@ from luxrelay.client import LaneSigner
 from luxrelay.node.folder import PEERS_FILE
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = [pytest.mark.regression, pytest.mark.slow, pytest.mark.long]
+pytestmark = [
+    pytest.mark.regression,
+    pytest.mark.slow,
+    pytest.mark.long,
+    pytest.mark.usefixtures("open_relays"),
+]
 PARENT = topic_namespace("/chat/1/room")
 YEAR_S = 365 * 86_400
 BAN_MS = 30_000

@@ -17,7 +17,7 @@ from luxrelay.node.folder import read_runtime
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import SubscribeWanted
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.store import RelayStore
 
-pytestmark = [pytest.mark.slow, pytest.mark.regression]
+pytestmark = [pytest.mark.slow, pytest.mark.regression, pytest.mark.usefixtures("open_relays")]
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "troubleshoot.md"
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)

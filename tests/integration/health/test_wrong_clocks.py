@@ -27,7 +27,7 @@ from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = [pytest.mark.regression, pytest.mark.slow]
+pytestmark = [pytest.mark.regression, pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)
 SOURCE = Path(__file__).parents[2] / "support" / "wall_clock.c"

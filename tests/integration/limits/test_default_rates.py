@@ -13,7 +13,7 @@ from luxrelay import LaneSigner, RelayClient, SigningKey
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 
 

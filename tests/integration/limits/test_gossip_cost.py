@@ -29,6 +29,8 @@ from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.sync import PublishItem, RelaySyncClient
 
+pytestmark = pytest.mark.usefixtures("open_relays")
+
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 

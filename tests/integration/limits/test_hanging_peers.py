@@ -27,7 +27,7 @@ from luxrelay.gossip import topic_for_namespace
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import SubscribeWanted
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("open_relays")]
 
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)

@@ -17,7 +17,7 @@ from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import PublishItem, RelaySyncClient, SyncClientConfig
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 NewNode = Callable[..., Any]
 Eventually = Callable[..., Any]

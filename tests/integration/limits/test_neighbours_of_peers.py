@@ -11,7 +11,7 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 MESSAGES = 200
 
 

@@ -18,6 +18,8 @@ from luxrelay.gossip import RelayMessage, relay_message_id, topic_for_namespace
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 
+pytestmark = pytest.mark.usefixtures("open_relays")
+
 PARENT = topic_namespace("/chat/1/room")
 TOPIC = topic_for_namespace("test", PARENT)
 

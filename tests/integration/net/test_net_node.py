@@ -69,6 +69,7 @@ def assembled(folder: Path, gossip: str) -> Iterator[Parts]:
     network = "devnet"
     [gossip]
     listen = ["/ip4/127.0.0.1/tcp/0"]
+    open = true
     heartbeat_ms = 50
     {gossip}
     """
@@ -264,6 +265,7 @@ def node_config(folder: Path, gossip: str, peers: list[str], sync: str = "") -> 
     data_dir = "data"
     [gossip]
     listen = ["/ip4/127.0.0.1/tcp/0"]
+    open = true
     heartbeat_ms = 100
     exempt_loopback = true
     outbound_target = 0

@@ -19,7 +19,7 @@ from luxrelay._relay.mesh.only_copies.keeper import DELAY_MAX_S
 from luxrelay.cli.main import main
 from luxrelay.node.folder import DataFolder
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 MIB = 1024 * 1024
 STORED_BYTES = "luxda_blobs_stored_bytes"

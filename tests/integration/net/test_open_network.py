@@ -13,7 +13,7 @@ from luxrelay.client import Client, LaneSigner
 from luxrelay.gossip.announcements import INLINE_BLOB_MAX
 from luxrelay.sync import PublishItem, RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)
 DAY_MS = 86_400_000

@@ -20,7 +20,7 @@ from luxrelay.client import RelayClient
 from luxrelay.errors import FrameError
 from luxrelay.node.config import load_config
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 HEADERS, HINTS = "/lux/test/relay/headers/global", "/lux/test/relay/blobs/available"
 DIALS = "luxrelay_blob_provider_dials_total"
 PEERS_PAGE = "docs/how-to/find-peers.md"

@@ -34,7 +34,7 @@ from luxrelay.gossip import peer_id_of
 from luxrelay.gossip.roles import validator_proof
 from luxrelay.node.folder import DataFolder
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PAGE = "docs/how-to/announce-blocks.md"
 FINALIZED, PROPOSED = (f"/lux/test/relay/blocks/{each}" for each in ("finalized", "proposed"))
 

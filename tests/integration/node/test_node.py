@@ -20,7 +20,7 @@ from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
 from luxrelay.sync import RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 HOSTILE = int(os.environ.get("LUXRELAY_HOSTILE_REQUESTS", "30"))
 HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -41,7 +41,7 @@ from luxrelay.node.folder import read_runtime
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PROGRAM = Path(__file__).resolve().parents[3] / "examples" / "node_with_channel.py"
 TOPIC = "/chat/1/room"
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
     from luxrelay.node.folder import RuntimeInfo
 
-pytestmark = [pytest.mark.slow, pytest.mark.spark]
+pytestmark = [pytest.mark.slow, pytest.mark.spark, pytest.mark.usefixtures("open_relays")]
 PEOPLE = ("owner", "issuer", "alice", "bob", "stranger", "validator")
 HEADERS = "/lux/test/relay/headers/global"
 SECRET = TFHECiphertext(type=CiphertextType.U64, data=b"opaque " * 1000)

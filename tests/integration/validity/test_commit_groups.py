@@ -15,7 +15,7 @@ from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.sync import RelaySyncClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")
 BURST = 6
 LIMITS = {"sender_messages_per_s": 1, "burst_s": BURST}

@@ -34,7 +34,7 @@ from luxrelay.errors import PublishError
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient, WireMessage
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC, OTHER = "/chat/1/room", "/chat/1/other"
 PARENT = topic_namespace(TOPIC)
 KEY = SigningKey.generate()

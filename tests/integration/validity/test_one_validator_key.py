@@ -26,7 +26,7 @@ from luxrelay.testing.certificates import TestAuthority
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 AUTHORITY = TestAuthority("ca", at_ms=time.time_ns() // 1_000_000)
 PARENT = topic_namespace("/chat/1/room")
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "finalize.md"

@@ -21,7 +21,7 @@ from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_policy_spread import TOPIC, Relay, now_ms
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 OPEN = "/testing/1/open"
 
 

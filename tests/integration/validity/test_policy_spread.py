@@ -35,7 +35,7 @@ from luxrelay.sync._policy_exchange import encode
 from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/testing/1/line"
 FIRST = version(1)
 

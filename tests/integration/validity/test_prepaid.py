@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from luxrelay.node.folder import RuntimeInfo
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC, OTHER = "/chat/1/room", "/chat/1/elsewhere"
 PARENT = topic_namespace(TOPIC)
 FEE_TOO_LOW = 1007

@@ -31,7 +31,7 @@ from luxrelay.errors import LuxRelayError
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 @pytest.fixture

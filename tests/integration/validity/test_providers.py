@@ -37,7 +37,7 @@ from luxrelay.keyfile import create_key_file
 from luxrelay.node.folder import DataFolder
 from luxrelay.testing.messages import signing_key
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 OPEN, GATED, NAMED = "/chat/1/room", "/chat/1/holders", "/chat/1/staff"
 CONTRACT, FAR_MS, PRICE = "0x" + "22" * 20, 4_102_444_800_000, 9 * 10**18

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from luxrelay.node.folder import RuntimeInfo
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)
 NETWORK = "closed"

@@ -32,7 +32,7 @@ from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_policy_spread import FIRST, TOPIC, Relay, link, now_ms
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
 def imported(node, *messages):

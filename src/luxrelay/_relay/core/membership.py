@@ -3,7 +3,7 @@
 A relay knows three kinds of peer. Those in ``gossip.peers`` are its *cluster*: one operator runs
 them, so they get everything and are believed. The other relays of a consortium's roster are
 *partners*: they get the shared topics, and are believed in nothing. Any *other* relay belongs to
-the open network, and is not let in once there is a roster.
+the open network, and is let in only if this relay does too.
 
 A roster can *limit* a pattern to some members. Its topics then cross only between two of those,
 and are sent only to a relay that has confirmed the limit, because any other would pass them on.
@@ -45,16 +45,23 @@ class PeerMembership:
         own: This relay's id.
         cluster: The ids in ``gossip.peers``.
         offered: The names and patterns that this relay's operator shares; None without a roster.
+        is_open: Whether this relay is on the open network.
 
     """
 
     def __init__(
-        self, own: bytes, cluster: Collection[bytes], offered: Sequence[str] | None = None
+        self,
+        own: bytes,
+        cluster: Collection[bytes],
+        offered: Sequence[str] | None = None,
+        *,
+        is_open: bool = False,
     ) -> None:
         self._own = own
+        self._is_open = is_open
         self.cluster = frozenset(cluster)
         self.closed = offered is not None
-        """Whether only the cluster and the partners are let in."""
+        """Whether the relay has a roster."""
         self._offered = [TopicPattern.parse(each) for each in offered or ()]
         self.shared: Sequence[str] = ()
         """The roster's patterns."""
@@ -182,7 +189,7 @@ class PeerMembership:
 
     def admits(self, peer: bytes) -> bool:
         """Return whether a peer may connect."""
-        return not self.closed or peer in self.cluster or peer in self.partners
+        return self._is_open or peer in self.cluster or peer in self.partners
 
     def is_partner(self, peer: bytes) -> bool:
         """Return whether a peer gets the shared topics and nothing else."""

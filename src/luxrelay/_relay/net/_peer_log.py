@@ -66,6 +66,11 @@ class PeerLog:
             "peer lost", link.peer, reason=reason, connected_s=round(now - link.met_at, 1)
         )
 
+    def not_admitted(self, peer: PeerId) -> None:
+        """Log a peer that this relay does not let in."""
+        remedy = "if it belongs here, list it in gossip.peers or the roster, or set gossip.open"
+        self._log_limited("peer is not admitted", peer, remedy=remedy)
+
     def slow(self, link: GossipLink, *, slow: bool) -> None:
         """Log that a peer's link has become too slow for gossip, or has recovered."""
         snapshot = link.snapshot()

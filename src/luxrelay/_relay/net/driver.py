@@ -180,6 +180,7 @@ class GossipDriver:
             if peer != host.peer_id:  # so that all relays can have the same list
                 self._kept.setdefault(peer, []).append(text)
         self._log = PeerLog()
+        host.not_admitted.subscribe(self._log.not_admitted)
         self._greeter = Greeter(
             host,
             config,

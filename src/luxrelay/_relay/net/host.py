@@ -37,6 +37,7 @@ from libp2p.tools.anyio_service import TrioManager
 from luxrelay._base.conduct import Cause
 from luxrelay._base.limits.peer_meter import PeerMeter
 from luxrelay._base.metrics import counter, gauge
+from luxrelay._base.observers import Observers
 from luxrelay._relay.net._handshakes import HandshakeLimiter
 from luxrelay._relay.net._libp2p.basic_host import BoundedHost, is_live
 from luxrelay._relay.net._libp2p.identify import (
@@ -167,6 +168,8 @@ class RelayHost:
         self.config = config
         self._gate = gate = gate or OpenGate()
         self._for_partners: set[str] = set()
+        self.not_admitted: Observers[PeerId] = Observers()
+        """Notified of a peer whose connection the gate has refused."""
         self.bans = bans if bans is not None else BanList(config.bans_max)
         self.wall_ms, self.steady_ms = clock_ms, steady_ms
         self.heard_ms = steady_ms()
@@ -190,7 +193,7 @@ class RelayHost:
             HandshakeLimiter(config),
             self.charges,
             meter if isinstance(meter, PeerMeter) else None,
-            refuses=lambda peer: not gate.admits(peer) or bool(self.bans.banned(peer, steady_ms())),
+            refuses=self._refuses,
         )
         self._transport = RelayTcp(self._registry, make_room=admission.handshakes.evict_one)
         peerstore = PeerStore()
@@ -341,6 +344,12 @@ class RelayHost:
 
         self._host.set_stream_handler(TProtocol(protocol), serve)
 
+    def _refuses(self, peer: PeerId) -> bool:
+        if not self._gate.admits(peer):
+            self.not_admitted.notify(peer)
+            return True
+        return self.bans.banned(peer, self.steady_ms()) is not None
+
     def _allows(self, peer: PeerId, protocol: str) -> bool:
         gate = self._gate
         return protocol in self._for_partners if gate.is_partner(peer) else gate.admits(peer)
@@ -413,7 +422,7 @@ class RelayHost:
         ban = self.bans.banned(peer, self.steady_ms())
         reason = f"it is banned ({ban.reason})" if ban is not None else ""
         if not self._gate.admits(peer):
-            reason = "it is not in the roster"
+            reason = "it is neither in gossip.peers nor in a roster"
         if not chosen and not reason:
             reason = self._swarm.limits.refusal(address.host)
         return f"The peer is not dialled: {reason}" if reason else ""

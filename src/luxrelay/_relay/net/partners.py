@@ -22,7 +22,7 @@ class Gate(Protocol):
 
 
 class OpenGate:
-    """The gate of a relay without a roster."""
+    """The gate that admits every peer."""
 
     def admits(self, peer: bytes) -> bool:  # noqa: ARG002  the signature of `Gate`
         """See `Gate`."""

@@ -197,6 +197,7 @@ class RelayProcess:
             "[gossip]",
             'listen = ["/ip4/127.0.0.1/tcp/0"]',
             f"peers = {json.dumps([peer.gossip[0] for peer in peers])}",
+            "open = true  # so that relays, and the rogue, can join later",
             "exempt_loopback = true  # or peers that share one address are penalised",
             "[store]",
             "ttl_ms = 3600000  # an hour, so that nothing expires while the demo runs",

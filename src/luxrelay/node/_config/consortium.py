@@ -1,4 +1,4 @@
-"""The settings of ``[consortium]``, and those of other tables that do not go with a roster."""
+"""The settings of ``[consortium]``, and those that would let outsiders in."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from luxrelay._base.settings.paths import path_text
 from luxrelay._relay.cluster.consortium.roster import SHARED_MAX
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import BusArgumentError, ConfigError
+from luxrelay.node._config.gossip import on_open_network
 
 
 def _name_or_pattern(value: Any) -> str | None:
@@ -41,15 +42,22 @@ class ConsortiumSection:
 
 
 def check_consortium(values: Mapping[str, Any], document: Document) -> None:
-    """Report the settings by which others than the members would reach the relay."""
+    """Report the settings by which others than its cluster and the members would reach a relay."""
 
     def refuse(key: str, what: str, hint: str) -> None:
         section, _, name = key.partition(".")
         document.report(ConfigError(what, where=document.where(section, name), hint=hint))
 
+    is_closed = values["consortium.roster"] or not on_open_network(values)
+    if is_closed and is_public(values["sync.listen"]) and not values["sync.tls_client_ca"]:
+        refuse(
+            "sync.listen",
+            "anybody who reaches this port could read every topic",
+            "listen on 127.0.0.1, or set sync.tls_client_ca to your own authority",
+        )
     if not values["consortium.roster"]:
         if values["consortium.share"]:
-            what = "without a roster, any relay that connects can read every topic"
+            what = "without a roster there is nobody to share with"
             refuse("consortium.share", what, "set consortium.roster")
         return
     if values["gossip.open"]:
@@ -60,13 +68,6 @@ def check_consortium(values: Mapping[str, Any], document: Document) -> None:
     if values["gossip.dht"]:
         what = "a relay with a roster does not take part in the DHT"
         refuse("gossip.dht", what, "remove the key; the roster has the members' addresses")
-    if is_public(values["sync.listen"]) and not values["sync.tls_client_ca"]:
-        refuse(
-            "sync.listen",
-            "anybody who reaches this port could read every topic, whatever the roster says",
-            "listen on 127.0.0.1, because partners do not use it; or set sync.tls_client_ca to "
-            "your own firm's authority",
-        )
 
 
 def is_public(listen: str) -> bool:

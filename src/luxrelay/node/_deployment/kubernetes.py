@@ -97,7 +97,7 @@ spec:
     matchLabels: {{app.kubernetes.io/name: luxrelay}}
   policyTypes: [Ingress]
   ingress:
-    # Gossip has no tokens: whoever reaches it can read and publish.
+    # Only the relays need the gossip port.
     - ports: [{{port: {gossip_port}}}]
       from:
         - podSelector:

@@ -292,7 +292,7 @@ class NetworkHealth:
         if clock_state(self._sources.clock(), self._warn_ms) == "wrong":
             yield Problem("clock", self._clock_words(), "set this machine's clock, and run NTP")
         if self._silent():
-            remedy = "start the peers, or check the network between the relays"
+            remedy = "start the peers, and check the network and that they admit this relay"
             yield Problem("cut-off", self._silence_words(), remedy)
         elif 0 < self._silence_max_s < (alone_s := self._sources.alone_s()):
             text = f"none of this relay's former peers has been heard for {alone_s:,.0f} s"

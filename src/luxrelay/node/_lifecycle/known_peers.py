@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,10 +35,18 @@ class KnownPeers:
         folder: The data folder.
         store_id: Names the store that is open now.
         store_is_new: Whether this run has created it.
+        admits: Whether a peer may connect; any other is neither waited for nor dialled.
 
     """
 
-    def __init__(self, folder: Path, store_id: str, *, store_is_new: bool) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        store_id: str,
+        *,
+        store_is_new: bool,
+        admits: Callable[[bytes], bool] = lambda _: True,
+    ) -> None:
         self._path = folder / PEERS_FILE
         self._store_id = store_id
         self.earlier: frozenset[str] = frozenset()
@@ -52,9 +60,10 @@ class KnownPeers:
         self._saved_store = store_id
         try:
             saved = parse_json(read_bounded(self._path, _FILE_BYTES_MAX))
-            self.earlier = frozenset(map(str, saved["peers"]))
+            self.earlier = frozenset(x for x in map(str, saved["peers"]) if _is_admitted(x, admits))
             self._saved_store = str(saved.get("store", store_id))
-            self.addresses = _addresses_in(saved.get("addresses"))
+            addresses = _addresses_in(saved.get("addresses"))
+            self.addresses = {peer: each for peer, each in addresses.items() if admits(peer)}
             self.ran_without_marks = "store" in saved and "marks" not in saved
         except FileNotFoundError:
             # A relay writes the file along with its identity. Without file and store, the identity
@@ -102,6 +111,13 @@ class KnownPeers:
                 write_whole(self._path, data)
             except OSError as error:
                 log(logging.WARNING, "the file of peers cannot be written", error=str(error))
+
+
+def _is_admitted(text: str, admits: Callable[[bytes], bool]) -> bool:
+    try:
+        return admits(peer_id_from_text(text))
+    except AddressError:
+        return admits(b"")  # as for any peer that is not listed
 
 
 def _row(peer: SavedPeer) -> dict[str, object]:

@@ -105,7 +105,10 @@ def base_of(
     roster = None if path is None else RosterFiles(path, config.data_dir, config.consortium.share)
     offered = None if roster is None else config.consortium.share
     membership = PeerMembership(
-        peer_id_of(identity.public_field[1:]), listed_peers(config), offered
+        peer_id_of(identity.public_field[1:]),
+        listed_peers(config),
+        offered,
+        is_open=config.peering.on_open_network,
     )
     if roster is not None:
         put_in_force(roster.at_start, membership)
@@ -136,7 +139,9 @@ def base_of(
     versions: RosterVersions | None = (
         RosterVersions(host, membership, roster, recent_topics) if roster else None
     )
-    known = KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new)
+    known = KnownPeers(
+        config.data_dir, store_id(store), store_is_new=store_is_new, admits=membership.admits
+    )
     resolved = resolved_of(
         config,
         store,

@@ -36,15 +36,8 @@ def resolved_of(
         yield from map(TopicCover.matching, hosted.patterns)
         yield from (TopicCover(each.namespace_id, each.content_topic) for each in hosted.entries())
 
-    def has_unlisted_peers() -> bool:
-        return not membership.closed and not membership.cluster.issuperset(host.connected())
-
-    def is_open() -> bool:
-        # A sync peer without a link may be anybody, and states no time.
-        follows = bool(config.sync_peers) and not config.gossip_peers
-        # In a cluster, an unlisted peer may be a new relay that the next restart will list.
-        is_seed = not config.gossip_peers and has_unlisted_peers()
-        return bool(config.peering.bootstrap) or follows or is_seed
+    # A sync peer without a link may be anybody, and states no time.
+    follows = bool(config.sync_peers) and not config.gossip_peers
 
     return ResolvedTime(
         store,
@@ -53,8 +46,7 @@ def resolved_of(
         own=host.peer_id,
         carried=carried,
         headers_only=headers_only_of(config),
-        is_open=is_open,
-        has_unlisted_peers=has_unlisted_peers,
+        is_open=config.peering.on_open_network or follows,
         clock_ms=clock_ms,
         is_outdated=is_outdated,
         # With more of them than the cluster has relays, some belong to another cluster.

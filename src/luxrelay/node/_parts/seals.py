@@ -12,7 +12,7 @@ from luxrelay.node._parts.foundation import BaseParts
 def seals_of(base: BaseParts) -> tuple[SealService, SealStreams]:
     """Return them, and have the store record its runs; raises `StoreError`."""
     config, records = base.config, base.store._seals  # noqa: SLF001  no user needs it
-    if not config.peering.bootstrap:  # on the open network no period closes
+    if not config.peering.on_open_network:  # on the open network no period closes
         floor_ms = 0 if base.store_is_new else base.clock.now_ms() + AHEAD_MS
         records.record_from(floor_ms, f"{config.network} {config.signing}".encode())
     signer = SealSigner(

@@ -92,8 +92,14 @@ def test_a_relay_that_the_roster_does_not_list_has_no_partners():
     assert not joined(members=MEMBERS[1:]).admits(b"one")
 
 
-def test_without_a_roster_everybody_is_let_in():
-    membership = PeerMembership(b"own", [])
+def test_a_cluster_admits_only_its_own_relays():
+    membership = PeerMembership(b"own", [b"twin"])
+
+    assert (membership.admits(b"twin"), membership.admits(b"stranger")) == (True, False)
+
+
+def test_on_the_open_network_everybody_is_let_in():
+    membership = PeerMembership(b"own", [], is_open=True)
 
     assert membership.admits(b"stranger")
     assert membership.may_have(b"stranger", "/payroll")

@@ -110,7 +110,6 @@ def encode_times(table: ResolvedTable) -> bytes:
         cursors=table.cursors,
         floors=_by_source(table.peer_floors, lambda each: _by_source(each, int)),
         deliveries=table.deliveries,
-        strangers=table.unlisted_since_ms,
     )
 
 
@@ -166,7 +165,6 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
                 for relay, each in found.get("deliveries", {}).items()
             },
             undelivered=_sources_in(rest.get("undelivered", {}), _spans_in),
-            unlisted_since_ms=_time_in(found.get("strangers", 0)),
             settled_ms=_time_in(rest.get("settled", max(ends, default=0))),
             headers_only=_dates_in(rest.get("headers_only", {})),
         )

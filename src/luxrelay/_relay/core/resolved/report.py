@@ -18,7 +18,6 @@ from luxrelay._relay.core.resolved.answer import no_marks
 from luxrelay._relay.core.resolved.service import (
     OTHER_ROSTER,
     OTHER_SHARE,
-    UNLISTED_PEER,
     ResolvedTime,
     log,
 )
@@ -93,7 +92,7 @@ class ResolvedReport:
         found = [no_marks(x) for x, row in sorted(resolved.book.table.rows.items()) if row.unknown]
         found += (OTHER_ROSTER.format(x.name) for x in sorted(resolved.exchange.ignored))
         found += (f"{each}: {OTHER_SHARE}" for each in resolved.exchange.terms.further)
-        return found + [UNLISTED_PEER] * resolved.has_unlisted_peers
+        return found
 
     def problems(self) -> Iterator[Problem]:
         """Warn when the relay has been unable for a while to tell whether a period is complete."""
@@ -124,7 +123,7 @@ class ResolvedReport:
         }
         return {
             "now_ms": self._resolved.clock_ms(),
-            "open_network": self._resolved.is_open or self._resolved.has_unlisted_peers,
+            "open_network": self._resolved.is_open,
             "retired": None if waiting is None else retired,
             "known_since_ms": table.since_ms,
             "sources": [

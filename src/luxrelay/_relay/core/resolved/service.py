@@ -57,7 +57,6 @@ log = field_log(logging.getLogger("luxrelay.node.resolved"))
 
 TIMES_KEY: Final = b"times"
 RECORDS_KEY: Final = b"records"
-UNLISTED_PEER: Final = "this relay is connected to a relay that is not in its gossip.peers"
 OTHER_SHARE: Final = "only another relay of this cluster has the topic in its consortium.share"
 OTHER_ROSTER: Final = "{} has another version of the roster than this relay"
 _RECENT_TABLES: Final = 16
@@ -79,7 +78,6 @@ class ResolvedTime:
         clock_ms: The clock by which the relay accepts messages.
         is_outdated: Whether the store has been used since the table was saved, without records.
         sync_peers: The sync addresses of the other relays of its cluster.
-        has_unlisted_peers: Whether a peer outside the cluster and the roster is connected.
 
     """
 
@@ -92,16 +90,15 @@ class ResolvedTime:
         own: bytes,
         carried: Callable[[], Iterable[TopicCover]],
         headers_only: Collection[NamespaceId],
-        is_open: Callable[[], bool],
+        is_open: bool,
         clock_ms: Callable[[], int],
         is_outdated: bool = False,
         sync_peers: Sequence[str] = (),
-        has_unlisted_peers: Callable[[], bool] = bool,
     ) -> None:
         self.sync_peers = sync_peers
         self._membership, self._names = membership, names
         self.carried, self.headers_only = carried, headers_only
-        self._is_open, self._has_unlisted_peers = is_open, has_unlisted_peers
+        self.is_open = is_open
         self.clock_ms = clock_ms
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide)
@@ -113,16 +110,11 @@ class ResolvedTime:
         self.crosses = self.exchange.crosses
         self._divided: Sequence[str] = ()
         self._divide()
-        # A restart that adds a relay to the cluster explains the unlisted peers of the last run.
-        is_grown = any(not x.is_member and x not in book.table.rows for x, _ in self.links.values())
-        self._unlisted_since_ms = 0 if is_grown else book.table.unlisted_since_ms
-        self._unlisted_seen_ms, self.has_unlisted_peers = now_ms, False
         if saved is not None and copies.is_copy(store._folder.path):  # noqa: SLF001
             log(logging.WARNING, "the store is a copy, so later messages count as possibly lost")
             book.restored(now_ms)
         book.carry(carried(), now_ms)
         book.keep_only_headers(map(self.topic, headers_only))
-        self.is_open = is_open()
         book.publish(book.seal(self.draft(), {}, None))
         self.tables: deque[ResolvedTable] = deque(maxlen=_RECENT_TABLES)
         """The last tables that were saved."""
@@ -157,15 +149,7 @@ class ResolvedTime:
 
     def draft(self) -> ResolvedTable:
         """Return the table as it is now; see `ResolvedBook.draft`."""
-        now_ms, self.is_open = self.clock_ms(), self._is_open()
-        if has_unlisted_peers := self._has_unlisted_peers():
-            self._unlisted_since_ms = self._unlisted_since_ms or now_ms
-            self._unlisted_seen_ms = now_ms
-        elif now_ms - self._unlisted_seen_ms > PASSING_MS:
-            self._unlisted_since_ms = 0
-        self.has_unlisted_peers = has_unlisted_peers
-        table = self.exchange.terms.added_to(self.book.draft(now_ms))
-        return table._replace(unlisted_since_ms=self._unlisted_since_ms)
+        return self.exchange.terms.added_to(self.book.draft(self.clock_ms()))
 
     def publish(self, table: ResolvedTable) -> None:
         """Make a saved table the current one."""
@@ -286,10 +270,6 @@ class ResolvedTime:
         nameless = (x for x in question.ttls_ms if x.id and not x.name and x not in table.carried)
         if table.shared and any(nameless):
             return "this relay does not know the topic's name, and so who shares it", 0
-        # An unlisted peer reopens no period that could have closed before it connected.
-        closed_ms = self._unlisted_since_ms - LIVE_TOLERANCE_MS
-        if self.has_unlisted_peers and question.until_ms > closed_ms:
-            return UNLISTED_PEER, self._unlisted_since_ms
         if crosses_elsewhere(table, question):
             return OTHER_SHARE, self.exchange.terms.reshared_ms
         return "", 0

@@ -346,8 +346,6 @@ class ResolvedTable(NamedTuple):
     """By the peer id of a partner's relay, or of a peer that `MarkPosition.forwards`."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
     """For each member, this firm's messages that it lacked when their topics stopped crossing."""
-    unlisted_since_ms: int = 0
-    """Since when peers that gossip.peers does not list have been connected; 0 if none lately."""
     settled_ms: int = 0
     """The end of the last interval in ``shared`` from the table's first format. Its loss was
     reported at once, so waiting for the member now would reopen closed periods."""

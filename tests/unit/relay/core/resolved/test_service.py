@@ -54,7 +54,6 @@ class Shipper:
         (own,), self.now_ms, self.names = FIRMS[0].peers, NOW, TopicDirectory(store)
         self.store, self.membership = store, PeerMembership(own, cluster, share)
         self.take_roster(FIRMS)
-        self.has_unlisted_peers = False
         self.resolved = ResolvedTime(
             store,
             self.membership,
@@ -62,8 +61,7 @@ class Shipper:
             own=own,
             carried=lambda: [ANY],
             headers_only=headers_only,
-            is_open=lambda: False,
-            has_unlisted_peers=lambda: self.has_unlisted_peers,
+            is_open=False,
             clock_ms=lambda: self.now_ms,
         )
         self.now_ms += 60_000
@@ -406,20 +404,6 @@ def test_a_removed_member_owes_nothing_unless_some_relay_has_seen_it_run(shipper
     say(shipper, *FIRMS[1].peers, heard=tuple(MarkSource(x, is_member=True) for x in heard))
     shipper.take_roster(FIRMS[:2])
     assert shipper.ask(ORDERS).state == state
-
-
-def test_an_unlisted_relay_leaves_earlier_periods_complete_and_later_ones_open_for_a_while(
-    shipper, monkeypatch
-):
-    report, later_ms = ResolvedReport(shipper.resolved), NOW + 40_000
-    shipper.has_unlisted_peers = True
-    assert [shipper.ask("/own", x).state for x in (NOW, later_ms)] == ["complete", "open"]
-    assert not [*report.problems()]
-    shipper.now_ms += PASSING_MS
-    assert [shipper.ask("/own", x).state for x in (NOW, later_ms)] == ["complete", "unknown"]
-    monkeypatch.setattr("luxrelay._relay.core.resolved.report.UNKNOWN_S", 0)
-    ((check, text),) = ((each.check, each.text) for each in report.problems())
-    assert (check, "not in its gossip.peers" in text) == ("periods-unknown", True)
 
 
 def test_a_stalled_member_hides_no_late_message_of_another(shipper):
