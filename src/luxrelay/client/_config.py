@@ -33,8 +33,8 @@ class PublisherConfig:
     """Whether to remember the last acknowledged sequence; None means yes if the key is a file.
 
     It is saved under ``$XDG_STATE_HOME/luxrelay``, so that it is not signed again even if a relay
-    loses its store. With ``replicas`` above 1 and no ``state``, each signed batch is recorded there
-    too before it is sent.
+    loses its store. With more than one replica and no ``state``, each signed batch is recorded
+    there too before it is sent.
     """
 
     def __post_init__(self) -> None:

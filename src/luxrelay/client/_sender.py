@@ -42,7 +42,7 @@ def make_sender(
     *,
     recorder: Callable[[PublishBacklog], Recorder] = Recorder,
     fee: PrepaidPayer | FeePayer | None = None,
-    replicas: int = 1,
+    replicas: int | None = None,
     trusted_relays: Sequence[str] = (),
     kzg: bool = False,
     pack: bool = False,

@@ -96,7 +96,8 @@ class AsyncClient(OpensOnUse):
         config: Timeouts, and the limits of the queue that all topics share.
         fee: Pays for each message. One that no prepaid quota covers is refused with code 1007.
         replicas: A message counts as stored when so many relays, 16 at most, have synced it with
-            its blob and signed for that. One that has too few is sent again; after ``wait_s``,
+            its blob and signed for that. By default the relay decides: 2 in a cluster, else 1.
+            One that has too few is sent again; after ``wait_s``,
             `luxrelay.errors.ReplicationError` says how many have it. Above 1, a client with a key
             file records its messages in the user's state folder, unless ``state`` names a file.
         trusted_relays: The peer ids whose signatures count. By default the relay and those that it
@@ -130,7 +131,7 @@ class AsyncClient(OpensOnUse):
         key: SigningKey | Path | str | None = None,
         config: PublisherConfig | None = None,
         fee: PrepaidPayer | FeePayer | None = None,
-        replicas: int = 1,
+        replicas: int | None = None,
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
         lazy: bool = False,
@@ -623,7 +624,7 @@ class Client(BlockingForm[AsyncClient]):
         key: SigningKey | Path | str | None = None,
         config: PublisherConfig | None = None,
         fee: PrepaidPayer | FeePayer | None = None,
-        replicas: int = 1,
+        replicas: int | None = None,
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
         lazy: bool = False,

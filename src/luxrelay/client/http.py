@@ -162,7 +162,7 @@ class RelayClient:
         self,
         messages: Sequence[Outgoing],
         *,
-        replicas: int = 1,
+        replicas: int | None = None,
         trusted_relays: Sequence[str] = (),
         wait_s: float = TIMEOUT_MS / 1000,
     ) -> list[Receipt]:
@@ -173,7 +173,7 @@ class RelayClient:
 
         Args:
             messages: The signed messages.
-            replicas: Relays that must have synced each message, as `Client` takes it.
+            replicas: Relays that must have synced each message; by default the relay decides.
             trusted_relays: The peer ids whose storage receipts count; by default those that the
                 relay names.
             wait_s: How long the relay waits for the replicas: 30 s and half of the client's
@@ -188,7 +188,7 @@ class RelayClient:
         wanted = _replicas.checked_request(
             replicas, trusted_relays, min(wait_s, self._timeout_s / 2)
         )
-        return self.call(_replicas.publish(messages, wanted))
+        return self.call(_replicas.publish(messages, replicas, wanted))
 
     def receipt(self, digest: bytes) -> Receipt:
         """Return the current receipt of a message that was published to this relay."""
@@ -441,7 +441,7 @@ class AsyncRelayClient:
         self,
         messages: Sequence[Outgoing],
         *,
-        replicas: int = 1,
+        replicas: int | None = None,
         trusted_relays: Sequence[str] = (),
         wait_s: float = TIMEOUT_MS / 1000,
     ) -> list[Receipt]:
@@ -449,7 +449,7 @@ class AsyncRelayClient:
         wanted = _replicas.checked_request(
             replicas, trusted_relays, min(wait_s, self._timeout_s / 2)
         )
-        return await self.call(_replicas.publish(messages, wanted))
+        return await self.call(_replicas.publish(messages, replicas, wanted))
 
     async def receipt(self, digest: bytes) -> Receipt:
         """Return the current receipt of a message that was published to this relay."""

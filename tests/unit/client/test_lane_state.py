@@ -18,7 +18,7 @@ class ConditionalRelay(MemoryRelay):
     async def limits(self):
         return replace(await super().limits(), conditional=True)
 
-    async def submit_if_empty(self, messages, lane):
+    async def submit_if_empty(self, messages, lane, _replicas):
         await self._call("condition")
         if not self.lane(lane):
             return await self.submit(messages, None)

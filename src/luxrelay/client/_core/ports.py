@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar, runtime_checkable
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.topics import ChangedLanes
 from luxrelay.bus._policy_pages import PolicyPage
+from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._wire.events import StreamEvent
@@ -121,6 +122,12 @@ class Limits:
         return peer_id_of(self.document)
 
     @property
+    def default_replicas(self) -> int | None:
+        """How many relays sync a message unless its sender names a number; None if unstated."""
+        value = self.document.get("defaultReplicas")
+        return min(max(1, value), REPLICAS_MAX) if isinstance(value, int) else None
+
+    @property
     def cluster_size(self) -> int:
         """The relay and the peers that it lists; 0 if it does not say."""
         named = self.document.get("replicaRelays")
@@ -154,11 +161,16 @@ class LaneStatus:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRequirement:
-    """How many relays have to sign for a message."""
+    """How many relays have to sign for a message; a lone 1 asks for no signature."""
 
     count: int
     trusted_relays: Sequence[str]
     wait_s: float
+
+    @property
+    def is_signed(self) -> bool:
+        """Whether it asks for storage receipts."""
+        return self.count > 1 or bool(self.trusted_relays)
 
 
 class QuotaCount(Protocol):
@@ -217,7 +229,7 @@ class ConditionalRelay(Protocol):
     """A relay that can test a lane and store its first messages in one request."""
 
     async def submit_if_empty(
-        self, messages: Sequence[Outgoing], lane: NamespaceId
+        self, messages: Sequence[Outgoing], lane: NamespaceId, replicas: ReplicaRequirement | None
     ) -> list[Receipt] | None:
         """Do as `LaneRelay.submit` does; None, with nothing stored, unless the lane is empty."""
 

@@ -246,7 +246,7 @@ class HttpRelay(HttpProbe):
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
         """Post messages."""
-        if replicas is None:  # with them, the relay says that it is cut off
+        if not (replicas and replicas.is_signed):  # else the relay says that it is cut off
             await self._leave_impaired()
         publish = partial(self._client.publish, messages)
         if replicas is not None:

@@ -162,7 +162,7 @@ class MultiplexedRelay(_SocketRelay):
         return {**named, "lane": lane.hex()}
 
     async def submit_if_empty(
-        self, messages: Sequence[Outgoing], lane: NamespaceId
+        self, messages: Sequence[Outgoing], lane: NamespaceId, replicas: ReplicaRequirement | None
     ) -> list[Receipt] | None:
         """Publish with a condition; HTTP has none."""
         condition = self._entry(messages[0].parent, lane) | {"empty": True}
@@ -171,7 +171,8 @@ class MultiplexedRelay(_SocketRelay):
             if await self._dialler.socket() is None:
                 return None
             await self._require_within_limits(publishes=True)
-            return await self._dialler.frames.publish(LaneBatch(messages, self._topics, condition))
+            batch = LaneBatch(messages, self._topics, condition, replicas)
+            return await self._dialler.frames.publish(batch)
 
         try:
             return await self._credentials.run_async(attempt)
@@ -207,7 +208,7 @@ class MultiplexedRelay(_SocketRelay):
         messages: Sequence[Outgoing],
         replicas: ReplicaRequirement | None,
     ) -> list[Receipt]:
-        if replicas is not None:
+        if replicas is not None and replicas.is_signed:
             wait_s = min(replicas.wait_s, socket.answer_s() / 2)
             replicas = ReplicaRequirement(replicas.count, tuple(replicas.trusted_relays), wait_s)
         batch = LaneBatch(messages, self._topics, None, replicas, self._lacked_replicas)

@@ -106,7 +106,8 @@ class PublishFrames:
         if count >= self._messages_max or size >= self._bytes_max:
             return await self._request([batch], size)
         if (queue := self._queues.get(kind := (batch.replicas, batch.lacked_replicas))) is None:
-            under_way_max = _UNDER_WAY_MAX if batch.replicas is None else _REPLICATING_MAX
+            is_signed = batch.replicas is not None and batch.replicas.is_signed
+            under_way_max = _REPLICATING_MAX if is_signed else _UNDER_WAY_MAX
             queue = self._queues[kind] = _Queue(FairSemaphore(self._runtime, under_way_max))
         frame = queue.open
         if (
@@ -171,9 +172,9 @@ class PublishFrames:
         wanted = None
         if (replicas := batches[0].replicas) is not None:
             wanted = checked_request(replicas.count, replicas.trusted_relays, replicas.wait_s)
+            fields["replicas"] = replicas.count
         if wanted is not None:
-            fields |= {"replicas": wanted.replicas, "nonce": wanted.nonce.hex()}
-            fields |= {"timeoutMs": wanted.timeout_ms}
+            fields |= {"nonce": wanted.nonce.hex(), "timeoutMs": wanted.timeout_ms}
             fields |= {"relays": list(wanted.relays)} if wanted.relays else {}
             fields |= {"proof": True}
         body = [part for each in messages for part in each._parts()]  # noqa: SLF001
@@ -182,9 +183,10 @@ class PublishFrames:
         if answered.answer.status == 200:
             with format_errors(self._where):
                 return verified_receipts(answered.members, messages, wanted)
-        if replicas is None:
+        if wanted is None:
             raise refused(answered.answer)
-        return publish_call(messages, wanted).result(answered.answer)  # a problem may have receipts
+        # A problem may have receipts.
+        return publish_call(messages, wanted.replicas, wanted).result(answered.answer)
 
 
 def _replicated(receipts: list[Receipt], replicas: int, shortfall: str) -> list[Receipt]:

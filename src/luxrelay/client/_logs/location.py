@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.client._logs.reports import report
-from luxrelay.client._state.lane_mark import state_folder
+from luxrelay.client._state.lane_mark import state_folder, state_home
 
 _TEMPORARY: Final = ("/var/tmp", "/tmp")  # noqa: S108  the owner is checked
 
@@ -22,7 +22,7 @@ def spools_folder(key_file: str = "") -> Path:
     # One folder for each user: otherwise a command that root runs in the application's environment
     # would leave files that the application cannot open.
     name = f"logs-{os.geteuid()}"
-    if os.environ.get("XDG_STATE_HOME"):
+    if state_home():
         return state / name
     folders = (each / name for each in _lasting_folders(key_file))
     return next(filter(_can_hold_files, folders), Path("~", name))
@@ -44,7 +44,7 @@ def other_state_folders(own: Path, key_file: str) -> list[Path]:
     Without ``XDG_STATE_HOME`` the place depends on whether the home can be written, and that
     changes with the user or with the home's mode.
     """
-    if os.environ.get("XDG_STATE_HOME") or not hasattr(os, "geteuid"):
+    if state_home() or not hasattr(os, "geteuid"):
         return []
     folders = [*_lasting_folders(key_file), *temporary_state_folders()]
     return [each for each in dict.fromkeys(folders) if each != own.parent]
@@ -79,7 +79,7 @@ def spools_link(spools: Path, key_file: str) -> Path:
 
 def link_spools(spools: Path, key_file: str) -> None:
     """Create the `spools_link`, unless all users have the state folder in common."""
-    if key_file and not os.environ.get("XDG_STATE_HOME"):
+    if key_file and not state_home():
         with suppress(OSError):
             spools_link(spools, key_file).symlink_to(spools)
 

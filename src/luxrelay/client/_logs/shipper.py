@@ -67,7 +67,7 @@ class LogShipper:
 
     def __init__(self, route: LogRoute, spool: LogSpool, writer: SpoolWriter) -> None:
         self._route, self._spool, self._writer = route, spool, writer
-        durably = guards_sequences(route.sender.replicas)
+        durably = guards_sequences(route.sender.replicas or 1)
         recorder = partial(BatchRecorder, durably=durably, key_file=route.destination.key_file)
         self._sender = replace(route.sender, recorder=recorder, key_is_new=False, slow_until={})
         self._own_key: SigningKey | None = None

@@ -39,22 +39,26 @@ _WARNED_OF: Final[set[str]] = set()
 def state_folder(warn: Callable[[str], None] = _LOG.warning) -> Path | None:
     """Return the user's state folder, which may not exist; None for a user without a home.
 
-    The XDG specification says to ignore a relative path, but earlier releases have stored data
-    there. So it is used, and ``warn`` is called once.
+    A relative ``XDG_STATE_HOME`` is ignored, as the XDG specification says: each working folder
+    would have a state of its own. If that path has a state, ``warn`` is called once.
     """
-    # Path.expanduser raises for such a user, as in many containers.
-    default = os.path.expanduser("~/.local/state")  # noqa: PTH111
-    home = os.environ.get("XDG_STATE_HOME") or default
-    if home.startswith("~"):
-        return None
-    folder = Path(home, "luxrelay")
-    if not folder.is_absolute() and home != default and home not in _WARNED_OF:
-        _WARNED_OF.add(home)
-        warn(
-            f"XDG_STATE_HOME is the relative path {home!r}, so a program in another working folder "
-            f"finds none of the state and log records in {folder.absolute()}; make it absolute"
-        )
-    return folder.absolute()
+    named = os.environ.get("XDG_STATE_HOME", "")
+    if named and not state_home() and named not in _WARNED_OF:
+        _WARNED_OF.add(named)
+        if os.path.isdir(Path(named, "luxrelay")):  # noqa: PTH112  it raises nothing
+            warn(
+                f"XDG_STATE_HOME is the relative path {named!r} and is ignored; to send the "
+                f"messages and log records that wait there, set it to {Path(named).absolute()}"
+            )
+    # Path.expanduser raises for a user without a home, as in many containers.
+    home = state_home() or os.path.expanduser("~/.local/state")  # noqa: PTH111
+    return None if home.startswith("~") else Path(home, "luxrelay").absolute()
+
+
+def state_home() -> str:
+    """Return ``XDG_STATE_HOME``; empty unless it is an absolute path."""
+    named = os.environ.get("XDG_STATE_HOME", "")
+    return named if Path(named).is_absolute() else ""
 
 
 class LaneMark:

@@ -23,16 +23,17 @@ from luxrelay.errors import ClientArgumentError, ClientRemoteError
 
 
 def checked_request(
-    replicas: int, trusted_relays: Sequence[str], wait_s: float
+    replicas: int | None, trusted_relays: Sequence[str], wait_s: float
 ) -> ReplicaRequest | None:
-    """Return a request with a new nonce; None for one relay's own word.
+    """Return a request with a new nonce; None if no relay has to sign.
 
     Raises:
         ClientArgumentError: an argument is out of range, or is not a peer id.
 
     """
+    count = 1 if replicas is None else replicas
     try:
-        return replica_request(replicas, trusted_relays, wait_s, secrets.token_bytes)
+        return replica_request(count, trusted_relays, wait_s, secrets.token_bytes)
     except ValueError as error:
         raise ClientArgumentError(
             f"expected {error}",
@@ -41,11 +42,13 @@ def checked_request(
         ) from None
 
 
-def publish(messages: Sequence[Outgoing], request: ReplicaRequest | None) -> Call[list[Receipt]]:
-    """Return the call that publishes messages, with replicas if there is a ``request``."""
+def publish(
+    messages: Sequence[Outgoing], replicas: int | None, request: ReplicaRequest | None
+) -> Call[list[Receipt]]:
+    """Return the call that publishes; without ``replicas`` and ``request`` the relay decides."""
     plain = calls.publish(messages)
     if request is None:
-        return plain
+        return plain if replicas is None else replace(plain, target=f"{plain.target}?replicas=1")
     fields = {
         "replicas": request.replicas,
         "nonce": request.nonce.hex(),

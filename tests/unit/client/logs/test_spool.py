@@ -301,11 +301,15 @@ def test_the_sequence_in_a_spool_of_another_state_folder_counts(tmp_path, monkey
     ours.release()
 
 
-def test_a_relative_state_folder_is_used_with_one_warning(tmp_path, monkeypatch, capfd):
+@pytest.mark.parametrize("has_state", [False, True])
+def test_a_relative_state_folder_is_ignored(tmp_path, monkeypatch, capfd, has_state):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("XDG_STATE_HOME", tmp_path.name)
-    assert {spools_folder().parent for _ in range(2)} == {tmp_path / tmp_path.name / "luxrelay"}
-    assert capfd.readouterr().err.count("XDG_STATE_HOME is the relative path") == 1
+    if has_state:
+        (tmp_path / tmp_path.name / "luxrelay").mkdir(parents=True)
+    assert {spools_folder().parent for _ in range(2)} == {tmp_path / "home/.local/state/luxrelay"}
+    assert capfd.readouterr().err.count(f"set it to {tmp_path / tmp_path.name}") == has_state
 
 
 def test_a_damaged_byte_costs_at_most_its_record_which_is_counted(spool):

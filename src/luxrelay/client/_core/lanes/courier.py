@@ -112,7 +112,6 @@ class Courier:
             key_is_new=sender.key_is_new,
             rng=core.runtime.rng,
         )
-        self.backlog.signers_min = sender.replicas if sender.wants_receipts else 0
         self.recorder = sender.recorder(self.backlog)
         self.end = LaneEnd(core, sender, self.relays, self.backlog, self.recorder)
         self.timestamps = Timestamps(core, sender.config.clock_ms, self.backlog)
@@ -169,7 +168,8 @@ class Courier:
             return False
         if not sender.key_is_new:
             # The condition speaks for one relay; another may have what this one lacks.
-            if not limits.conditional or self.relays.several or sender.wants_receipts:
+            is_signed = sender.signers_where(self._core.announced_replicas())
+            if not limits.conditional or self.relays.several or is_signed:
                 return False
             if self.end.first_mark or self._core.address.expected > 1:
                 return False
@@ -509,7 +509,9 @@ class Courier:
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
         self.timestamps.adopt(self._index, moved=not self.state.holds_at(self._relay))
         self._pace.follow(limits, policy_rate)
-        self.submitter.follow(limits)
+        announced = self._core.announced_replicas(self._index)
+        self.submitter.follow(limits, announced)
+        self.backlog.signers_min = self._sender.signers_where(announced)
 
     async def _follow_quotas(self) -> None:
         if isinstance(fee := self._sender.fee, PrepaidPayer):

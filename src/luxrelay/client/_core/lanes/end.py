@@ -60,6 +60,10 @@ class LaneEnd:
         self.claims: dict[int, int] = {}
         """The heads that relays, by index, have given since a message was last stored."""
 
+    @property
+    def _replicas(self) -> int:
+        return self._sender.replicas_where(self._core.announced_replicas())
+
     def read_mark(self) -> None:
         """Read `first_mark`, once the network is known."""
         if self._sender.config.remember:
@@ -133,7 +137,7 @@ class LaneEnd:
             clock_offset_ms: Its time minus the machine's.
         """
         sender, relays, runtime = self._sender, self._relays, self._core.runtime
-        began, guarded = runtime.now(), senders.guards_sequences(sender.replicas)
+        began, guarded = runtime.now(), senders.guards_sequences(self._replicas)
         poll = HeadPoll(self._core, relays, self._backlog.signer.namespace_id, self._follow)
         if not sender.key_is_new and (relays.several or guarded):
             others = relays.responsive_others(own)
@@ -147,7 +151,7 @@ class LaneEnd:
         if not sender.key_is_new and isinstance(own, BalancedRelay):
             await self._ask_behind_address(own, must_hear=must_hear)
         if must_hear and not self._core.address.is_shared:
-            needed = heads_needed(len(relays.clients), sender.replicas)
+            needed = heads_needed(len(relays.clients), self._replicas)
             with runtime.timeout(began + self._core.failover_s - runtime.now()):
                 await poll.until_ready([own, *relays.others(own)], needed)
             if len(poll.ready) < needed:
@@ -175,7 +179,7 @@ class LaneEnd:
             return sum(each.ready for each in heads.values())
 
         if must_hear:
-            needed = heads_needed(address.relays, self._sender.replicas)
+            needed = heads_needed(address.relays, self._replicas)
         with runtime.timeout(self._core.failover_s):
             while ready() < needed:
                 await runtime.sleep(PAUSE_S)

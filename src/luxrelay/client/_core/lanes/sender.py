@@ -53,7 +53,8 @@ class SenderContext:
     key_is_new: bool = False
     """No relay has a message of it, apart from those of the lanes that are open."""
     fee: PrepaidPayer | FeePayer | None = None
-    replicas: int = 1
+    replicas: int | None = None
+    """None for as many as the relay announces."""
     trusted_relays: Sequence[str] = ()
     kzg: bool = False
     policy_hash: bytes = b""
@@ -75,10 +76,16 @@ class SenderContext:
     slow_until: dict[int, float] = field(default_factory=dict)
     """Relays, by index, that gave no head in time, and until when new lanes do not ask them."""
 
-    @property
-    def wants_receipts(self) -> bool:
-        """Whether relays have to sign for each message."""
-        return self.replicas > 1 or bool(self.trusted_relays)
+    def replicas_where(self, announced: int) -> int:
+        """Return how many relays have to sync a message, where so many are the default."""
+        if self.replicas is not None:
+            return self.replicas
+        return min(announced, len(self.trusted_relays) or announced)
+
+    def signers_where(self, announced: int) -> int:
+        """Return how many relays have to sign for a message; 0 if a relay's word is enough."""
+        replicas = self.replicas_where(announced)
+        return replicas if replicas > 1 or self.trusted_relays else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,6 +33,7 @@ from luxrelay.client.values import Outgoing
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, ReplicationError
 
 _FIRST_WINDOW: Final = 256
+_ONE_REPLICA: Final = ReplicaRequirement(1, (), REPLICAS_WAIT_S)
 _LONG_WAIT_S: Final = 15.0
 _LONG_WAIT_FAILOVERS: Final = 1.5
 """The long wait with several relays, in units of ``failover_s``."""
@@ -53,6 +54,7 @@ class Submitter:
         self._backlog, self._departing = backlog, departing
         self._window = self.window_max = _FIRST_WINDOW
         self.body_bytes_max = math.inf
+        self._announced = 1
         self._was_over_budget = False
         """The last request was refused for the caller's budget."""
         self.in_flight: Sequence[QueuedMessage] = ()
@@ -66,8 +68,9 @@ class Submitter:
         """How many messages the next batch may have."""
         return min(self._window, self.window_max)
 
-    def follow(self, limits: Limits) -> None:
-        """Keep to a relay's limits on one request."""
+    def follow(self, limits: Limits, announced: int) -> None:
+        """Keep to a relay's limits on one request, and to the replicas that it announces."""
+        self._announced = announced
         self.window_max = int(limits.number("publishItemsMax", self.window_max))
         self.body_bytes_max = limits.number("bodyBytesMax", math.inf)
 
@@ -137,11 +140,14 @@ class Submitter:
     ) -> list[Receipt] | None:
         """Return the relay's receipts, also if a stored message has too few replicas so far."""
         sender = self._sender
-        if if_empty:
-            lane = self._backlog.signer.namespace_id
-            return await cast("ConditionalRelay", relay).submit_if_empty(messages, lane)
-        if not sender.wants_receipts:
-            return await relay.submit(messages, None)
+        if not sender.signers_where(self._announced):
+            self.shortfall = None
+            # Without a number the relay decides, so the application's 1 has to be sent.
+            one = None if sender.replicas is None else _ONE_REPLICA
+            if if_empty:
+                lane = self._backlog.signer.namespace_id
+                return await cast("ConditionalRelay", relay).submit_if_empty(messages, lane, one)
+            return await relay.submit(messages, one)
         congestion, runtime = self._core.congestion, self._core.runtime
         is_long = congestion.has_signs()
         wait_s = min(_LONG_WAIT_S if is_long else REPLICAS_WAIT_S, sender.config.wait_s / 4)
@@ -151,7 +157,8 @@ class Submitter:
             )
         shortfall, self.sent_at = None, runtime.now()
         try:
-            wanted = ReplicaRequirement(sender.replicas, sender.trusted_relays, wait_s)
+            count = sender.replicas_where(self._announced)
+            wanted = ReplicaRequirement(count, sender.trusted_relays, wait_s)
             receipts = await relay.submit(messages, wanted)
         except ReplicationError as error:
             if self.shortfall is None:

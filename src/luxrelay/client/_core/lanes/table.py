@@ -50,6 +50,7 @@ class PublishLaneTable:
     async def open(self, topics: Iterable[str | bytes]) -> None:
         """Find the ends of some lanes now, and send what their last run has left."""
         for topic in topics:
+            await self._core.open()  # a lane signs as the network requires
             await self.lane(topic).open()
 
     def _forget_idle(self) -> None:
