@@ -99,7 +99,7 @@ def relay_with_warnings(arguments: argparse.Namespace) -> Iterator[Connection]:
         error.where = at_exit(error.where)
         if "queue" in error.hint:  # the advice is for a program that goes on
             error.hint = "unanswered messages may have been stored"
-            if getattr(arguments, "replicas", 1) > 1 and arguments.state is None:
+            if (getattr(arguments, "replicas", None) or 1) > 1 and arguments.state is None:
                 error.hint += "; the next run with this key and --replicas completes them"
         raise
     except ClientUnreachableError as error:

@@ -259,9 +259,9 @@ def _ship_spool(
         key, key_file = _key_of(spool, destination, arguments.key)
     address = "" if key is None else _address(key)
     destination = replace(destination, sender=address, key_file=key_file)
-    sender = make_sender(
-        key, replicas=destination.replicas, trusted_relays=destination.trusted_relays
-    )
+    # A spool does not say whether its 1 was asked for, so that is left to the relays.
+    replicas = destination.replicas if destination.replicas > 1 else arguments.replicas
+    sender = make_sender(key, replicas=replicas, trusted_relays=destination.trusted_relays)
     sender.fee = chosen_payer(arguments, sender.key)
     network = destination.bound_network if given & saved else relays.bound_network
     relays = replace(relays, withhold_topics=destination.withhold_topics, bound_network=network)

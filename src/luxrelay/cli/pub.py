@@ -134,9 +134,9 @@ def _add_delivery(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--replicas",
         type=whole_number(1, REPLICAS_MAX),
-        default=1,
         metavar="N",
-        help="count a message as stored when N relays have synced it and signed for it (default 1)",
+        help="count a message as stored when N relays have synced it and signed for it (default: "
+        "2 in a cluster, otherwise 1)",
     )
     parser.add_argument(
         "--trust",

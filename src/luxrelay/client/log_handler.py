@@ -75,7 +75,8 @@ class LogHandler(logging.Handler):
             that they drop their records: at once with 0, and never with ``math.inf``.
         wait_s: Seconds for which `flush`, `close` and the exit wait while nothing is stored.
         fee: Pays for each pack.
-        replicas: A record counts as stored when so many relays have synced it.
+        replicas: A record counts as stored when so many relays have synced it; by default
+            the relays say how many.
         trusted_relays: The peer ids whose signatures count for that.
         fields: Up to 32 names of ``extra`` fields, which become attributes of the records that
             have them.
@@ -99,7 +100,7 @@ class LogHandler(logging.Handler):
         block_s: float = 0.0,
         wait_s: float = _WAIT_S,
         fee: PrepaidPayer | FeePayer | None = None,
-        replicas: int = 1,
+        replicas: int | None = None,
         trusted_relays: Sequence[str] = (),
         fields: Sequence[str] = (),
         host: bool | str = False,
@@ -125,7 +126,7 @@ class LogHandler(logging.Handler):
             relays=connection.urls,
             sender="" if key is None else sender_address(sender.key.public_field).hex(),
             key_file=self._key_file,
-            replicas=replicas,
+            replicas=replicas or 1,
             trusted_relays=tuple(sender.trusted_relays),
             withhold_topics=connection.withhold_topics,
             bound_network=connection.bound_network,

@@ -54,7 +54,7 @@ class SinkOptions:
     tls_ca: str | None = None
     derive_keys: bool = True
     writer_id: str | None = None
-    replicas: int = 1
+    replicas: int | None = None
     trusted_relays: tuple[str, ...] = ()
     outage_ms: int | None = None
     skip_invalid: bool = False

@@ -57,7 +57,7 @@ class Sender:
     relay: Connection
     config: PublisherConfig
     fee: PrepaidPayer | FeePayer | None
-    replicas: int
+    replicas: int | None
     trusted_relays: tuple[str, ...]
     open_s: float
     """Seconds to wait for a relay that is away when the client opens, beyond the usual few."""
