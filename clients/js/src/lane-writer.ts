@@ -57,6 +57,8 @@ const LIMITED_PAUSE_MS = 2000;
 /** How long a visited relay may take to get the message that is said to have a slot. */
 const GOSSIP_MS = 2000;
 const GOSSIP_PAUSE_MS = 50;
+/** After two contests in a row, a random pause in this range lets the writers of one key fall out of step. */
+const CONTEST_PAUSE_MS = { least: 20, most: 100 };
 /** Between two attempts with a message that relays refuse now, and may have stored before. */
 export const REFUSED_PAUSE_MS = 10_000;
 
@@ -133,6 +135,8 @@ export class LaneWriter {
   #recordBytes = 0;
   /** Whether the last request was refused for the caller's budget. */
   #overBudget = false;
+  /** Whether the last request has met another writer of the key. */
+  #wasContested = false;
   /** What the relay has said with the last accepted messages. */
   #warning = "";
   /** The relay that has been too busy for this lane since its last outcome, and since when. */
@@ -469,6 +473,7 @@ export class LaneWriter {
     if (to && twins && twins < this.outbox.twins && !this.outbox.shared) {
       this.#relays.move({ from, to, reason: "it calls new messages duplicates" }, this.#options.warn);
     }
+    await this.#pauseIfContested(unclear);
     if (unclear.length) {
       const view = await this.#survey(gateway, unclear);
       const untimely = unclear.find(({ verdict }) => verdict?.code === Code.timestampInvalid);
@@ -497,6 +502,14 @@ export class LaneWriter {
     }
     this.trouble = refusals[0]?.reason ?? "";
     return askedMs || (unclear.length && this.outbox.headIsAtTolerance ? HEAD_PAUSE_MS : 0);
+  }
+
+  /** Called before the head is read, since a pause after that would lose the next slot too. */
+  async #pauseIfContested(refused: readonly Signed[]): Promise<void> {
+    const before = this.#wasContested;
+    this.#wasContested = refused.some(({ verdict }) => verdict?.code === Code.contention);
+    const { least, most } = CONTEST_PAUSE_MS;
+    if (before && this.#wasContested) await sleep(least + Math.random() * (most - least), this.#relays.signal);
   }
 
   #refuseClearText(): Promise<void> {

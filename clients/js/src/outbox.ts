@@ -7,7 +7,8 @@
  * never sees two messages with one sequence, and a refusal leaves no gap.
  *
  * A payload gets a second sequence only if `mayRenumber` allows it. A refusal without proof counts once the same
- * bytes were offered to all relays that answer, and the relay in use has repeated it.
+ * bytes were offered to all relays that answer, and the relay in use has repeated it. Proof that another writer has
+ * taken a slot counts for the later messages too, which are signed again in their order.
  */
 
 import { fromHex, toHex } from "./bytes.js";
@@ -186,8 +187,6 @@ export class Outbox {
   packBytesMax = PACK_BYTES_MAX;
   /** The sequence of the first message that waits for a new header. It keeps that, as the head may be its old one. */
   #resumeSeq = 0;
-  /** Of the last message that is stored. */
-  #stored: Header | undefined;
   #timestamp = 0;
   #headMs = 0;
   #offsetMs = 0;
@@ -258,14 +257,11 @@ export class Outbox {
   /** Notes the key's headers that a relay has shown; undefined if it refuses to be read. */
   shown(refused: readonly Signed[], headers: readonly Header[] | undefined): void {
     const ids = new Set(headers?.map(({ contentId }) => contentId));
-    const last = this.#stored;
     for (const entry of refused.filter(({ slot }) => slot !== "free")) {
       const own = [entry.header, ...entry.earlier].find(({ contentId }) => ids.has(contentId));
       const rival = headers?.find(({ seq }) => seq === entry.header.seq);
-      // One that is dated before a lower message of ours is from before the lane began again.
-      const isPast = rival && last && rival.seq >= last.seq && rival.timestamp < last.timestamp;
       if (own) [entry.header, entry.slot] = [own, "own"];
-      else if (rival) entry.slot = isPast ? "deleted" : "other";
+      else if (rival) entry.slot = "other";
       else if (!headers) entry.slot = "unreadable";
     }
   }
@@ -342,7 +338,12 @@ export class Outbox {
   review(refused: readonly Signed[], view: LaneView): void {
     this.follow(view.head);
     this.#headMs = view.head.latestTimestamp;
-    const absent = refused.filter((entry) => this.#isAbsent(entry, view.relay));
+    const absent = refused.filter((entry: Entry) => {
+      if (!isSigned(entry)) return false; // it follows one that has lost its slot
+      const isAbsent = this.#isAbsent(entry, view.relay);
+      if (entry.slot === "other" && !isSigned(entry)) this.#unsignBehind(entry, refused, view.relay);
+      return isAbsent;
+    });
     const open = this.entries.filter(isSigned).filter((entry) => !entry.outcome);
     const elsewhere = open.filter((entry) => [...entry.holders].some((relay) => relay !== view.relay));
     const fixedSeq = Math.max(this.usedSeq, ...elsewhere.map((entry) => entry.header.seq));
@@ -438,7 +439,7 @@ export class Outbox {
   #isStored(entry: Signed): void {
     entry.asked.clear();
     if ((entry.verdict?.storedBy.length ?? 0) < this.signersMin) entry.holders.add(SOME_RELAY);
-    else [entry.outcome, this.#stored] = ["stored", entry.header];
+    else entry.outcome = "stored";
   }
 
   /** Takes a message's sequence away if the rule allows it; returns whether it has. */
@@ -455,6 +456,18 @@ export class Outbox {
     this.#unsign(entry);
     entry.earlier = [];
     return true;
+  }
+
+  /** Later messages follow one that another writer has displaced, or they would overtake it with their sequences. */
+  #unsignBehind(displaced: Entry, refused: readonly Entry[], relay: string): void {
+    for (const entry of this.entries.slice(this.entries.indexOf(displaced) + 1)) {
+      const isOwn = entry.slot === "own" && refused.includes(entry);
+      const isDenied = entry.verdict?.code === Code.sequenceGap || entry.verdict?.code === Code.contention;
+      const mayBeHeld = [...entry.holders].some((each) => each !== relay || !isDenied);
+      if (entry.outcome || entry.erasure || isOwn || mayBeHeld) continue;
+      this.#unsign(entry);
+      entry.earlier = [];
+    }
   }
 
   /** Returns true if no relay has the message and its slot is empty; handles every other case. */

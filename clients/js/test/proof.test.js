@@ -185,3 +185,20 @@ test("the client's own setting decides against its relay", async (t) => {
   const publisher = await openPublisher(t, { relay: network.connect([strict], { boundNetwork: "closed" }) });
   assert.equal((await publisher.publish("order")).seq, 1);
 });
+
+test("messages behind one that another writer has displaced follow it", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), key });
+  const { header } = await publisher.publish("message 0");
+  // As a relay answers that stores nothing behind a refused message.
+  const receipts = [1208, 1002, 1002].map((code) => ({ verdict: "ignore", stored: false, code, reason: "refused" }));
+  network.onPublish.push(async () => {
+    await put(a, signed(t, key, 2, "another's", { timestamp: header.timestamp }));
+    return Response.json({ receipts }, { status: 422 });
+  });
+
+  await Promise.all([1, 2, 3].map((number) => publisher.publish(`message ${number}`)));
+
+  const texts = ["message 0", "another's", "message 1", "message 2", "message 3"];
+  assert.deepEqual(await storedIn(a, publisher.lane), inSequence(texts));
+});

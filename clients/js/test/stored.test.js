@@ -36,7 +36,7 @@ async function relayOn(t, release, folder) {
   return { gateway, client, store, expected };
 }
 
-for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"]) {
+for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"]) {
   test(`a store of ${release} gives its key, its unconfirmed message and its position`, async (t) => {
     const { gateway, client, store } = await relayOn(t, release, "applications");
 
@@ -49,7 +49,7 @@ for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3
   });
 }
 
-for (const release of ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"]) {
+for (const release of ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"]) {
   test(`positions of ${release} go on after most of their lanes have expired`, async (t) => {
     const { client, store, expected } = await relayOn(t, release, "fleet");
 
