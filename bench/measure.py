@@ -38,6 +38,7 @@ PARTS = {
     "fleet": ("relay.fleet",),
     "growth": ("relay.growth",),
     "many-senders": ("client.many_senders",),
+    "wide": ("client.wide",),
     "bus": ("protocols.bus",),
     "gossip": ("network.gossip",),
     "store": ("storage.store", "storage.store_retention", "storage.store_brokers"),
