@@ -142,6 +142,11 @@ def test_a_long_line_is_refused_before_it_ends():
     assert len(list(chunks)) == 47
 
 
+def test_an_endless_line_is_an_error_even_if_long_ones_are_cut():
+    with pytest.raises(OSError, match="a line has no end"):
+        list(read_lines([b"x" * 2**20] * 100, 5, cut_long=True))
+
+
 def test_a_caller_may_go_on_behind_a_long_line():
     """It recognises the line by its length."""
     lines = read_lines([b"x" * 50, b"\r" * 50, b"\nnext\n"], 5, cut_long=True)

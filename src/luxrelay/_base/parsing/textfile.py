@@ -26,6 +26,8 @@ CHUNK_BYTES: Final = 64 * 1024
 _LINE_MARKS: Final = re.compile(rb"^(?:\xef\xbb\xbf)+", re.MULTILINE)
 _UNMARKED_UTF16: Final = re.compile(rb"\0\n|\n\0|(?:[\t\r -~]\0){2}")
 _NUL_BYTES: Final = "NUL bytes, which suggest binary data or UTF-16 without a byte order mark"
+SKIPPED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""How much of a long line is passed over, so that an endless one ends in an error."""
 
 
 class NotTextError(OSError):
@@ -117,10 +119,19 @@ def chunks_of(stream: BinaryFile) -> Iterator[bytes]:
 def read_lines(
     chunks: Iterable[bytes], line_bytes_max: int, *, cut_long: bool = False
 ) -> Iterator[bytes]:
-    """Yield the lines of a stream; see `LineSplitter`."""
+    """Yield the lines of a stream; see `LineSplitter`.
+
+    Raises:
+        OSError: as it does; also with ``cut_long``, if a line goes on for `SKIPPED_BYTES_MAX` more.
+
+    """
     splitter = LineSplitter(line_bytes_max, cut_long=cut_long)
+    unended = 0
     for chunk in chunks:
         yield from splitter.feed(chunk)
+        unended = 0 if b"\n" in chunk else unended + len(chunk)
+        if cut_long and unended > line_bytes_max + SKIPPED_BYTES_MAX:
+            raise OSError(errno.EFBIG, f"a line has no end within {unended:,} bytes")
     yield from splitter.feed(b"", final=True)
 
 
