@@ -18,6 +18,12 @@ from ports import held_port
 from luxrelay.node.folder import RUNTIME_FILE, read_runtime
 
 
+def vouch_for(data_dir: Path) -> None:
+    """Let a new relay take tokens before any of its peers runs, as its operator may."""
+    for each in data_dir.glob("*.pending"):
+        each.unlink(missing_ok=True)
+
+
 class Cluster:
     """Starts, kills and wipes the relays; only their ports differ from what was written."""
 
@@ -26,6 +32,7 @@ class Cluster:
         self.folder = folder
         self._ports: dict[str, int] = defaultdict(held_port)
         self._running: dict[int, ForkedCommand | subprocess.Popen] = {}
+        self._has_run: set[int] = set()
         for path in folder.glob("*/relay.toml"):
             text = self.moved(path.read_text())
             if one_disk and "default_replicas" not in text:
@@ -56,6 +63,9 @@ class Cluster:
                 assert self._running[number].poll() is None, (home / "log").read_text()
                 assert time.monotonic() < deadline
                 time.sleep(0.02)
+        if len(self._running) == 1 and self._has_run.isdisjoint(numbers):
+            vouch_for(homes[numbers[0]] / "data")
+        self._has_run.update(numbers)
 
     def kill(self, number: int) -> None:
         """Kill a relay, and remove the addresses by which `start` would take it for running."""

@@ -30,7 +30,7 @@ from luxrelay._relay.cluster.link.selection import Selection, Share
 from luxrelay._relay.cluster.link.wire import Kind
 from luxrelay._relay.cluster.peer_fitness import FITNESS
 from luxrelay._relay.cluster.replicas import wire as storage
-from luxrelay._relay.cluster.revocations import REVOCATIONS
+from luxrelay._relay.cluster.revocations import REVOCATIONS, REVOKED_TOKENS
 from luxrelay._relay.core.groups import exchange as groups
 from luxrelay._relay.core.resolved.codec import encode_position
 from luxrelay._relay.core.resolved.values import MarkCursor, MarkPosition, MarkSource
@@ -366,6 +366,7 @@ class MockPartner:
             FITNESS: lambda _: json.dumps(health | {"time": self.now_ms()}).encode(),
             ERASURES: lambda _: json.dumps(no_orders | {"erased": {}, "checks": True}).encode(),
             REVOCATIONS: lambda frame: b"{}" if frame == b'"next"' else b'"saved"',
+            REVOKED_TOKENS: lambda frame: b"{}" if frame == b'"next"' else b'"saved"',
             groups.GROUPS: lambda frame: groups.encode(
                 groups.Frame(last=True, answers=groups.decode(frame).asks)
             ),

@@ -1,7 +1,8 @@
 """node token new, list, revoke, revoke-user, bans: tokens of a node's gateway.
 
 The commands change the token file in the node's data folder; a running node knows a new token at
-once and forgets a revoked one within a second.
+once and forgets a revoked one within a second. A revocation succeeds once the relay's peers have
+saved it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from luxrelay._base.os.files import write_whole
 from luxrelay._base.parsing.text import is_text
 from luxrelay._base.times import iso_text, time_text
 from luxrelay._relay.core.access.revocations import USER_ID, Revocations, user_id
-from luxrelay._relay.core.access.tokens import TOKENS_FILE, Token, TokenFile
+from luxrelay._relay.core.access.revoked_tokens import RevokedTokens
+from luxrelay._relay.core.access.tokens import Token, TokenFile
+from luxrelay.cli._revocation_confirmations import unconfirmed
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import TokenFileError, UsageError
@@ -105,7 +108,7 @@ def register(actions: SubParsers) -> None:
     revoke = add_command(
         commands,
         "revoke",
-        "revoke a token; a running relay refuses it within a second",
+        "revoke a token, at this relay and its peers",
         "luxrelay node token revoke --config relay.toml 5f3a90c1",
         _revoke,
     )
@@ -130,6 +133,14 @@ def register(actions: SubParsers) -> None:
         help="also refuse the tokens that are issued in the next N days; the command without "
         "this option lifts that",
     )
+    for command in (revoke, revoke_user):
+        command.add_argument(
+            "--wait-s",
+            type=whole_number(0, 86_400),
+            default=15,
+            metavar="N",
+            help="seconds to wait for the peers to confirm, before it exits with 1 (default: 15)",
+        )
     bans = add_command(
         commands,
         "bans",
@@ -225,15 +236,28 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _revoke(arguments: argparse.Namespace) -> int:
-    token = _file(arguments).revoke(arguments.id)
+    tokens, config = _file(arguments), load_config(arguments.config, os.environ)
+    if config.gossip_peers:
+        DataFolder(config.data_dir, config.keys_dir).identity()
+    revoked = RevokedTokens(config.data_dir, tokens, has_peers=bool(config.gossip_peers))
+    # A repeated command only waits again.
+    token = None if revoked.has(arguments.id) else revoked.revoke_token(arguments.id, _now_ms())
+    failures = unconfirmed(config, revoked, arguments.wait_s)
     if arguments.json:
-        print_json(token.view())
+        print_json({"id": arguments.id} if token is None else token.view())
     else:
-        print(f"{token.id} ({token.name}) is revoked")
-    if load_config(arguments.config).gossip_peers:
-        words = f"the relay's peers accept the token until they have this {TOKENS_FILE}"
-        print(f"luxrelay: {words}", file=sys.stderr)
-    return 0
+        named = arguments.id if token is None else f"{token.id} ({token.name})"
+        print(f"{named} is revoked" + (" at this relay" if failures else ""))
+    return _report(failures)
+
+
+def _report(failures: list[str]) -> int:
+    sys.stderr.writelines(f"luxrelay: {printable(line)}\n" for line in failures)
+    return 1 if failures else 0
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _revoke_user(arguments: argparse.Namespace) -> int:
@@ -247,7 +271,7 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
         made = revocations.revoke(
             user, now_ms, arguments.days * 86_400_000, gateway.jwt_lifetime_max_ms
         )
-    # Also from the token file, which a relay of an earlier release reads too.
+    # Also from the token file, which may outlast the data folder.
     tokens, removed = TokenFile(config.tokens_dir, gateway.tokens_max, lock_wait_s=wait_s), []
     named = [token for token in tokens.list() if user_id(token.name) in users]
     limited, spared = [x.id for x in named if x.limit], [x.id for x in named if not x.limit]
@@ -262,7 +286,7 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
     if kinds:
         lines.append(
             f"the {' and '.join(kinds)} of {name} issued up to {iso_text(made.until_ms)} are "
-            "revoked; this relay passes that on to its peers while it runs"
+            "revoked"
         )
     if lifted_ms:
         lines.append(f"the ban of {name} until {iso_text(lifted_ms)} is lifted")
@@ -271,6 +295,7 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
         f"end it with `luxrelay node token revoke {each}`"
         for each in spared
     ]
+    failures += unconfirmed(config, revocations, arguments.wait_s)
     if not lines:  # no failure, because a peer may have such a token
         lines.append(
             f"nothing is revoked here: this relay takes no JWTs and has no limited token named "
@@ -281,8 +306,7 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
         print_json(said | {"unlimitedTokens": spared, "liftedBanUntilMs": lifted_ms})
     else:
         sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
-    sys.stderr.writelines(f"luxrelay: {printable(line)}\n" for line in failures)
-    return 1 if failures else 0
+    return _report(failures)
 
 
 def _bans(arguments: argparse.Namespace) -> int:

@@ -26,9 +26,7 @@ from luxrelay._relay.cluster.peer_fitness import PeerFitness
 from luxrelay._relay.cluster.policies import PolicyStreams, policy_problems
 from luxrelay._relay.cluster.refill import StartupRefill
 from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
-from luxrelay._relay.cluster.revocations import RevocationStreams
 from luxrelay._relay.cluster.seals import SealStreams
-from luxrelay._relay.core.access.revocations import Revocations
 from luxrelay._relay.core.clock import RelayClock, wall_ms
 from luxrelay._relay.core.commit.clients import ClientIngest
 from luxrelay._relay.core.commit.pipeline import Ingest
@@ -106,6 +104,7 @@ from luxrelay.node._parts.only_copies import confirming_of, only_copies_of
 from luxrelay.node._parts.refill import refill_of
 from luxrelay.node._parts.repair import repair_notices_of, repairer_of
 from luxrelay.node._parts.replicas import replicas_of
+from luxrelay.node._parts.revocations import RevocationParts
 from luxrelay.node._parts.seals import seals_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
 from luxrelay.node.config import NodeConfig
@@ -142,8 +141,7 @@ class Parts:
     feed: CommitFeed
     policies: CurrentPolicies
     policy_streams: PolicyStreams
-    revocations: Revocations
-    revocation_streams: RevocationStreams
+    revocations: RevocationParts
     eraser: Eraser
     erasure_streams: ErasureStreams
     hosted: HostedNamespaces
@@ -255,8 +253,7 @@ def assemble(
         announcer=announcer,
         only_copies=only_copies,
     )
-    revocations = Revocations(config.data_dir, has_peers=bool(config.gossip_peers))
-    revocations.check()
+    revocations = RevocationParts(base)
     subscriptions = subscriptions_of(base, ingest, feed)
     server = sync_server_of(
         base, client_ingest, subscriptions, replicas, blobs.uplink, sealer=seals.answer_in_thread
@@ -312,7 +309,6 @@ def assemble(
         policy_streams=policy_streams,
         membership=base.membership,
         revocations=revocations,
-        revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         links=links,
         resolved=ResolvedKeeper(base.resolved, store, ingest, base.hosted),
         losses=base.losses,

@@ -19,7 +19,8 @@ from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.cluster.consortium.files import SAVED_FILES
 from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
 from luxrelay._relay.core.access.lane_file import LANES_FILE
-from luxrelay._relay.core.access.revocations import REVOKED_FILE, REVOKED_LOCK
+from luxrelay._relay.core.access.revocations import REVOKED_FILE, files_of
+from luxrelay._relay.core.access.revoked_tokens import REVOKED_TOKENS_FILE
 from luxrelay._relay.core.access.tokens import TOKENS_FILE
 from luxrelay._relay.core.groups.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
 from luxrelay._relay.mesh.only_copies.saved import ONLY_COPIES_FILE
@@ -246,7 +247,8 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 
 def _is_saved_state(folder: Path) -> bool:
     """Return whether a running relay has written a folder again after its data was deleted."""
-    files = {LANES_FILE, REVOKED_FILE, REVOKED_LOCK, ORDERS_FILE, ORDERS_LOCK, *SAVED_FILES}
+    files = {LANES_FILE, ORDERS_FILE, ORDERS_LOCK, *SAVED_FILES}
+    files.update(files_of(REVOKED_FILE), files_of(REVOKED_TOKENS_FILE))
     if folder.name in {*files, ONLY_COPIES_FILE}:
         return True
     suffixes = {GROUPS_FOLDER: (SUFFIX, DELETED_FILE), CHAINS_FOLDER: tuple(SUFFIXES)}

@@ -397,14 +397,14 @@ class Node:
 
         async def gossip(ready: ReadyReport[None]) -> None:
             parts.streams.listen()
-            parts.revocation_streams.listen()
+            parts.revocations.listen()
             parts.erasure_streams.listen()
             parts.seal_streams.listen()
             async with trio.open_nursery() as nursery:
                 with named("gossip", "listen"):
                     self._gossip = tuple(await nursery.start(parts.host.run))
                 await nursery.start(parts.driver.run)
-                nursery.start_soon(self._faults.keep, "revocations", parts.revocation_streams.run)
+                nursery.start_soon(self._faults.keep, "revocations", parts.revocations.run)
                 nursery.start_soon(self._faults.keep, "erasure orders", parts.erasure_streams.run)
                 if parts.consortium is not None:
                     nursery.start_soon(self._faults.keep, "roster", parts.consortium.versions.run)

@@ -138,6 +138,7 @@ def views_of(
             "topics": parts.names.numbers(),
             "catch_up": parts.catch_up.view(),
             "erasure": parts.erasure_streams.view(),
+            "revocations": parts.revocations.view(),
             "rounds": rounds.view(),
             "network_health": parts.network.view(),
             "blocks": parts.blobs.topics.blocks.view(),

@@ -289,7 +289,7 @@ def test_node_check_fails_for_the_files_that_a_start_refuses(run: Any, tmp_path:
     home, config = tmp_path / "cluster/relay-1", "cluster/relay-1/relay.toml"
     with closing(Cluster(home.parent)) as cluster:
         cluster.start(1)
-        run(f"luxrelay node token revoke-user --config {config} --days 1 bob")
+        run(f"luxrelay node token revoke-user --config {config} --days 1 bob", 1)  # no peer runs
         cluster.stop(1)
         for name in ("bans.json", "followed.json"):
             (home / "data" / name).write_text('{"version": 1}')

@@ -35,9 +35,9 @@ def relays(tmp_path, eventually):
     made.close()
 
 
-def admits(relays, number, user):
+def admits(relays, number, user="", token=""):
     try:
-        with relays.relay(number, token_of(user)).client() as client:
+        with relays.relay(number, token or token_of(user)).client() as client:
             client.head(topic_namespace(ROOM))
     except ClientRefusedError as error:
         if error.status != 401:
@@ -46,17 +46,16 @@ def admits(relays, number, user):
     return True
 
 
-def revoke(relays, number, user):
+def revoke(relays, number, *words, action="revoke-user", wait_s=WAIT_S):
     config = relays.folder / f"relay-{number}" / "relay.toml"
-    done = run_command("node", "token", "revoke-user", "--config", config, user)
-    assert done.returncode == 0, done.stderr
+    return run_command("node", "token", action, "--config", config, "--wait-s", wait_s, *words)
 
 
 def test_it_reaches_peers_that_run_were_down_or_have_lost_their_data(relays, eventually):
     relays.start(1, 2, 3)
     relays.kill(3)
     with Client(relays.relay(2, token_of("ben"))) as client, client.subscribe(ROOM) as reader:
-        revoke(relays, 1, "ben")
+        assert revoke(relays, 1, "ben", wait_s=0).returncode == 1  # a peer is down
         with pytest.raises(ClientRefusedError, match="revoked"):
             reader.receive(WAIT_S)
     assert admits(relays, 2, "ann")
@@ -73,12 +72,37 @@ def test_it_reaches_peers_that_run_were_down_or_have_lost_their_data(relays, eve
     assert admits(relays, 3, "ann")  # although a peer is down
     Cluster.start(relays, 1)
     assert not admits(relays, 1, "ben")
+    assert revoke(relays, 1, "ben").returncode == 0
+
+
+def test_a_revoked_token_ends_at_every_relay_also_at_one_restored_from_old_keys(relays, eventually):
+    leaked = (relays.folder / "app.token").read_text().strip()
+    token_id, token_file = leaked.split("_")[1], relays.folder / "relay-3/keys/tokens.json"
+    old_tokens = token_file.read_bytes()
+    relays.start(1, 2, 3)
+    relays.kill(3)
+
+    early = revoke(relays, 1, token_id, action="revoke", wait_s=0)
+    assert (early.returncode, "it is not connected" in early.stderr) == (1, True)
+    Cluster.start(relays, 3)
+    assert revoke(relays, 1, token_id, action="revoke").returncode == 0
+    assert not any(admits(relays, each, token=leaked) for each in (1, 2, 3))
+    assert token_id not in token_file.read_text()
+
+    relays.kill(1), relays.kill(2), relays.destroy(3)
+    token_file.write_bytes(old_tokens)
+    Cluster.start(relays, 3)
+    with pytest.raises(ClientRefusedError, match="asks its peers which tokens are revoked"):
+        admits(relays, 3, token=leaked)
+    Cluster.start(relays, 2)
+    eventually(lambda: token_id not in token_file.read_text(), WAIT_S)
+    assert not admits(relays, 3, token=leaked)
 
 
 def test_a_relay_takes_none_from_a_peer_that_it_does_not_list(relays, eventually):
     relays.edit(r'(?ms)^peers = \[\s*"/.*?\]', "open = true", 2)
     Cluster.start(relays, 1, 2)
-    revoke(relays, 1, f"user:{user_id('ben')}")
+    assert revoke(relays, 1, f"user:{user_id('ben')}", wait_s=0).returncode == 1
 
     log = relays.folder / "relay-1" / "log"
     eventually(lambda: "does not take revocations" in log.read_text(), WAIT_S)

@@ -6,6 +6,7 @@ from contextlib import closing
 from random import Random
 
 import pytest
+from clusters import vouch_for
 from mock_partner import MockPartner
 from partner_lies import frame, now_ms, send_every_way, signed
 from partner_questions import Target, ask_everything
@@ -214,6 +215,7 @@ def test_a_new_stewards_roster_without_the_limit_opens_nothing_in_a_cluster(firm
         relay.carry(ORDERS)  # so that gossip and the sync port have it too
         relay.set("sync", interval_ms=1_000)
     start(firms, first)
+    vouch_for(first.data)
     publish(first, ORDERS, b"stored")
     firms.roster = firms.folder / "new.roster"
     firms.steward("init", "freight", "--share", SHARED)

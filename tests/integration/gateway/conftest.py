@@ -35,6 +35,7 @@ from luxrelay._relay.cluster.replicas.storage_signer import CopyIntake, StorageS
 from luxrelay._relay.core.access.budgets import UserBudgets
 from luxrelay._relay.core.access.lane_file import LANES_FILE, UserLaneFile
 from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.revoked_tokens import RevokedTokens
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay._relay.core.blocks.calls import BlockCalls
 from luxrelay._relay.core.blocks.recent import RecentBlocks
@@ -211,6 +212,7 @@ class RunningGateway:
             feed=self.feed,
             tokens=TokenFile(self.folder, self.config.tokens_max),
             revocations=Revocations(self.folder),
+            revoked_tokens=RevokedTokens(self.folder, self.tokens),
             peers=_control(),
             identity=SigningKey.generate(),
             groups_folder=self.folder / "groups",

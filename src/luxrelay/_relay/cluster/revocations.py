@@ -1,7 +1,8 @@
-"""`RevocationStreams`: sends the revoked end users to the configured peers, and takes theirs.
+"""`RevocationStreams`: sends a list of revocations to the configured peers, and takes theirs.
 
 A relay that starts asks each peer for its list, and admits end users once they have answered.
-It does not wait long for a peer that is down, or one lost relay would lock every user out.
+It does not wait long for a peer that is down, or one lost relay would lock every user out. But a
+relay with a new store waits until one peer has answered, or the operator deletes its pending file.
 
 A relay that knows a revocation keeps one stream to each peer. It sends all of them on a new stream,
 and later those that have changed, also those that it has from another peer. Each frame is answered
@@ -14,14 +15,21 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import trio
 
 from luxrelay._base.parsing.text import parse_json
-from luxrelay._relay.core.access.revocations import Revocations, RevokedUsers, revoked_users_of
+from luxrelay._relay.core.access.revocations import (
+    Revocations,
+    RevokedUsers,
+    digest_of,
+    revoked_users_of,
+)
 from luxrelay._relay.core.log import field_log
 from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
@@ -33,6 +41,7 @@ from luxrelay.gossip import PeerId
 log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
 REVOCATIONS: Final = "/lux/relay/revocations/1.0.0"
+REVOKED_TOKENS: Final = "/lux/relay/revoked-tokens/1.0.0"
 FRAME_USERS_MAX: Final = 512
 _FRAME_BYTES_MAX: Final = 64 * 1024
 _NEXT, _SAVED, _REFUSED = b'"next"', b'"saved"', b'"refused"'
@@ -42,20 +51,38 @@ FETCH_WAIT_S: Final = 15.0
 """The same for one that is connected and has not answered."""
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 60.0
+_OBSTACLES: Final = {
+    Obstacle.UNSUPPORTED: "it takes no such revocation; upgrade it, or revoke there too",
+    Obstacle.REFUSED: "it does not list this relay in gossip.peers",
+    None: "it is not connected",
+}
 
 
 class RevocationStreams:
     """Both sides of the exchange; on the loop."""
 
-    def __init__(self, host: RelayHost, listed: Collection[bytes], revoked: Revocations) -> None:
+    def __init__(
+        self, host: RelayHost, listed: Collection[bytes], revoked: Revocations, protocol: str
+    ) -> None:
         self._host, self._revoked = host, revoked
+        self._protocol = protocol
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._unasked = set(self._listed)
         self._inbound = InboundStreams()
+        self._confirmed = dict.fromkeys(self._listed, "")
+        """The digest of the list that each peer has saved, while its stream is open."""
+        self._obstacles = dict.fromkeys(self._listed, _OBSTACLES[None])
+
+    def view(self) -> dict[str, dict[str, str]]:
+        """Return what ``/status`` shows; any thread."""
+        return {
+            peer_text(x): {"confirmed": self._confirmed[x], "obstacle": self._obstacles[x]}
+            for x in self._listed
+        }
 
     def listen(self) -> None:
         """Accept streams; call it before peers connect, because a declined peer asks no more."""
-        self._host.handle(REVOCATIONS, self._take)
+        self._host.handle(self._protocol, self._take)
 
     async def run(self) -> None:
         """Fetch and send until cancelled."""
@@ -66,11 +93,30 @@ class RevocationStreams:
             await trio.sleep_forever()
 
     async def _limit_wait(self) -> None:
-        with trio.move_on_after(FETCH_WAIT_S):
+        if await trio.to_thread.run_sync(self._revoked.is_pending):
+            await self._wait_for_a_peer()
+        else:
             await trio.sleep(CONNECT_WAIT_S if self._unasked else 0)
+        with trio.move_on_after(FETCH_WAIT_S - CONNECT_WAIT_S):
             while any(map(self._host.is_connected, self._unasked)):  # noqa: ASYNC110  two causes
                 await trio.sleep(_LOOK_S / 10)
         self._revoked.fetched.set()
+
+    async def _wait_for_a_peer(self) -> None:
+        warn_at = trio.current_time() + FETCH_WAIT_S
+        while self._listed and len(self._unasked) == len(self._listed):
+            if not await trio.to_thread.run_sync(self._revoked.is_pending):
+                return
+            if trio.current_time() >= warn_at:
+                words = (
+                    f"no peer has said which {self._revoked.subjects} are revoked, so none works"
+                )
+                remedy = "start a peer; if all have lost their data, delete *.pending in data_dir"
+                log(logging.WARNING, words, remedy=remedy)
+                warn_at = math.inf
+            await trio.sleep(_LOOK_S / 4)
+        with suppress(TokenFileError):  # the next start then waits again
+            await trio.to_thread.run_sync(self._revoked.heard_a_peer)
 
     async def _exchange(self, peer: PeerId) -> None:
         with trio.CancelScope() as asking:
@@ -79,14 +125,22 @@ class RevocationStreams:
                 if obstacle is not None or peer not in self._unasked:
                     asking.cancel()
 
-            await OutboundStream(self._host, peer, [REVOCATIONS], self._fetch, ended=ended).keep()
+            await OutboundStream(
+                self._host, peer, [self._protocol], self._fetch, ended=ended
+            ).keep()
         self._unasked.discard(peer)
         if not self._unasked:
             self._revoked.fetched.set()
         while not self._revoked.current():  # noqa: ASYNC110  another process writes the file
             await trio.sleep(_LOOK_S)
-        report = partial(_report, peer)
-        await OutboundStream(self._host, peer, [REVOCATIONS], self._send, ended=report).keep()
+        report = partial(self._ended, peer)
+        await OutboundStream(self._host, peer, [self._protocol], self._send, ended=report).keep()
+
+    def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
+        self._confirmed[peer], self._obstacles[peer] = "", _OBSTACLES[obstacle]
+        if obstacle is not None:
+            words = "a peer does not take revocations, and still accepts those tokens"
+            log(logging.WARNING, words, peer=peer_text(peer), why=_OBSTACLES[obstacle])
 
     async def _fetch(self, stream: RelayStream) -> Obstacle | None:
         with trio.fail_after(_ANSWER_S):
@@ -101,6 +155,7 @@ class RevocationStreams:
 
     async def _send(self, stream: RelayStream) -> Obstacle:
         sent: RevokedUsers = {}
+        self._obstacles[stream.peer] = ""
         while True:
             if (users := self._revoked.current()) is not sent:
                 for frame in _encode({k: v for k, v in users.items() if sent.get(k) != v}):
@@ -109,6 +164,7 @@ class RevocationStreams:
                         if await read_frame(stream, _FRAME_BYTES_MAX) != _SAVED:
                             return Obstacle.REFUSED
                 sent = users
+                self._confirmed[stream.peer] = digest_of(users)
             # Raises when the stream ends: the peer may come back without its file.
             with trio.move_on_after(_LOOK_S):
                 await read_frame(stream, _FRAME_BYTES_MAX)
@@ -135,7 +191,7 @@ class RevocationStreams:
         try:
             await trio.to_thread.run_sync(self._revoked.merge, users)
         except TokenFileError as error:
-            log(logging.ERROR, "revoked users are not saved", error=str(error))
+            log(logging.ERROR, "revocations are not saved", error=str(error))
             return False
         return True
 
@@ -151,10 +207,3 @@ def _decode(frame: bytes) -> RevokedUsers:
         return revoked_users_of(parse_json(frame))
     except ValueError:
         raise FrameError("the frame is malformed", where="revocations of a peer") from None
-
-
-def _report(peer: PeerId, obstacle: Obstacle | None) -> None:
-    if obstacle is not None:
-        remedy = "upgrade it" if obstacle is Obstacle.UNSUPPORTED else "list this relay there"
-        words = "a peer does not take revocations, and still accepts those users' tokens"
-        log(logging.WARNING, words, peer=peer_text(peer), remedy=remedy)

@@ -88,8 +88,9 @@ class Admin:
         return await self._work.run(create)
 
     async def revoke_token(self, token_id: str) -> Token:
-        """Revoke a token and return its record."""
-        return await self._work.run(partial(self._parts.tokens.revoke, token_id))
+        """Revoke a token and return its record; the peers are told afterwards."""
+        revoke = self._parts.revoked_tokens.revoke_token
+        return await self._work.run(partial(revoke, token_id, self._parts.clock_ms()))
 
     async def disconnect(self, peer_id: str) -> None:
         """Drop a peer's connection; it may connect again."""

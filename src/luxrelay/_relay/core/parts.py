@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from luxrelay._base.limits.metering import SharedMeter
 from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.revoked_tokens import RevokedTokens
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay._relay.core.blocks.calls import BlockCalls
 from luxrelay._relay.core.commit.clients import ClientIngest
@@ -79,6 +80,7 @@ class RelayParts:
     names: TopicDirectory
     tokens: TokenFile
     revocations: Revocations
+    revoked_tokens: RevokedTokens
     peers: PeerControl
     identity: SigningKey
     """Signs dead letters."""

@@ -139,7 +139,7 @@ class Relay:
 
         Raises:
             GatewayError: the token is invalid or lacks the scope, the caller is too fast, or it is
-                an end user whom a peer may have revoked while this relay was down.
+                a caller whom a peer may have revoked while this relay was down.
 
         """
         if token is None:
@@ -155,6 +155,8 @@ class Relay:
         self.rates.request(caller, trio.current_time(), user_waits=user_waits)
         if caller.user:
             self.parts.revocations.require_fetched()
+        if token is not None and not caller.token_digest:
+            self.parts.revoked_tokens.require_fetched()
         authorize(caller, scope, where, topics=() if by_topic else None)
         return caller
 
@@ -211,6 +213,7 @@ class Relay:
             is_valid=lambda: valid_at(self.parts.clock_ms()),
             is_revoked=lambda: not valid_at(admitted_ms),
         )
+        caller = self.parts.revoked_tokens.applied_to(caller)
         return self.parts.revocations.applied_to(caller) if caller.user else caller
 
     def _is_valid(self, token_id: bytes, at_ms: int) -> bool:

@@ -15,6 +15,7 @@ from luxrelay._base.gate import is_loopback
 from luxrelay._relay.cluster.consortium.files import RosterFiles
 from luxrelay._relay.cluster.consortium.problems import roster_problems
 from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.revoked_tokens import RevokedTokens
 from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay._relay.core.groups.file import (
     DELETED_FILE,
@@ -111,6 +112,7 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
         yield partial(read_places, places)
     yield partial(_check_folder, data, config.keys_dir)
     yield Revocations(data).check
+    yield RevokedTokens(data, TokenFile(config.tokens_dir, config.gateway.tokens_max)).check
     if config.consortium.roster is not None:
         yield partial(RosterFiles, config.consortium.roster, data)
         yield partial(require_no_eviction, config)

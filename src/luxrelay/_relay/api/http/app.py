@@ -126,8 +126,8 @@ class RoutedApp:
                 return self._admit(head, user_waits=True)
             except UserInDebtError as debt:
                 await debt.account.pay_off()
-            except RevocationsPendingError:
-                await self._relay.parts.revocations.hold()
+            except RevocationsPendingError as pending:
+                await pending.hold()
             return self._admit(head)
         except GatewayError as error:
             self.refused[error.code] = self.refused.get(error.code, 0) + 1

@@ -5,7 +5,8 @@ to some time. Of two revocations of one user the later counts, so relays can mer
 order. Users are listed by a hash of their name, the one by which a group records its owner.
 
 A running relay forgets no revocation because its file has lost it. One that starts may have missed
-some, or lost its file, so it admits no end user before it has asked its peers.
+some, or lost its file, so it admits no end user before it has asked its peers. One with a new
+store knows nothing of earlier revocations, and waits for as long as its *pending file* exists.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from hashlib import sha3_256
@@ -36,7 +37,6 @@ from luxrelay.errors import GatewayError, TokenFileError
 log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
 REVOKED_FILE: Final = "revoked-users.json"
-REVOKED_LOCK: Final = f".{REVOKED_FILE}.lock"
 USERS_MAX: Final = 10_000
 """Revocations that are kept; the one that ends the oldest tokens is dropped first."""
 USER_ID: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
@@ -64,6 +64,16 @@ def user_id(name: str) -> str:
     return sha3_256(name.encode()).hexdigest()[:32]
 
 
+def digest_of(users: RevokedUsers) -> str:
+    """Return what tells one list of revocations from another."""
+    return sha3_256(json.dumps(users, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def files_of(name: str) -> tuple[str, str, str]:
+    """Return the names of a list's file, its lock and its pending file."""
+    return name, f".{name}.lock", f"{name}.pending"
+
+
 def revoked_users_of(value: object) -> RevokedUsers:
     """Return the revocations of a JSON value; raises `ValueError`."""
     if not isinstance(value, dict):
@@ -81,11 +91,16 @@ def _entry_of(item: tuple[str, object]) -> tuple[str, Revocation]:
 
 
 class RevocationsPendingError(GatewayError):
-    """An end user is refused at the start, and the transport may use `Revocations.hold` instead."""
+    """A caller is refused at the start; the transport may wait for ``hold`` and try again."""
+
+    hold: Callable[[], Awaitable[None]]
 
 
 class Revocations:
     """The file in a data folder; any thread, and a command beside the relay, may use it."""
+
+    file_name = REVOKED_FILE
+    subjects = "users"
 
     def __init__(
         self,
@@ -95,7 +110,11 @@ class Revocations:
         lock_wait_s: float = LOCK_WAIT_S,
         has_peers: bool = False,
     ) -> None:
-        self._path, self._clock, self._lock_wait_s = data_dir / REVOKED_FILE, clock, lock_wait_s
+        self._path, self._lock_path, self._pending_path = (
+            data_dir / each for each in files_of(self.file_name)
+        )
+        self._clock = clock
+        self._lock_wait_s = lock_wait_s
         self._users: RevokedUsers = {}
         self._merging = threading.Lock()
         self._looked = float("-inf")
@@ -109,6 +128,20 @@ class Revocations:
         """Read the file, as a relay does when it starts; raises `TokenFileError`."""
         self._learn(self._read())
 
+    def await_a_peer(self) -> None:
+        """Note durably that the relay may have lost revocations; raises `TokenFileError`."""
+        with self._locked():
+            write_whole(self._pending_path, b"")
+
+    def is_pending(self) -> bool:
+        """Return whether the relay has to hear a peer before it admits anybody. Blocks."""
+        return self._pending_path.exists()
+
+    def heard_a_peer(self) -> None:
+        """End the effect of `await_a_peer`; raises `TokenFileError`."""
+        with self._locked():
+            self._pending_path.unlink(missing_ok=True)
+
     def current(self) -> RevokedUsers:
         """Return the revocations in force; the same object as long as they do not change."""
         if (now := self._clock()) - self._looked >= RELOAD_S:
@@ -118,7 +151,7 @@ class Revocations:
                 try:
                     self.check()
                 except TokenFileError as error:
-                    log(logging.ERROR, "the file of revoked users is ignored", error=str(error))
+                    log(logging.ERROR, "a file of revocations is ignored", error=str(error))
         return self._users
 
     def applied_to(self, user: Caller) -> Caller:
@@ -129,27 +162,35 @@ class Revocations:
 
         """
         if self._ends(user):
-            raise GatewayError(
-                "the operator has revoked this user's tokens",
-                where=REVOKED_USER,
-                hint="a token that is issued later works, unless the user is banned for some days",
-                code="gateway.token",
-            )
+            raise self._refusal(user)
         return replace(
             user,
             is_valid=lambda: user.is_valid() and not self._ends(user),
             is_revoked=lambda: user.is_revoked() or self._ends(user),
         )
 
+    def _key(self, caller: Caller) -> str:
+        return user_id(caller.name)
+
+    def _refusal(self, caller: Caller) -> GatewayError:  # noqa: ARG002  for tokens
+        return GatewayError(
+            "the operator has revoked this user's tokens",
+            where=REVOKED_USER,
+            hint="a token that is issued later works, unless the user is banned for some days",
+            code="gateway.token",
+        )
+
     def require_fetched(self) -> None:
         """Raise `RevocationsPendingError` while a peer may know of further revocations."""
         if not self.fetched.is_set():
-            raise RevocationsPendingError(
-                "the relay has just started, and asks its peers which users are revoked",
-                where="revoked users",
-                hint="try again shortly, or at another relay",
+            error = RevocationsPendingError(
+                f"the relay has just started, and asks its peers which {self.subjects} are revoked",
+                where=f"revoked {self.subjects}",
+                hint="try again shortly, or at another relay; a new relay needs one running peer",
                 code="gateway.busy",
             )
+            error.hold = self.hold
+            raise error
 
     async def hold(self) -> None:
         """Wait until `require_fetched` passes, for `HOLD_S` at most."""
@@ -158,7 +199,7 @@ class Revocations:
 
     def _ends(self, user: Caller) -> bool:
         users = self.current()
-        found = users.get(user_id(user.name)) if users else None
+        found = users.get(self._key(user)) if users else None
         return found is not None and user.issued_ms <= found.until_ms
 
     def revoke(self, user: str, now_ms: int, ahead_ms: int, lifetime_ms: int) -> Revocation:
@@ -207,7 +248,7 @@ class Revocations:
     def _locked(self) -> Iterator[None]:
         """Keep other writers out, in this process and others."""
         try:
-            with locked(self._path.with_name(REVOKED_LOCK), wait_s=self._lock_wait_s):
+            with locked(self._lock_path, wait_s=self._lock_wait_s):
                 yield
         except OSError as error:
             raise self._fault(str(error.strerror), "check the disk and the permissions") from error
@@ -227,7 +268,7 @@ class Revocations:
             check_version(
                 loaded.get("version"),
                 supported=_VERSION,
-                name="the file of revoked users",
+                name=f"the file of revoked {self.subjects}",
                 where=self._path,
                 error=TokenFileError,
             )
@@ -241,7 +282,7 @@ class Revocations:
 
     def _fault(self, why: str, hint: str = "") -> TokenFileError:
         return TokenFileError(
-            f"cannot use the file of revoked users: {why}",
+            f"cannot use the file of revoked {self.subjects}: {why}",
             where=str(self._path),
             hint=hint or "remove it; the relay's peers then send theirs",
         )

@@ -1,0 +1,35 @@
+"""Waits until the peers of a running relay have saved its revocations."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from luxrelay._relay.core.access.revocations import Revocations, digest_of
+from luxrelay.cli._deadline import Deadline
+from luxrelay.cli._running_relay import status_of
+from luxrelay.node.config import NodeConfig
+
+_LOOK_S: Final = 0.2
+_AGAIN: Final = "the revocation is kept and passed on; repeat this command until it succeeds"
+
+
+def unconfirmed(config: NodeConfig, revocations: Revocations, wait_s: int) -> list[str]:
+    """Return a line for each relay at which the revocations may not hold yet, and the remedy."""
+    if not config.gossip_peers:
+        return []
+    deadline = Deadline(wait_s)
+    while (status := status_of(config.data_dir)) is not None:
+        if "revocations" not in status:
+            return ["the running relay cannot tell what its peers have; upgrade it", _AGAIN]
+        revocations.check()  # the relay adds what its peers send
+        digest = digest_of(revocations.current())
+        lines = [
+            f"{peer} has not confirmed: {each['obstacle'] or 'it has not answered yet'}"
+            for peer, each in status["revocations"][revocations.subjects].items()
+            if each["confirmed"] != digest
+        ]
+        if not lines:
+            return []
+        if not deadline.pause(_LOOK_S):
+            return [*lines, _AGAIN]
+    return ["this relay does not run here, so its peers have not been told", _AGAIN]
