@@ -27,8 +27,7 @@ _YOUNG_STORES: Final = (
 )
 _LAST_RELAY: Final = (
     "It is the last relay of its cluster. Its private topics, groups and erasure orders go with "
-    "its store, and so do its answers on earlier periods. Keep it stopped for a minute before it "
-    "starts on a new disk, because its messages may be dated that far ahead."
+    "its store, and so do its answers on earlier periods."
 )
 
 

@@ -23,6 +23,7 @@ from mock_partner import MockPartner
 from partner_lies import frame, mark, new_sender, now_ms, signed
 from ports import held_port
 
+from luxrelay._relay.core.resolved.values import AHEAD_MS
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Outgoing, Query
 from luxrelay.errors import LuxRelayError
@@ -259,6 +260,8 @@ class Closing(Workload):
             self._wiped_at[relay.name] = time.monotonic()
             relay.wipe()
         bring_back(self.run, relay)
+        if not relay.peers():  # it does not vouch for its first minute
+            time.sleep(AHEAD_MS / 1000)
         self._recorded_ms = now_ms()
 
     def _raise_errors(self) -> None:

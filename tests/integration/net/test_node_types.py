@@ -229,3 +229,22 @@ def test_peers_and_doctor_know_the_roles(new_node, eventually, capsys, monkeypat
         assert "configure the peers to carry it" not in said
     relay.process.kill()
     eventually(lambda: "a running relay in gossip.bootstrap" in run(light, "doctor"))
+
+
+@pytest.mark.long
+def test_light_nodes_behind_a_relay_that_is_cut_off_do_not_confirm_each_other(new_node, eventually):
+    seed = Node(new_node, "seed").start()
+    relay = Node(new_node, "relay", seed=seed).start()
+    first = Node(new_node, "first", "light", relay, store={"ttl_ms": 8_000}).start()
+    second = Node(new_node, "second", "light", relay, store={"ttl_ms": 8_000})
+    second.process.sections["gossip"]["bootstrap"].append(first.at.gossip[0])
+    second.start()
+    seed.process.kill()
+    for node in relay, first, second:
+        eventually(lambda at=node: len(at.status()["peers"]) == 2)
+    eventually(lambda: {x.get("role") for x in relay.status()["peers"].values()} == {"light"})
+
+    first.send(3, 10)
+
+    eventually(lambda: metric(second.at, STORED_BYTES) == 30)
+    assert "them: 3 " in eventually(lambda: problems(first.at).get("only-copy-lost"), 60)

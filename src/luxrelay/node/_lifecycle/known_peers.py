@@ -72,7 +72,8 @@ class KnownPeers:
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             self.unknown = True
             log(logging.WARNING, "the file of peers is unreadable", error=str(error))
-        self.store_replaced = bool(self.earlier) and self._saved_store != store_id
+        self.names_another_store = self._saved_store != store_id
+        self.store_replaced = bool(self.earlier) and self.names_another_store
         """The relay had peers, and another store."""
         self._seen_at = dict.fromkeys(sorted(self.earlier)[:PEERS_MAX], 0.0)
         self._written: bytes | None = None

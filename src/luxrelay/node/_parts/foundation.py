@@ -32,6 +32,7 @@ from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip import GossipRouter, PeerId, peer_id_of, topic_for_namespace
 from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.node._certificates.in_use import Certificates
+from luxrelay.node._lifecycle.former_store import has_run_before
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node._lifecycle.repair import names_peers
 from luxrelay.node._parts.peering import (
@@ -142,6 +143,8 @@ def base_of(
     known = KnownPeers(
         config.data_dir, store_id(store), store_is_new=store_is_new, admits=membership.admits
     )
+    # The peers of a cluster have what a former store has acknowledged, or report its loss.
+    is_successor = not membership.cluster and has_run_before(config, known) and store_is_new
     resolved = resolved_of(
         config,
         store,
@@ -151,6 +154,7 @@ def base_of(
         host=host,
         clock_ms=clock.now_ms,
         is_outdated=known.ran_without_marks,
+        follows_a_lost_store=is_successor,
     )
     return BaseParts(
         config=config,

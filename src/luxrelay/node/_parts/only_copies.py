@@ -54,7 +54,10 @@ def only_copies_of(base: BaseParts, ingest: Ingest, driver: GossipDriver) -> Onl
         is_light=is_light,
     )
     confirmers = Confirmers(
-        gossip, subscribers, lambda x: x in listed or driver.book.was_dialled(x), is_cut_off
+        gossip,
+        subscribers,
+        lambda x: x in listed or driver.book.was_dialled(x),
+        lambda: is_light or is_cut_off(),
     )
     keeper = OnlyCopyKeeper(
         base.store,

@@ -26,6 +26,7 @@ def resolved_of(
     host: RelayHost,
     clock_ms: Callable[[], int],
     is_outdated: bool,
+    follows_a_lost_store: bool,
 ) -> ResolvedTime:
     """Return it as the store has saved it."""
 
@@ -49,6 +50,7 @@ def resolved_of(
         is_open=config.peering.on_open_network or follows,
         clock_ms=clock_ms,
         is_outdated=is_outdated,
+        follows_a_lost_store=follows_a_lost_store,
         # With more of them than the cluster has relays, some belong to another cluster.
         sync_peers=config.sync_peers if len(config.sync_peers) <= len(config.gossip_peers) else (),
     )

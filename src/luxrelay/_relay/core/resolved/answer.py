@@ -65,7 +65,7 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
     carried = [known_since(table.carried, each) for each in question.ttls_ms]
     if not carried or None in carried:
         return unknown(table, question, NOT_CARRIED)
-    known_ms = max([table.since_ms, *filter(None, carried)])
+    known_ms = max([table.since_ms, table.vouches_from_ms, *filter(None, carried)])
     reason = "the period begins before this relay's records" * (question.since_ms < known_ms)
     shares = {source.name: _shared_with(table, source, question) for source in table.shared}
     untimed, passing = _unshared(table, question), ""
@@ -113,7 +113,7 @@ def resolve(table: ResolvedTable, question: PeriodQuery) -> Resolution:
 def _may_be_changing(table: ResolvedTable, source: MarkSource) -> bool:
     """Return whether a source's unknown row may be due to a change that is under way."""
     time_ms = table.rows[source].time_ms
-    # No mark moves a row in its first 30 s, so an answer to a mark also shows a recent release.
+    # No mark moves a row in its first 30 s, so an answer to a mark counts too.
     has_marks = time_ms > table.joined_ms(source) or source in table.peer_floors
     return has_marks and time_ms > table.taken_ms - PASSING_MS
 

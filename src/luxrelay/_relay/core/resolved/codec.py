@@ -126,6 +126,7 @@ def encode_records(table: ResolvedTable) -> bytes:
         terms=table.terms,
         peer_terms=table.peer_terms,
         undelivered=_by_source(table.undelivered, _spans),
+        vouches_from=table.vouches_from_ms,
         settled=table.settled_ms,
         headers_only=_dates(table.headers_only),
     )
@@ -165,6 +166,7 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
                 for relay, each in found.get("deliveries", {}).items()
             },
             undelivered=_sources_in(rest.get("undelivered", {}), _spans_in),
+            vouches_from_ms=_time_in(rest.get("vouches_from", 0)),
             settled_ms=_time_in(rest.get("settled", max(ends, default=0))),
             headers_only=_dates_in(rest.get("headers_only", {})),
         )

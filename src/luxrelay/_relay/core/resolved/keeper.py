@@ -46,6 +46,7 @@ _RECORDS: Final = attrgetter(
     "terms",
     "peer_terms",
     "undelivered",
+    "vouches_from_ms",
     "settled_ms",
     "headers_only",
 )

@@ -77,6 +77,7 @@ class ResolvedTime:
         is_open: Whether the relay is on the open network.
         clock_ms: The clock by which the relay accepts messages.
         is_outdated: Whether the store has been used since the table was saved, without records.
+        follows_a_lost_store: Whether the store is new, and no peer knows what the last one had.
         sync_peers: The sync addresses of the other relays of its cluster.
 
     """
@@ -93,6 +94,7 @@ class ResolvedTime:
         is_open: bool,
         clock_ms: Callable[[], int],
         is_outdated: bool = False,
+        follows_a_lost_store: bool = False,
         sync_peers: Sequence[str] = (),
     ) -> None:
         self.sync_peers = sync_peers
@@ -104,6 +106,8 @@ class ResolvedTime:
         store.reopened.subscribe(self._divide)
         saved = None if is_outdated else saved_table(store)
         self.book = book = ResolvedBook(MarkSource(peer_text(own)), saved, now_ms := clock_ms())
+        if follows_a_lost_store:  # its messages may be dated ahead of now
+            book.table = book.table._replace(vouches_from_ms=now_ms + AHEAD_MS)
         self._through_at: Mapping[bytes, float] = {}
         """For each open link with marks, when it last had no backlog."""
         self.exchange = MarkExchange(book, membership, own, self._arrivals, clock_ms)

@@ -346,6 +346,8 @@ class ResolvedTable(NamedTuple):
     """By the peer id of a partner's relay, or of a peer that `MarkPosition.forwards`."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
     """For each member, this firm's messages that it lacked when their topics stopped crossing."""
+    vouches_from_ms: int = 0
+    """If later than ``since_ms``: a former store of this relay may have had earlier messages."""
     settled_ms: int = 0
     """The end of the last interval in ``shared`` from the table's first format. Its loss was
     reported at once, so waiting for the member now would reopen closed periods."""

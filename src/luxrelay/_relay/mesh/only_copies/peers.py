@@ -42,8 +42,8 @@ class Confirmers:
         gossip: Has the connected peers.
         subscribers: Returns the connected peers that follow a topic.
         was_dialled: Returns whether this node has chosen a peer.
-        is_cut_off: Returns whether the node has lost the network. A light node, which forwards
-            nothing, then confirms nothing.
+        needs_a_relay: Returns whether this node is a light one, or has lost the network. The word
+            of a light node, which forwards nothing, then does not count.
 
     """
 
@@ -52,9 +52,9 @@ class Confirmers:
         gossip: GossipState,
         subscribers: Callable[[NamespaceId], Sequence[PeerId]],
         was_dialled: Callable[[PeerId], bool],
-        is_cut_off: Callable[[], bool] = bool,
+        needs_a_relay: Callable[[], bool] = bool,
     ) -> None:
-        self._is_cut_off = is_cut_off
+        self._needs_a_relay = needs_a_relay
         self._taken_at: OrderedDict[NamespaceId, float] = OrderedDict()
         """When a chosen relay has last confirmed a message of each topic."""
         self._gossip, self._subscribers, self._was_dialled = gossip, subscribers, was_dialled
@@ -90,7 +90,7 @@ class Confirmers:
         )
         if now < turns.asked_at + first_s:
             return None
-        skipped = {NodeRole.LIGHT} if self._is_cut_off() else set()
+        skipped = {NodeRole.LIGHT} if self._needs_a_relay() else set()
         hellos = ((peer, link.hello) for peer, link in self._gossip.links.items())
         relays = [peer for peer, hello in hellos if hello is not None and hello.role not in skipped]
         subscribers = set(self._subscribers(topic))

@@ -1,0 +1,25 @@
+"""Whether a relay without peers may have acknowledged messages on a store that it has lost."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from luxrelay._base.os.files import write_whole
+from luxrelay.node._lifecycle.known_peers import KnownPeers
+from luxrelay.node.config import NodeConfig
+
+HAS_RUN_FILE: Final = "has-run"
+"""An empty file in ``node.keys_dir``, which outlasts the data folder."""
+
+
+def has_run_before(config: NodeConfig, known: KnownPeers) -> bool:
+    """Return False only if the relay's identity is known to be unused; note this run."""
+    if config.keys_dir is None:
+        return known.unknown or known.names_another_store
+    if (path := config.keys_dir / HAS_RUN_FILE).exists():
+        return True
+    try:
+        write_whole(path, b"")
+    except OSError:  # an earlier run could not write it either
+        return True
+    return False
