@@ -19,11 +19,12 @@ from unittest.mock import patch
 
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.errors import LuxRelayError
 
 from . import seams
 from .law import Law
 from .relay import ALL_LIES, Relay, Setting
-from .spark import CHECKPOINTS, Killed, Query, read_batch
+from .spark import CHECKPOINTS, Killed, Query, plan_batch
 from .world import START_MS, Lane, Violation, World, listed
 
 MINUTE_MS = 60_000
@@ -39,12 +40,14 @@ SELECTIONS = {
 }
 _HARMLESS = """outages kills interruptions tokens narrow_tasks narrow_tokens unequal_ttls long_topic
 unequal_topics late_cycles forgetting skew lag late_payloads returns basic_relays old_checkpoint
-changed_relays changed_topics starts limits batch_reads"""
-_LOSSY = "stops slow_tasks eviction blob_ttl erasure skips restarts partitions no_payloads"
+changed_relays changed_topics starts limits batch_reads other_starts copies clusters"""
+_LOSSY = (
+    "stops slow_tasks eviction blob_ttl erasure skips restarts partitions no_payloads large_reads"
+)
 FEATURES = {
     "healthy": _HARMLESS.split(),
     "faulty": f"{_HARMLESS} {_LOSSY} wipes short_memory".split(),
-    "liar": f"{_HARMLESS} {_LOSSY}".split(),
+    "liar": f"{_HARMLESS} {_LOSSY}".replace(" clusters", "").split(),
 }
 _TOGETHER = (
     "changed_relays unequal_ttls",
@@ -57,6 +60,9 @@ _TOGETHER = (
     "forgetting returns restarts",
     "lag late_payloads outages",
     "batch_reads stops outages",
+    "starts other_starts",
+    "copies stops batch_reads",
+    "clusters outages",
 )
 """Features that act on each other; each history has one of these groups."""
 _BATCHES_MAX = 120
@@ -73,6 +79,8 @@ class Job:
     starts_latest: bool = False
     starting_ms: int = 0
     starting_seqs: dict = field(default_factory=dict)
+    ahead: int = 0
+    """The option names sequences this far above `starting_seqs`, which nobody has sent."""
     more: dict = field(default_factory=dict)
 
     @property
@@ -83,9 +91,16 @@ class Job:
     def names_topics(self):
         return self.selection[0] != "namespaces"
 
+    @property
+    def from_earliest(self):
+        more = {x: y for x, y in self.more.items() if x != "startingOffsets"}
+        return replace(
+            self, starts_latest=False, starting_ms=0, starting_seqs={}, ahead=0, more=more
+        )
+
     def options(self, token_file):
         tokens = {relay.address: str(token_file) for relay in self.relays if relay.setting.gateway}
-        seqs = {lane.id.hex(): seq for lane, seq in self.starting_seqs.items()}
+        seqs = {lane.id.hex(): seq + self.ahead for lane, seq in self.starting_seqs.items()}
         options = {
             "relays": ",".join(relay.address for relay in self.relays),
             self.selection[0]: self.selection[1],
@@ -177,7 +192,8 @@ class History:
         ttl_ms = self.ttl_ms * (rng.choice([1, 3, 10]) if "unequal_ttls" in self.has else 1)
         if self.kind == "liar" and name == "B":
             return Setting(ttl_ms, lying=True)
-        is_basic = chance("basic_relays", 0.3)
+        cluster = (2 if name == "ABC"[count - 1] else 1) if "clusters" in self.has else 0
+        is_basic = not cluster and chance("basic_relays", 0.3)
         has_tokens = not self.has.isdisjoint({"tokens", "narrow_tasks", "narrow_tokens"})
         gateway = has_tokens and not is_basic and rng.random() < 0.85
         # The liar's word counts for a topic that no other relay offers, so the first has them all.
@@ -199,6 +215,7 @@ class History:
             forgotten_max=2 if forgets and chance("short_memory", 0.8) else 1_000_000,
             skew_ms=rng.randrange(-4_000, 4_000) if "skew" in self.has else 0,
             is_basic=is_basic,
+            cluster=cluster,
         )
 
     def _draw_relays(self):
@@ -206,6 +223,8 @@ class History:
         relays = self.world.relays
         count = self.rng.randint(1, len(relays)) if "changed_relays" in self.has else len(relays)
         some = self.rng.sample(relays, count)
+        if count == 1 and {*some[0].setting.denies} & {*TOPICS}:  # an only relay must deny none
+            some = relays
         return (*some, *(relays[:1] if self.kind == "liar" and relays[0] not in some else ()))
 
     def _draw_selection(self):
@@ -234,8 +253,12 @@ class History:
             more |= rng.choice([{"maxRowsPerTrigger": 3}, {"maxBytesPerTrigger": 1_500}])
         job = Job(relays, self._draw_selection(), rng.random() < 0.6, more=more)
         job = replace(job, passes_erasures=self.chance("erasure", 0.5))
-        lanes = [lane for lane in self.lanes if lane.topic in job.topics]
-        match rng.randrange(3) if "starts" in self.has else None:
+        return self._with_start(job) if "starts" in self.has else job
+
+    def _with_start(self, job):
+        rng, job = self.rng, job.from_earliest
+        lanes = [lane for lane in self.lanes if lane.topic in job.topics and not lane.cluster]
+        match rng.randrange(5):
             case 0:
                 return replace(job, starts_latest=True)
             case 1:
@@ -243,6 +266,8 @@ class History:
             case 2 if lanes:
                 lane = rng.choice(lanes)
                 return replace(job, starting_seqs={lane: rng.randint(1, lane.last_seq)})
+            case 3 if lanes:
+                return replace(job, starting_seqs={lanes[-1]: lanes[-1].last_seq}, ahead=20)
         return job
 
     # The plot.
@@ -258,7 +283,10 @@ class History:
         if rng.random() < 0.5:
             self.publish()
         self.job = self._draw_job()
-        start = {x: getattr(self.job, x) for x in ("starts_latest", "starting_ms", "starting_seqs")}
+        start = {
+            x: getattr(self.job, x)
+            for x in ("starts_latest", "starting_ms", "starting_seqs", "ahead")
+        }
         start["starting_ms"] = start["starting_ms"] and start["starting_ms"] - START_MS
         self.tell(f"options: {self.job.more | {x: y for x, y in start.items() if y}}")
         steps = {
@@ -275,6 +303,8 @@ class History:
             self.wipe: 0.6 * ("wipes" in self.has),
             self.batch_read: 1 * ("batch_reads" in self.has),
             self.downgrade_checkpoint: 0.7 * ("old_checkpoint" in self.has),
+            self.copy_offsets: 1.5 * ("copies" in self.has),
+            self.large_read: 0.4 * ("large_reads" in self.has),
             self.lie: 3 * (self.kind == "liar"),
         }
         for step in (self.trigger, *rng.choices([*steps], [*steps.values()], k=rng.randint(8, 24))):
@@ -321,7 +351,8 @@ class History:
         was_calm, self._is_calm, before = self._is_calm, True, self.query.committed
         for _ in range(2):  # an idle query need not write offsets
             if topics := [x for x in sorted(self.job.topics) if self._carriers(x, self.job.relays)]:
-                self.send(self._new_lane(topics[0]), 1, plain=True)
+                carriers = self._carriers(topics[0], self.job.relays)
+                self.send(self._new_lane(topics[0], carriers), 1, plain=True)
             self.catch_up()
         self._is_calm = was_calm
         is_sound = not any(x.lies or x.is_impaired for x in self.job.relays)
@@ -353,12 +384,34 @@ class History:
         selection = self._draw_selection() if has_other else self.job.selection
         self.job = replace(self.job, relays=relays, selection=selection)
 
+    def copy_offsets(self):
+        """Go on with a new query, or for once with a batch read, from the query's offset."""
+        self.catch_up()
+        if not (self.query.committed or {}).get("complete") or self.query.logged is not None:
+            return
+        if self.query.reader is None or self.law.old_checkpoint:
+            return
+        self.stop()
+        if "stops" in self.has:
+            self.long_stop()
+        job = self.job.from_earliest
+        if self.chance("batch_reads", 0.5):
+            self._read_from(
+                replace(job, more=job.more | {"startingOffsets": json.dumps(self.query.committed)})
+            )
+            return
+        self.tell("a new query goes on from its offset")
+        self.job = replace(job, more=job.more | {"startingOffsets": self.query.begin_again()})
+        self.catch_up()
+
     def downgrade_checkpoint(self):
         """Give the checkpoint one of the formats without a version."""
         self.settle()
         self.catch_up()
         if self.query.committed is None or self.query.logged is not None:
             return
+        if "clusters" in self.has or "from" in self.query.committed:
+            return  # those formats have no keys for them
         release = self.rng.choice(CHECKPOINTS)
         if release < "0.6" and self.query.status.missing:
             return  # that release would have judged these ranges in its own way
@@ -374,9 +427,15 @@ class History:
 
     # Senders.
 
-    def _new_lane(self, topic):
+    def _new_lane(self, topic, origins=None):
+        """Return a new sender, or a known one at another cluster."""
         skew_ms = self.rng.randrange(-15_000, 15_000) if "skew" in self.has else 0
-        self.lanes.append(Lane(topic, len(self.lanes) + 1, skew_ms))
+        clusters = sorted({x.setting.cluster for x in origins or self.world.relays})
+        cluster = self.rng.choice(clusters) if any(clusters) else 0
+        known = {x.sender for x in self.lanes if x.topic == topic}
+        known -= {x.sender for x in self.lanes if x.cluster == cluster}
+        sender = max(known) if known and self.chance("clusters", 0.8) else len(self.lanes) + 1
+        self.lanes.append(Lane(topic, sender, skew_ms, cluster))
         return self.lanes[-1]
 
     def _carriers(self, topic, relays):
@@ -393,8 +452,8 @@ class History:
         ]
         if lanes and rng.random() < 0.6:
             lane = rng.choice(lanes)
-        elif self._origins(topic):
-            lane = self._new_lane(topic)
+        elif origins := self._origins(topic):
+            lane = self._new_lane(topic, origins)
         else:
             return
         self.send(lane, rng.choice([1, 1, 2, 4, 8]))
@@ -411,11 +470,12 @@ class History:
         origins = (
             self._carriers(lane.topic, self.job.relays) if plain else self._origins(lane.topic)
         )
+        origins = [x for x in origins if x.setting.cluster == lane.cluster]
         if not origins:
             return
         origin, chance = rng.choice(origins), (lambda *_: False) if plain else self.chance
         others = [x for x in self.world.relays if x is not origin]
-        others = [x for x in others if lane.topic not in x.setting.lacks]
+        others = [x for x in others if x.gets(lane)]
         is_empty = not any(x.store.head(lane.id).messages for x in self.world.relays)
         if lane.messages and is_empty and not self.world.last_event_ms and chance("restarts", 0.7):
             lane.last_seq = origin.store.head(lane.id).latest_seq
@@ -511,7 +571,7 @@ class History:
                 self.world.later(delay_ms, partial(self._refill, relay, newest=False))
 
     def _refill(self, relay, *, newest):
-        for lane in (each for each in self.lanes if each.topic not in relay.setting.lacks):
+        for lane in (each for each in self.lanes if relay.gets(each)):
             for message in lane.messages[-1:] if newest else lane.messages:
                 if any(each.holds(message) for each in self.world.relays):
                     self._copy(message, relay, 0)
@@ -524,7 +584,7 @@ class History:
         scope, target, covered = self.rng.choice(
             [
                 (OrderScope.MESSAGE, message.content_id, [message]),
-                (OrderScope.LANE, lane.id, lane.messages),
+                (OrderScope.LANE, lane.id, [x for x in self.law.records if x.lane.id == lane.id]),
                 (
                     OrderScope.TOPIC,
                     topic_namespace(lane.topic),
@@ -570,7 +630,8 @@ class History:
         if step == "a task" and self.chance("slow_tasks", 0.15):
             self.tell("a task starts late")
             self.wait(self.ttl_ms + 5_000)
-        if self.chance("kills", 0.1):
+        is_first = self.query.committed is None
+        if self.chance("kills", 0.1) or (is_first and self.chance("other_starts", 0.3)):
             self.tell(f"the driver is killed before {step}")
             raise Killed
         self._arm()
@@ -586,12 +647,16 @@ class History:
         return self.rng.random() < 0.3, self.rng.random() < 0.25
 
     def _start(self):
+        if self.query.logged is not None and self.chance("other_starts", 0.8):
+            self.job = self._with_start(self.job)
+            self.tell(f"other starting options: {self.job.options(self.token_file)}")
         job = replace(self.job, strict=False) if self._accepts_loss else self.job
         older, self._available_now = self._draw_run()
         how = ["strict" if job.strict else "lax", *["passErasures"] * job.passes_erasures]
         how += ["PySpark 4.1"] * older + ["availableNow"] * self._available_now
         self.tell(f"the query starts: {job.selection[1]} at {[*job.relays]}, {', '.join(how)}")
-        self.law.starts(job)
+        is_new = self.query.logged is None and self.query.committed is None
+        self.law.starts(job, is_new=is_new and "startingOffsets" not in job.more)
         options = job.options(self.token_file)
         self.query.start(options, older=older, available_now=self._available_now)
 
@@ -612,6 +677,10 @@ class History:
             return True
         except Exception as error:  # noqa: BLE001  the law judges it
             self.tell(f"the query fails: {self._shown(error)}")
+            if "startingOffsets names" in str(error) and query.committed is None:
+                self.law.check_refused_start(self.job)
+                self.job, query.reader = self.job.from_earliest, None
+                return True
             self.law.failed(error)
             self._accepts_loss |= error.code == "archive.data_loss" or not self.law.was_impaired
             query.reader = None
@@ -691,14 +760,48 @@ class History:
             self._accepts_loss = False
             self.stop()
 
+    def _read_from(self, job):
+        """Read what follows the query's offset, which `job` has."""
+        self.tell("a batch read goes on from its offset")
+        self._note_faults()
+        unread = [x for x, y in self.law.records.items() if y.due_from and not y.delivered]
+        deleted = [x for x in unread if self.law.is_lost_for_certain(x, job)]
+        try:
+            rows = plan_batch(self.world, job.options(self.token_file))(str)
+        except Exception as error:  # noqa: BLE001  the law judges it
+            self.tell(f"it fails: {self._shown(error)}")
+            self.law.check_error(error)
+            if not (self.law.was_impaired or self.law.may_have_lost()):
+                raise Violation("needless failure", "nothing is gone since the offset") from None
+            return
+        stored = [x for x in unread if self.law.holders(x, job) and not self.law.was_impaired]
+        self.law.check_batch_read(rows, stored + deleted * job.strict)
+
+    def large_read(self):
+        """Read a lane that is divided among tasks, and that expires before the first of them."""
+        job = replace(self.job.from_earliest, strict=True, more={"numPartitions": 2})
+        self._note_faults()
+        topic = min(job.topics)
+        if self.law.was_impaired or not (carriers := self._carriers(topic, job.relays)):
+            return
+        lane = self._new_lane(topic, carriers)
+        lane.size = 600_000
+        self.send(lane, 4, plain=True)
+        lane.size = 0
+        self._check_read(job, late_ms=self.ttl_ms + 5_000)
+
     def batch_read(self):
-        job = replace(self.job, starts_latest=False, starting_ms=0, starting_seqs={})
-        lanes = [lane for lane in self.lanes if lane.topic in job.topics]
+        job = self.job.from_earliest
+        lanes = [lane for lane in self.lanes if lane.topic in job.topics and not lane.cluster]
         if lanes and self.rng.random() < 0.5:
             lane = self.rng.choice(lanes)
             job = replace(job, starting_seqs={lane: self.rng.randrange(lane.last_seq)})
         if self.rng.random() < 0.5:
             self.fault()
+        self._check_read(job)
+
+    def _check_read(self, job, late_ms=0):
+        lanes = [lane for lane in self.lanes if lane.topic in job.topics]
         start = f", after {job.starting_seqs}" * bool(job.starting_seqs)
         how = "strict" if job.strict else "lax"
         self.tell(f"a {how} batch read of {job.selection[1]} at {[*job.relays]}{start}")
@@ -715,19 +818,25 @@ class History:
         narrow_only = not any(x.fault or x.narrowed for x in job.relays)
 
         def between(_):
-            if self.chance("slow_tasks", 0.2):
+            if not late_ms and self.chance("slow_tasks", 0.2):
                 self.wait(self.ttl_ms + 5_000)
 
         try:
-            rows = read_batch(self.world, job.options(self.token_file), between)
+            action = plan_batch(self.world, job.options(self.token_file))
+            self.wait(late_ms)
+            rows = action(between)
         except Exception as error:  # noqa: BLE001  the law judges it
             self.tell(f"it fails: {self._shown(error)}")
             self.law.check_error(error)
             if self.law.is_uncontradicted(error, job):
                 return
+            if "startingOffsets names" in str(error):
+                self.law.check_refused_start(job)
+                return
             is_gone = any(y and not self.law.holders(x, job) for x, y in before.items())
             is_gone |= any(not before[message] for message in asked)
             is_loss = error.code == "archive.data_loss"
+            is_gone &= not (late_ms and is_loss)  # what precedes a lane's first row fails nothing
             is_impaired = self.law.was_impaired or (
                 any(relay.is_impaired for relay in job.relays) and not any(before.values())
             )
@@ -738,3 +847,22 @@ class History:
         # With a fault at its planning, a batch read only warns.
         is_exact = narrow_only and (job.strict or not self.law.was_impaired)
         self.law.check_batch_read(rows, stored * is_exact + deleted * job.strict)
+        if not job.starting_seqs and self.rng.random() < 0.5:
+            self._act_again(job, action)
+
+    def _act_again(self, job, action):
+        """Run the tasks of a batch read once more, after its topics have moved on."""
+        began_ms = self.world.now_ms + 1
+        self.pause()
+        self.publish()
+        self.tell("a second action runs the same tasks")
+        self._note_faults()
+        selected = [x for x in self.law.records if x.topic in job.topics]
+        before = [x for x in selected if self.law.holders(x, job)]
+        try:
+            rows = action(str)
+        except LuxRelayError:  # the plan may be too old
+            return
+        # A relay that was away at the planning, or a copy that fills a hole, is not looked for.
+        newest = [x for x in before if self.law.holders(x, job) and x.sent_ms >= began_ms]
+        self.law.check_batch_read(rows, [] if self.law.was_impaired else newest)

@@ -1,8 +1,8 @@
 """The law of the Spark source, checked against what the relays have acknowledged and deleted.
 
 A message is *due* if a listed honest relay has acknowledged it, the options select it, and it lies
-after the start. What was deleted before its topic's first micro-batch is not due, and an added
-relay counts only for what is still within the retention.
+after the start that the checkpoint began with. What was deleted before its topic's first
+micro-batch is not due, and an added relay counts only for what is still within the retention.
 
 1. Conservation. Once faults end, the committed batches have each due message once, or a reported
    loss covers it: `lost` counts it, it lies in `missed`, or `disputed_losses` names its relay.
@@ -103,7 +103,7 @@ class Law:
         self._missed, self.lost = [], 0
         self.was_impaired = False
         """A listed honest relay has had a fault during the current step."""
-        self._was_wiped = self._is_in_batch = False
+        self._was_wiped = self._is_in_batch = self._has_changed = False
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
         self._last_lax_rows, self._may_miss = [], False
@@ -142,11 +142,16 @@ class Law:
             record.acknowledged.discard(relay)
             record.due_from.discard(relay)
 
-    def starts(self, job):
+    def starts(self, job, *, is_new):
+        """Note a run; ``is_new`` if it has no checkpoint, so that its starting options count."""
+        if is_new and job != self._first_job:
+            self._selected_until = {}
         for record in self._dropped_by_tasks:
             record.due_from.clear()
-        self.job, self._first_job = job, self._first_job or job
+        self.job, self._first_job = job, job if is_new else self._first_job
         self._ever_listed.update(job.relays)
+        first = self._first_job
+        self._has_changed |= (job.selection, job.relays) != (first.selection, first.relays)
         self._counted &= self._pairs(job)
         for message, record in self.records.items():
             record.due_from = {x for x in record.due_from if (x, message.topic) in self._counted}
@@ -193,7 +198,8 @@ class Law:
             is_repeat = record.delivered > 1 and seqs.count(message.header.seq) == 1
             if is_repeat and not self._is_forgotten(message, job):
                 raise Violation("repeat", f"{message} is delivered again")
-            if message.topic not in self._selected_until:
+            is_early = message.header.timestamp < self._first_job.starting_ms
+            if is_early or message.topic not in self._selected_until:
                 raise Violation("foreign row", f"no options have selected {message}")
         self._last_lax_rows = [] if self.job.strict else messages
         self.seen["rows"] += len(rows)
@@ -269,7 +275,11 @@ class Law:
         is_loss = error.code == "archive.data_loss"
         if is_loss and not self.job.strict:
             raise Violation("needless failure", "it fails for a loss with failOnDataLoss=false")
-        if self.job.strict and (gone or (is_loss and (self._may_not_know() or self._looks_lost()))):
+        if "the checkpoint is of other" in str(error) and self._has_changed:
+            self.seen["failures for other options"] += 1
+        elif self.job.strict and (
+            gone or (is_loss and (self._may_not_know() or self._looks_lost()))
+        ):
             self.seen["failures for a loss"] += 1
             for record in gone:
                 record.accepted = True
@@ -281,6 +291,27 @@ class Law:
             self.seen["failures by a liar"] += 1
         elif not self.was_impaired:
             raise Violation("needless failure", "it fails although every honest relay answers")
+
+    def check_refused_start(self, job):
+        """Check that starting offsets which the source refuses are above what the relays have."""
+        for lane, seq in job.starting_seqs.items():
+            if any(
+                x.store.head(lane.id).latest_seq >= seq + job.ahead
+                for x in job.relays
+                if x.offers(lane.topic) and not (x.is_impaired or x.lies)
+            ):
+                raise Violation("needless failure", f"it refuses to start after {lane}:{seq}")
+
+    def may_have_lost(self):
+        """Return whether a read from the query's offset has a reason to report a loss."""
+        is_gone = any(record.concerns_query for _, record in self.gone())
+        return is_gone or self._may_not_know() or self._looks_lost() or self._has_liar()
+
+    def is_lost_for_certain(self, message, job):
+        """Return whether a message was deleted by all relays while the query was stopped."""
+        record = self.records[message]
+        is_new = not (record.gone_ms or record.is_contradicted or self._has_older_part())
+        return is_new and not self.was_impaired and self.is_deleted_by_all(message, job)
 
     def _waits_for_liar(self, error):
         """Return whether the liar is too slow, and the honest relays have only the newest rows."""
@@ -320,16 +351,14 @@ class Law:
 
     def _is_after_start(self, message):
         first = self._first_job
-        return message.topic not in first.topics or (
-            message.header.timestamp >= first.starting_ms
-            and message.header.seq > first.starting_seqs.get(message.lane, 0)
-        )
+        is_above = message.header.seq > first.starting_seqs.get(message.lane, 0)
+        return is_above and message.header.timestamp >= first.starting_ms
 
     def _is_due_by_start(self, message):
         first = self._first_job
         if first.starts_latest and message.topic in first.topics:
             return self._latest_ms is not None and message.sent_ms > self._latest_ms
-        return self._is_after_start(message) and message.header.timestamp >= first.starting_ms
+        return self._is_after_start(message)
 
     def _is_forgotten(self, message, job):
         """Return whether only added relays have a message, and the others cannot name its lane."""

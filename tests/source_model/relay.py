@@ -16,6 +16,7 @@ from luxrelay._relay.core.access.visibility import Visibility
 from luxrelay._relay.core.queries import Queries
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.resolution import Resolution
 from luxrelay.errors import GatewayError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.store._topic_rules import TopicRule, TopicRules
@@ -61,6 +62,8 @@ class Setting:
     is_basic: bool = False
     """It only serves heads and messages, as an archive or another implementation does."""
     lying: bool = False
+    cluster: int = 0
+    """With a number it names its cluster, and gets no messages from another."""
 
     def store_config(self):
         rules = [TopicRule("**"), *(TopicRule(*each) for each in self.longer_ttls_ms)]
@@ -114,6 +117,7 @@ class Relay:
             ),
             clock_ms=lambda: self.now_ms,
             directory=self._names,
+            resolver=_Resolver(self) if self.setting.cluster else None,
         )
         self._cycle_at_ms = self.now_ms + self.setting.cycle_ms
 
@@ -135,6 +139,10 @@ class Relay:
     def offers(self, topic):
         """Return whether the job can read a topic here when nothing is wrong."""
         return topic not in self.setting.lacks + self.setting.denies
+
+    def gets(self, lane):
+        """Return whether a lane's messages come here from its other relays."""
+        return lane.cluster == self.setting.cluster and lane.topic not in self.setting.lacks
 
     def put(self, message, *, bare=False):
         """Return whether it has the message afterwards, or with ``bare`` its header."""
@@ -180,10 +188,12 @@ class Relay:
 
     def answer(self, name, data, metadata, timeout_s):
         """Return the encoded frames of a call, and the error that ends it or None."""
-        request = getattr(pb, _METHODS[name].input_type.name).FromString(data)
         try:
             if self.fault:
                 self._fail(timeout_s)
+            if name not in _METHODS:  # the health service
+                return [], CallFault(_CODES.UNIMPLEMENTED, "Method not found!")
+            request = getattr(pb, _METHODS[name].input_type.name).FromString(data)
             if self.setting.lying:
                 frames = self._lie(name, request, timeout_s)
             else:
@@ -256,6 +266,21 @@ class Relay:
         if call.error:
             raise CallFault(call.error, "it will not")
         return call.answers
+
+
+class _Resolver:
+    """Names a relay's cluster, and states no time."""
+
+    def __init__(self, relay):
+        self._relay = relay
+
+    @property
+    def sync_peers(self):
+        own = self._relay.setting.cluster
+        return [x.address for x in self._relay.world.relays if x.setting.cluster == own]
+
+    def ask(self, *_, **__):
+        return Resolution(state="unknown", relay=self._relay.address)
 
 
 class _Queries(Queries):

@@ -89,8 +89,10 @@ class _Channel(grpc.Channel):
     def __init__(self, world, address):
         self._call = partial(world.call, address)
 
-    def unary_unary(self, method, request_serializer, response_deserializer, *_, **__):
-        return _Method(self._call, method, request_serializer, response_deserializer)
+    def unary_unary(self, method, request_serializer=None, response_deserializer=None, *_, **__):
+        return _Method(
+            self._call, method, request_serializer or bytes, response_deserializer or bytes
+        )
 
     def unary_stream(self, *arguments, **named):
         return self.unary_unary(*arguments, **named).future

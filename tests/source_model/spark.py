@@ -2,6 +2,8 @@
 
 import json
 import pickle
+from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 from luxrelay.archive import stream_status
@@ -13,7 +15,7 @@ _KINDS_OF_KEYS = {
     "0.2": "owed scope pattern left late read lost",
     "0.3": "at again horizon complete missed",
     "0.5": "open gone policy",
-    "0.6": "began lanes plain away refused behind resolved served token planned",
+    "0.6": "began lanes plain away refused behind resolved served token",
 }
 """The kinds of keys that each release has added to the offsets, beside the lanes."""
 CHECKPOINTS = tuple(_KINDS_OF_KEYS)
@@ -37,6 +39,7 @@ class Query:
         self.logged = None
         """The end of a micro-batch that is planned and not committed."""
         self.reader = None
+        self._lost_before = 0
         self.is_older = False
         """PySpark 4.0 and 4.1 name no start when they ask for an end."""
 
@@ -79,7 +82,14 @@ class Query:
 
     @property
     def status(self):
-        return stream_status({"sources": [{"endOffset": self.committed}]})
+        found = stream_status({"sources": [{"endOffset": self.committed}]})
+        return found and replace(found, lost=found.lost + self._lost_before)
+
+    def begin_again(self):
+        """Delete the checkpoint, and return its offset; `status` goes on counting its losses."""
+        self._lost_before, offset = self.status.lost, self.committed
+        self.committed = self.reader = None
+        return json.dumps(offset)
 
     def rewrite_as(self, release):
         """Leave only those keys in the checkpoint that a release wrote."""
@@ -94,12 +104,12 @@ class Query:
         }
 
 
-def read_batch(world, options, between):
-    """Return the rows of a batch read."""
+def plan_batch(world, options):
+    """Plan a batch read; return a function that runs its tasks, as each action does."""
     source = LuxRelaySource(options)
     reader = source.reader(source.schema())
     for_tasks, world.calls = pickle.dumps(reader), 0
-    return run_tasks(world, for_tasks, reader.partitions(), between)
+    return partial(run_tasks, world, for_tasks, reader.partitions())
 
 
 def run_tasks(world, reader, tasks, between):

@@ -29,16 +29,18 @@ class Violation(BaseException):
 
 @dataclass(eq=False)
 class Lane:
-    """A sender in a topic."""
+    """A sender in a topic, at one cluster."""
 
     topic: str
     sender: int
     skew_ms: int = 0
+    cluster: int = 0
+    size: int = 0
     last_seq: int = 0
     messages: list = field(default_factory=list)
 
     def __repr__(self):
-        return f"{self.topic}#{self.sender}"
+        return f"{self.topic}#{self.sender}" + f"@{self.cluster}" * bool(self.cluster)
 
     @property
     def id(self):
@@ -47,7 +49,7 @@ class Lane:
     def sign(self, now_ms):
         """Return its next message."""
         self.last_seq += 1
-        payload = f"{self} {self.last_seq} at {now_ms}".encode()
+        payload = f"{self} {self.last_seq} at {now_ms}".encode().ljust(self.size)
         header = MsgHeader(
             namespace_id=self.id,
             seq=self.last_seq,
@@ -78,7 +80,7 @@ class Message:
 def listed(messages):
     """Return messages as text, such as ``/shop/a#1:3-5 /shop/b#2:1``."""
     runs = []
-    for message in sorted(messages, key=lambda x: (x.lane.sender, x.header.seq)):
+    for message in sorted(messages, key=lambda x: (x.lane.sender, x.lane.cluster, x.header.seq)):
         if runs and runs[-1][0] is message.lane and runs[-1][2] == message.header.seq - 1:
             runs[-1][2] += 1
         else:

@@ -83,24 +83,16 @@ def token_file(path: Path, where: str) -> TokenFileReader:
 
 def variable_token(name: str, where: str) -> str:
     """Return the token in an environment variable; raises `ArchiveArgumentError`."""
-    hint = (
-        "set it for the driver, and with spark.executorEnv.NAME for the executors; "
-        "Spark hides the value if NAME contains TOKEN"
-    )
-    token = _checked(os.environ.get(name, "").strip(), "the variable of tokenVariable", where, hint)
+    # A Python worker cannot see how its variables were set, so this holds for all of them.
     if not _REDACTED.search(name):
-        _warn_of_name(name)
-    return token
-
-
-@lru_cache(_FILES_MAX)
-def _warn_of_name(name: str) -> None:
-    """Warn once in a process; a Python worker cannot see how its variables were set."""
-    logging.getLogger("luxrelay.archive").warning(
-        "tokenVariable: if %s is set with spark.executorEnv, Spark shows the token in its UI and "
-        "event log; choose a name that contains TOKEN",
-        name,
-    )
+        raise ArchiveArgumentError(
+            "the name in tokenVariable must contain TOKEN",
+            where=where,
+            hint="rename the variable: Spark shows other spark.executorEnv settings in its UI and"
+            " event log",
+        )
+    hint = "set it for the driver, and with spark.executorEnv.NAME for the executors"
+    return _checked(os.environ.get(name, "").strip(), "the variable of tokenVariable", where, hint)
 
 
 def _checked(text: str, origin: str, where: str, hint: str) -> str:

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from luxrelay.archive.upkeep.verification import VerifyReport
 
 _GAPS_SHOWN: Final = 20
+_OPEN: Final = 3
+_UNKNOWN: Final = 5
+"""Exit codes, as those of ``luxrelay resolved``."""
 
 
 def register_audit(actions: SubParsers) -> None:
@@ -33,7 +36,8 @@ def register_audit(actions: SubParsers) -> None:
     audit = add_action(
         actions,
         "audit",
-        "report what the archive contains and lacks; exit 1 if it is incomplete",
+        "report what the archive contains and lacks; exit 1 if it is incomplete, 3 while a past"
+        " day is open, 5 if a relay cannot tell",
         "",
         _audit,
     )
@@ -95,7 +99,11 @@ def _audit(arguments: argparse.Namespace) -> int:
             print(f"{part.title}\n{table(part.head, rows)}\n")
             if len(part.rows) > len(rows):
                 print(f"… and {len(part.rows) - len(rows):,} more\n")
-    return 0 if found.complete and not (done and done.wrong) else 1
+    if found.waiting:
+        print(f"still open: {', '.join(map(str, found.waiting))}", file=sys.stderr)
+    if found.has_faults or (done and done.wrong):
+        return 1
+    return 0 if found.complete else _OPEN if found.waiting else _UNKNOWN
 
 
 def _verified(
@@ -186,6 +194,7 @@ def _audit_json(found: AuditReport) -> dict[str, Any]:
         ],
         "unreachable": list(found.unreachable),
         "unready": list(found.unready),
+        "waiting": [day.isoformat() for day in found.waiting],
         "denied": [{"topic": topic, "relay": relay} for topic, relay in found.denied],
         "lateStarts": [
             {"namespaceId": "0x" + each.namespace.hex(), "first": each.last + 1}

@@ -77,6 +77,11 @@ def register_people(actions: SubParsers) -> None:
         action="store_true",
         help="no other program is writing to the tables: also delete recent uncommitted files",
     )
+    erase.add_argument(
+        "--allow-unmatched",
+        action="store_true",
+        help="accept a target of which the archive has nothing, and keep its later messages out",
+    )
     erase.add_argument("--yes", action="store_true", help="confirm permanent deletion")
     erase.add_argument("--json", action="store_true", help="print JSON")
 
@@ -127,6 +132,7 @@ def _erase(arguments: argparse.Namespace) -> int:
             orders=arguments.orders,
             signers=signers,
             only_writer=arguments.only_writer,
+            allow_unmatched=arguments.allow_unmatched,
         )
     more = {"senders": len(senders), "dryRun": arguments.dry_run, "runId": done.run_id}
     show(arguments, removed(done) | more)

@@ -462,7 +462,10 @@ class Node:
             channels=lambda: {} if self._lent is None else self._lent.totals(),
         )
         parts.server.report_readiness(
-            lambda: parts.fitness.look().ready, parts.host.peer_id, parts.peer_fitness.reaches
+            lambda: parts.fitness.look().ready,
+            parts.host.peer_id,
+            parts.peer_fitness.reaches,
+            refilled=parts.fitness.is_refilled,
         )
         return modules
 

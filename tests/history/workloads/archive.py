@@ -85,7 +85,7 @@ class Archive(Workload):
     def _unnamed(self) -> list[tuple[str, str]]:
         """Return the messages that a relay has, the archive lacks, and the audit does not name."""
         stores = [stored_at(each, TOPIC).values() for each in self.run.cluster.relays]
-        audit = json.loads(archive_command("audit", *self.place, codes=(0, 1)))
+        audit = json.loads(archive_command("audit", *self.place, codes=(0, 1, 3, 5)))
         named = [(x["namespaceId"][2:], x["first"], x["last"]) for x in audit["gaps"]]
         named += [(x["namespaceId"][2:], x["archived"] + 1, x["head"]) for x in audit["behind"]]
         lacking = self._acknowledged() - archived(self.out).keys()

@@ -95,7 +95,9 @@ class SparkBesideLiar(Workload):
             return found
         self._service.ask_to_stop()
         wait_for(lambda: not self._service.runs, "the archive's end", COMMAND_S)
-        self._audit = json.loads(archive_command("audit", *self._place(self._honest), codes=(0, 1)))
+        self._audit = json.loads(
+            archive_command("audit", *self._place(self._honest), codes=(0, 1, 3, 5))
+        )
         return []
 
     def verdicts(self, history: Sequence[Event]) -> Iterator[Finding]:  # noqa: ARG002

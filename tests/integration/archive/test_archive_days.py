@@ -75,7 +75,7 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
 
     with bare_relay.bare_relay(tmp_path / "relay", FOR_DAYS) as relay:
         run(1, resolved_ms=TODAY - 10)
-        assert days() == (0, [("complete", 0, False), ("open", 0, False)])
+        assert days() == (3, [("complete", 0, False), ("open", 0, False)])
 
         run(2, resolved_ms=TODAY, losses=(loss,))
         code, text = audit()
@@ -130,13 +130,13 @@ def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
         for number in numbers:
             cluster.stop(number)
 
-    def archive(*words):
+    def archive(*words, code=0):
         relay = f"--relay={at(1).grpc}", f"--token-file={token}"
-        assert main(["archive", *words, f"--out={out}", "--json", *relay]) == 0
+        assert main(["archive", *words, f"--out={out}", "--json", *relay]) == code
 
-    def audited():
+    def audited(code=0):
         capsys.readouterr()
-        archive("audit")
+        archive("audit", code=code)
         said = json.loads(capsys.readouterr().out)
         return said["messages"], [day["state"] for day in said["days"][:3]]
 
@@ -151,7 +151,7 @@ def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
     order_at(2, days_ago=1)
     cluster.start(1)
     archive("ingest")
-    assert audited()[1] == ["unknown", "open", "open"], saved_days(open_folder(out))
+    assert audited(code=3)[1] == ["unknown", "open", "open"], saved_days(open_folder(out))
 
     cluster.start(2)
     threading.Thread(target=stop_when_closed, daemon=True).start()

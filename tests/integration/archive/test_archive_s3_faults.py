@@ -26,7 +26,7 @@ from luxrelay.archive.tables import delta
 from luxrelay.archive.tables.commits import change_rows
 from luxrelay.archive.tables.delta import all_rows, open_table, prepare_tables
 from luxrelay.archive.tables.folder import LOCK, MARKER, ArchiveFolder, writing
-from luxrelay.archive.tables.root import locate, s3a_settings, write_whole
+from luxrelay.archive.tables.root import locate, remove_folder, s3a_settings, write_whole
 from luxrelay.archive.upkeep import _old_files
 from luxrelay.errors import ArchiveError
 
@@ -278,3 +278,15 @@ def test_folder_markers_are_no_files_of_a_table(
         prepare_tables(folder)
         run: Any = SimpleNamespace(folder=folder)
         assert _old_files.old_files(run, MINUTES) == ["date=2024-01-01/old"]
+
+
+def test_files_are_removed_a_thousand_with_each_request(s3: ObjectStore, proxy: Proxy) -> None:
+    root = s3.root()
+    s3.on_disk(root).mkdir(parents=True)
+    for number in range(1_500):
+        (s3.on_disk(root) / f"{number}.parquet").touch()
+
+    remove_folder(locate(root))
+
+    assert not [*s3.on_disk(root).glob("*")]
+    assert proxy.requests == 2 + 2  # pages of the list, and deletions

@@ -32,6 +32,7 @@ from luxrelay.archive.tables.folder import MARKER, open_folder
 from luxrelay.archive.upkeep.maintenance import erase
 from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
+from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
@@ -166,6 +167,8 @@ def life(spark: ArchiveSession, tmp_path_factory: pytest.TempPathFactory) -> Ite
         seen.note("retain", out, retain(spark, out=out, now_ms=NOW))
         seen.said["retired"] = retired(open_folder(out))
         seen.said["on disk before"] = _on_disk(out, B)
+        with pytest.raises(ArchiveArgumentError, match=f"nothing of {bytes(20).hex()}"):
+            erase(spark, out=out, namespace_id=B, senders=[bytes(20)], now_ms=NOW)
         seen.note("erase", out, erase(spark, out=out, namespace_id=B, now_ms=NOW))
         seen.said["on disk"] = _on_disk(out, B)
         raw = [

@@ -143,7 +143,7 @@ def test_what_an_added_relay_has_deleted_earlier_is_no_loss(world):
     assert (stream.run(), stream.status.lost, stream.status.missing) == (said(B, 3), 0, 0)
 
 
-def test_sources_that_change_places_warn(world, caplog):
+def test_sources_that_change_places_fail(world, caplog):
     streams = [PlannedStream(world.options(subscribe=topic)) for topic in (A, B)]
     for topic, stream in zip((A, B), streams, strict=True):
         world.publish(topic, 1)
@@ -151,6 +151,9 @@ def test_sources_that_change_places_warn(world, caplog):
     assert not caplog.text
 
     streams[0].offset = streams[1].offset
+    with pytest.raises(ArchiveError, match=r"checkpoint is of other topics.*changed places"):
+        streams[0].run()
+    streams[0].options["failOnDataLoss"] = "false"
     streams[0].run()
 
     assert "have changed places" in caplog.text

@@ -9,11 +9,10 @@ from types import SimpleNamespace
 import pyspark
 import pytest
 from bare_relay import bare_relay, lane_of
-from planned_stream import PlannedStream, rows
+from planned_stream import PlannedStream, batch, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source import LuxRelaySource
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger import forgetting
 from luxrelay.archive.source._planning import stream_reader
@@ -392,10 +391,16 @@ def test_an_offset_that_is_copied_into_options_keeps_working(relay):
     relay.publish([A], 1, payload=b"new")
     copied = {"startingOffsets": json.dumps(stream.offset), "subscribePattern": None}
 
-    source = LuxRelaySource(options_of(relay, rows="messages", **copied))
-    batch = source.reader(source.schema())
+    options = options_of(relay, rows="messages", **copied)
 
-    assert rows(batch, batch.partitions()) == Stream(relay, **copied).run() == said("new", 1)
+    # A batch read has no status in which to say that the relay has lost its store.
+    with pytest.raises(ArchiveError, match="may have been missed"):
+        batch(options)
+    assert (
+        batch(options | {"failOnDataLoss": "false"})
+        == Stream(relay, **copied).run()
+        == said("new", 1)
+    )
 
 
 @pytest.mark.parametrize("seqs", [(1,), (1, 2, 3, 4)])

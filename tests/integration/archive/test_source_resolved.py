@@ -118,7 +118,7 @@ def test_a_period_needs_each_listed_cluster(world, state, day, caplog, tmp_path)
     options, until_ms = day
     state(until_ms)
     state(None, at=world.liar, cluster=("liar",))
-    with pytest.raises(ArchiveError, match=f"unknown: {world.liar.address}: it runs"):
+    with pytest.raises(ArchiveError, match=f"unknown: {world.liar.address}: it is on the open"):
         batch(options)
 
     state(until_ms)

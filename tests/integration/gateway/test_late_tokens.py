@@ -154,12 +154,12 @@ def test_a_connection_of_a_context_pickles_after_a_renewal(relay):
 
 def test_the_sink_takes_a_file_or_a_variable_for_each_gateway(relay, monkeypatch):
     first, second, third = (f"http://{relay.address}/{name}" for name in "abc")
-    monkeypatch.setenv("SECOND", "two")
+    monkeypatch.setenv("SECOND_TOKEN", "two")
     monkeypatch.setenv("LUXRELAY_TOKEN", "for-none-of-them")
     FILE.write_text("one\r\n", encoding="utf-16")
     own = {
         "tokenFile": json.dumps({first: FILE.name}),
-        "tokenVariable": json.dumps({second: "SECOND"}),
+        "tokenVariable": json.dumps({second: "SECOND_TOKEN"}),
     }
 
     tokens = of_sink(gateway=f"{first},{second},{third}", **own).tokens

@@ -251,16 +251,19 @@ def test_a_task_waits_for_a_late_token(relay, tmp_path, state):
 def test_each_relay_gets_the_token_of_its_variable(relay, monkeypatch):
     own, partner = relay(), relay()
     expected = store([own], SHARED, SMALL) + store([partner], SHARED, [[], [], [5]])
-    monkeypatch.setenv("OURS", ours := own.token("read"))
-    monkeypatch.setenv("THEIRS", partner.token("read"))
-    names = {own.grpc: "OURS", partner.grpc: "THEIRS"}
+    monkeypatch.setenv("OUR_TOKEN", ours := own.token("read"))
+    monkeypatch.setenv("THEIR_TOKEN", partner.token("read"))
+    names = {own.grpc: "OUR_TOKEN", partner.grpc: "THEIR_TOKEN"}
 
     assert read(relays=",".join(names), tokenVariable=json.dumps(names)) == sorted(expected)
 
-    fixed = SourceOptions.parse({"relays": own.grpc, "tokenVariable": "THEIRS"})
+    fixed = SourceOptions.parse({"relays": own.grpc, "tokenVariable": "THEIR_TOKEN"})
     with connect(own.grpc, fixed) as client, pytest.raises(SyncRemoteError, match="UNAUTHENT"):
         client.list_topics()
-    with pytest.raises(ArchiveArgumentError, match="tokenVariable is empty") as raised:
+    monkeypatch.setenv("OURS", ours)
+    with pytest.raises(ArchiveArgumentError, match="must contain TOKEN"):
+        read(relays=own.grpc, tokenVariable="OURS")
+    with pytest.raises(ArchiveArgumentError, match="tokenVariable") as raised:
         read(relays=own.grpc, tokenVariable=ours)
     assert ours not in str(raised.value)
 

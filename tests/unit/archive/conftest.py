@@ -19,7 +19,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus import constants as c
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
-from luxrelay.sync import PeerHead, SyncPage, SyncStatus, WireMessage
+from luxrelay.sync import PeerHead, SyncClientConfig, SyncPage, SyncStatus, WireMessage
 from luxrelay.sync.messages import LanePage, LaneRange
 
 T0 = 1_704_067_200_000
@@ -91,7 +91,7 @@ class MemoryClient:
     def __init__(self, relays: MemoryRelays, relay: str) -> None:
         self._relays = relays
         self._relay = self.address = relay
-        self._closed = False
+        self._closed, self.config = False, SyncClientConfig()
 
     def __enter__(self) -> Self:
         return self
@@ -126,7 +126,7 @@ class MemoryClient:
         error.unimplemented = True
         raise error
 
-    list_topics = _changed_heads
+    list_topics = resolved = _unary = _changed_heads
 
     def get_head(self, namespace: bytes) -> PeerHead:
         """Return one head."""

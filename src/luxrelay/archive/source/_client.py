@@ -17,6 +17,7 @@ from urllib.parse import quote
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.archive._tokens import TokenFileReader
+from luxrelay.archive.source.aliases import Aliases
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.constants import NAMESPACE_BYTES
@@ -54,6 +55,7 @@ class SourceClient(RelaySyncClient):
     ) -> None:
         super().__init__(relay, **settings)
         self._source = options
+        self._aliases = Aliases(options.forks, relay)
         self._read_token = token_file.read if token_file else None
         self._denied: set[bytes] = set()
         self._is_checked = False
@@ -83,6 +85,7 @@ class SourceClient(RelaySyncClient):
 
     def sync_page(self, namespace_id: bytes, *bounds: int, **more: Any) -> SyncPage:
         """Return a page; an empty one of a lane that the token denies."""
+        namespace_id = self._aliases.swap(namespace_id)
         try:
             if namespace_id not in self._denied:
                 return super().sync_page(namespace_id, *bounds, **more)
@@ -95,6 +98,16 @@ class SourceClient(RelaySyncClient):
 
     def sync_lanes(self, lanes: Sequence[LaneRange], *count: int, **more: Any) -> list[LanePage]:
         """Return a page of some lanes, in which those that the token denies are empty."""
+        if not self._aliases:
+            return self._allowed_lanes(lanes, *count, **more)
+        swap = self._aliases.swap
+        real = [replace(lane, namespace_id=swap(lane.namespace_id)) for lane in lanes]
+        pages = self._allowed_lanes(real, *count, **more)
+        return [replace(page, namespace_id=swap(page.namespace_id)) for page in pages]
+
+    def _allowed_lanes(
+        self, lanes: Sequence[LaneRange], *count: int, **more: Any
+    ) -> list[LanePage]:
         allowed = [x for x in lanes if x.namespace_id not in self._denied]
         try:
             pages = super().sync_lanes(allowed, *count, **more) if allowed else []
@@ -108,7 +121,7 @@ class SourceClient(RelaySyncClient):
             if not (denied := [x for x in names if not self.get_head(x).earliest_seq]):
                 raise
             self._denied.update(denied)
-            return self.sync_lanes(lanes, *count, **more)
+            return self._allowed_lanes(lanes, *count, **more)
         return list(_with_empty(lanes, pages, self._denied))
 
     def policy_documents(self, request: pb.PolicyDocumentsRequest) -> pb.PolicyDocuments | None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, fields
-from datetime import UTC, datetime, timedelta
+from dataclasses import dataclass, field, fields, replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -18,6 +17,7 @@ from uuid import uuid4
 
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._base.parsing.wire import from_hex
+from luxrelay._base.times import parse_time_ms
 from luxrelay.archive._secret_forms import without_secret_forms
 from luxrelay.archive.source._checkpoint.formats import parse_offsets
 from luxrelay.archive.source._checkpoint.position import Position
@@ -145,11 +145,11 @@ class SourceOptions:
     handoff: bool = False
     """``handoff``: the reader sets holds and watermarks, as `ingest` may."""
     starting_position: Position = field(default_factory=Position)
-    """The dates, restarts and horizon of a stream's offset in ``startingOffsets``."""
+    """The whole offset in ``startingOffsets``."""
     pass_erasures: bool = False
     """``passErasures``: with ``failOnDataLoss``, go on where the relays have erased messages."""
     ending_position: Position = field(default_factory=Position)
-    """The dates, restarts and horizon of a stream's offset in ``endingOffsets``."""
+    """The whole offset in ``endingOffsets``."""
     include_attributes: bool = False
     """``includeAttributes``: messages have the columns ``attributes``, ``id`` and ``delay_s``."""
     token_file: str = ""
@@ -176,6 +176,19 @@ class SourceOptions:
     """``waitForResolved``: a stream delivers only what was signed before the resolved time."""
     members: tuple[str, ...] | None = None
     """``members``: the other members of a consortium for which those two wait; None for all."""
+
+    forks: Mapping[str, int] = field(default_factory=dict)
+    """No option: the `Position.forks` that a planner applies to what relays say."""
+
+    @property
+    def gives_raw_rows(self) -> bool:
+        """Whether Spark gets every relay's unverified copy."""
+        return self.rows == "raw" and self.deliver == "rows"
+
+    @property
+    def continues(self) -> bool:
+        """Whether ``startingOffsets`` is a copy of a stream's offset, and so covers every lane."""
+        return self.starting_position.complete_ms > 0
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -473,15 +486,9 @@ def _starting(option: str, value: str) -> dict[str, object]:
 
 
 def _copied(offset: Any) -> Position:
-    """Return what options take from a stream's offset beside its sequences."""
-    whole = Position.parse(offset)
-    return Position(
-        dates=whole.dates,
-        restarts=whole.restarts,
-        horizon_ms=whole.horizon_ms,
-        horizons=whole.horizons,
-        policies=whole.policies,
-    )
+    """Return the position of an offset in the options, without another query's losses."""
+    # The user writes the option, so its marks of proven lanes are not trusted.
+    return replace(Position.parse(offset), lost=0, missed=None, lanes=frozenset())
 
 
 def _ending(option: str, value: str) -> dict[str, object]:
@@ -500,10 +507,9 @@ def _timestamp(option: str, value: str) -> dict[str, object]:
         time_ms = int(value)
     else:
         try:
-            since = datetime.fromisoformat(value) - datetime.fromtimestamp(0, UTC)
-        except (ValueError, TypeError):  # TypeError: the time has no zone
+            time_ms = parse_time_ms(value)
+        except ValueError:
             raise _wrong(option, value, expected) from None
-        time_ms = since // timedelta(milliseconds=1)
     if time_ms < 0:
         raise _wrong(option, value, expected)
     return {"ending_ms" if option == "endingTimestamp" else "starting_ms": time_ms}

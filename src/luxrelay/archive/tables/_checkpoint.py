@@ -16,7 +16,7 @@ from luxrelay.archive.rows.schema import PASSED, WRITTEN
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
-from luxrelay.archive.tables.root import Location, files_below, names_in
+from luxrelay.archive.tables.root import Location, files_below, names_in, remove_files
 
 GENERATION: Final = "luxrelay-checkpoints"
 """The transaction identifier under which ``passed`` records how many checkpoints there were."""
@@ -89,8 +89,7 @@ def clear_if_damaged(checkpoint: Location) -> str | None:
     """Empty a checkpoint that Spark cannot continue and return why; for merged batches only."""
     with reaching(checkpoint, "written to"):
         if damage := _damage(checkpoint):
-            for name in list(files_below(checkpoint)):
-                (checkpoint / name).unlink()
+            remove_files(checkpoint, list(files_below(checkpoint)))
     return damage
 
 

@@ -32,7 +32,13 @@ from luxrelay.archive.tables.commits import (
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, passed_spans
-from luxrelay.archive.tables.root import Location, names_in, remove_folder, spark_pattern
+from luxrelay.archive.tables.root import (
+    Location,
+    names_in,
+    remove_files,
+    remove_folder,
+    spark_pattern,
+)
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -63,8 +69,7 @@ def drain(run: Run) -> None:
         with reaching(folder.path, "written to"):
             for txn in batches:  # the notes first: none may name a file that is gone
                 place = stage_of(folder, txn)
-                for name in sorted(name for name in names_in(place) if name.endswith(".json")):
-                    (place / name).unlink()
+                remove_files(place, sorted(x for x in names_in(place) if x.endswith(".json")))
             remove_folder(folder.path / STAGED)
 
 

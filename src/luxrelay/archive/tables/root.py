@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -198,11 +198,20 @@ def write_whole(file: Location, content: str | bytes) -> None:
         store.put(file.key, data)
 
 
+def remove_files(folder: Location, paths: Iterable[str]) -> None:
+    """Remove those of some files below a folder that exist; on S3, a thousand with each request."""
+    if isinstance(folder, Path):
+        for path in paths:
+            (folder / path).unlink(missing_ok=True)
+    elif keys := [(folder / path).key for path in paths]:
+        with _bucket(folder) as store:
+            store.delete(keys)
+
+
 def remove_folder(folder: Location) -> None:
     """Remove a folder with all that is in it, if there is one."""
     if isinstance(folder, S3Path):
-        for name in list(files_below(folder)):
-            (folder / name).unlink()
+        remove_files(folder, files_below(folder))
     elif folder.exists():
         shutil.rmtree(folder)
 

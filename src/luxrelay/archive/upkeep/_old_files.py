@@ -15,7 +15,6 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
@@ -29,7 +28,13 @@ from luxrelay.archive.tables._scan import is_plain_path
 from luxrelay.archive.tables.commits import Run, execute, table_name
 from luxrelay.archive.tables.delta import open_table
 from luxrelay.archive.tables.folder import reaching
-from luxrelay.archive.tables.root import Location, files_below, modified_below, spark_pattern
+from luxrelay.archive.tables.root import (
+    Location,
+    files_below,
+    modified_below,
+    remove_files,
+    spark_pattern,
+)
 
 if TYPE_CHECKING:
     from deltalake import DeltaTable
@@ -136,9 +141,7 @@ def _listed(run: Run, table: Table) -> tuple[dict[str, float], list[str]]:
 
 def _remove(run: Run, place: Location, paths: Iterable[str]) -> None:
     run.folder.require_lease()  # after the listing: a later writer's files are not among them
-    for path in paths:
-        with suppress(FileNotFoundError):  # another program's VACUUM came first
-            (place / path).unlink()
+    remove_files(place, paths)
 
 
 def _uncommitted(

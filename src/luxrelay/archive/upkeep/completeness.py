@@ -27,6 +27,7 @@ from luxrelay.archive._own_session import own_session
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive._seals.audit import KnownLosses, audit_seals
 from luxrelay.archive._settings import bounded
+from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.gaps import GapRow, above
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS, Row
@@ -181,6 +182,8 @@ class AuditReport:
     relay that denies it."""
     unready: tuple[str, ...] = ()
     """Relays that fail their health check, as during a refill, so their heads may lack messages."""
+    waiting: tuple[date, ...] = ()
+    """Past days that are still open, because they wait for a relay, a member or an ingest."""
 
     @property
     def rows(self) -> int:
@@ -215,12 +218,13 @@ class AuditReport:
     @property
     def complete(self) -> bool:
         """True when nothing is missing, doubled or still to be read, apart from accepted losses."""
-        unknown = (
-            self.cut or self.unreachable or self.unready or self.missed or _reported_losses(self)
-        )
-        if _differences(self):
-            return False
-        return not (self.gaps or self.behind or self.duplicates or self.denied or unknown)
+        return not (self.has_faults or self.unreachable or self.unready or self.waiting)
+
+    @property
+    def has_faults(self) -> bool:
+        """True when it is incomplete whatever absent relays and open days may still bring."""
+        lacks = self.gaps or self.behind or self.denied or self.missed or _reported_losses(self)
+        return bool(lacks or self.duplicates or self.cut or _differences(self))
 
 
 def _differences(report: AuditReport) -> set[str]:
@@ -338,7 +342,7 @@ def audit(
     days = audit_days(
         folder, saved, gaps=may_come, missed=report.missed, late=late_messages, now_ms=now_ms
     )
-    report = replace(report, days=days)
+    report = replace(report, days=days, waiting=_waiting(days, saved, relays, now_ms))
     if accept_loss:
         report = _accept(session, folder, report)
     # After the losses, which explain differences that then need no acceptance of their own.
@@ -348,6 +352,14 @@ def audit(
             record(run, (), 0, differences=differences)
         return compared(now_ms)
     return report
+
+
+def _waiting(
+    days: Iterable[DayAudit], saved: Mapping[date, Row], relays: Sequence[str], now_ms: int
+) -> tuple[date, ...]:
+    """Return the past days that are open; without relays, as of the last ingest."""
+    today = day_of(now_ms) if relays else max(saved, default=date.min)
+    return tuple(each.day for each in days if each.state == "open" and each.day < today)
 
 
 def _with_seals(

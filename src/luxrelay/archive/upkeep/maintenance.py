@@ -24,6 +24,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -296,6 +297,7 @@ def erase(
     orders: Path | None = None,
     signers: Collection[bytes] = (),
     only_writer: bool = False,
+    allow_unmatched: bool = False,
 ) -> RetainReport:
     """Delete messages from every table and from the disk, and never archive them again.
 
@@ -315,9 +317,10 @@ def erase(
         signers: The key fields of which one must have signed each order.
         only_writer: No other program is writing to the tables. Files of the last day that no
             commit names are then deleted too, as what a killed writer has left.
+        allow_unmatched: Accept a namespace or a sender of which the archive has nothing.
 
     Raises:
-        ArchiveArgumentError: a value is out of range.
+        ArchiveArgumentError: a value is out of range, or matches nothing; nothing is changed then.
         ArchiveError: ``archive.foreign``, ``archive.busy``, ``archive.failed``, or
             ``archive.unconfirmed``: the rows are deleted, but a file was left because another
             writer may be about to commit it.
@@ -335,6 +338,8 @@ def erase(
         among_rows = partial(_Erasure, run, named, frozenset(senders), given)
         erasure = among_rows(_current_rows)
         found = erasure.count()
+        if not allow_unmatched:
+            _require_matches(erasure, among_rows)
         if not dry_run:
             _require_deletable(run)
             run.details |= found | {
@@ -353,6 +358,20 @@ def erase(
                 erasure.remove_files(only_writer=only_writer)
     run_id = "" if dry_run else run.folder.run_id
     return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)
+
+
+def _require_matches(erasure: _Erasure, among_rows: Callable[[_Rows], _Erasure]) -> None:
+    """Refuse a target that no row and no old file has, since it may be mistyped."""
+    if unmatched := erasure.unmatched():
+        with suppress(ArchiveError), spark_errors("old files"):  # one may be unreadable
+            unmatched &= among_rows(old_rows).unmatched()
+    if unmatched:
+        more = f" and {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
+        raise ArchiveArgumentError(
+            f"the archive has nothing of {min(unmatched).hex()}{more}, so nothing was erased",
+            where="erase",
+            hint="check it; --allow-unmatched accepts that, and keeps its later messages out",
+        )
 
 
 def _unfinished_erasures(run: Run) -> list[str]:
@@ -384,6 +403,7 @@ class _Erasure:
         rows: _Rows,
     ) -> None:
         self._run, self._senders, self._orders = run, senders, orders
+        self._named = namespaces
         self._rows = partial(rows, run)
         self._theirs = among("sender_address", senders)
         self._whole = [*namespaces, *(self._lanes() if senders else ())]
@@ -416,6 +436,26 @@ class _Erasure:
         valid = (x.where(f"length(key) <= {KEY_BYTES_MAX}").distinct() for x in keys)
         found = (bytes(key) for each in valid for (key,) in each.toLocalIterator())
         return list({key for key in found if key_address(key) in self._senders})
+
+    def unmatched(self) -> set[bytes]:
+        """Return the namespaces and senders that have no row, no name and no earlier erasure."""
+        folder, messages = self._run.folder, self._rows(MESSAGES)
+        named = {*self._named}.difference(erased(folder))
+        named -= {row["namespace_id"] for row in rows_of(folder, TOPICS, named)}
+        served = f"{among('namespace', named)} OR {among(NAMED, named)}"
+        if named and (
+            _count(messages, among("namespace_id", named))[1]
+            or any(_count(self._rows(each), served)[1] for each in (SERVED, REJECTS))
+        ):
+            named = set()
+        senders = {*self._senders - erased_senders(folder)}
+        senders -= {row["sender_address"] for row in all_rows(folder, PEOPLE)}
+        if senders and messages is not None:
+            found = messages.where(self._theirs).select("sender_address").distinct().collect()
+            senders -= {bytes(address) for (address,) in found}
+        if senders:
+            senders -= set(map(key_address, self._keys()))
+        return named | senders
 
     def has_names(self) -> bool:
         """Return whether one of the namespaces or senders has a name."""

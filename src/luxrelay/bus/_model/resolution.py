@@ -145,7 +145,7 @@ def _texts(values: Any) -> tuple[str, ...]:
 
 
 _LOSS_KEYS: Final = {"source": str, "topic": str, "sinceMs": int, "untilMs": int, "reason": str}
-OLDER_RELAY: Final = Resolution(state="unknown", reason="the relay is of a release before 0.6.0")
+OPEN_NETWORK: Final = "this relay is on the open network, where nobody knows all relays"
 NOT_CARRIED: Final = "this relay does not carry the topic in full"
 """The reason by which a relay says that it has no part of a question."""
 DENIED: Final = "the token allows no topic of a pattern"

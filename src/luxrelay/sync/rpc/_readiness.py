@@ -12,6 +12,8 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 
 READY: Final = "luxrelay.ready"
 """Apart from the port's own services, which an unready relay still serves to its peers."""
+REFILLED: Final = "luxrelay.refilled"
+"""Serves once the relay has fetched what its peers had at its start."""
 PEER: Final = "luxrelay.peer."
 """Followed by a peer id in hex, it is a service of that relay alone."""
 REACHES: Final = "luxrelay.reaches."
@@ -30,6 +32,11 @@ def is_peer(client: RelaySyncClient, peer_id: bytes) -> bool:
 def is_unready(client: RelaySyncClient) -> bool:
     """Return whether a relay says that it fails its health check; raises as `is_peer`."""
     return _serves(client, READY, client.config.call_s) is False
+
+
+def is_refilling(client: RelaySyncClient) -> bool:
+    """Return whether a relay says that it is still being refilled; raises as `is_peer`."""
+    return _serves(client, REFILLED, client.config.call_s) is False
 
 
 def _serves(client: RelaySyncClient, service: str, timeout_s: float) -> bool | None:

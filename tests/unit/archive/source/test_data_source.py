@@ -123,7 +123,7 @@ def test_an_empty_range_has_no_partition() -> None:
     batch = _source(startingOffsets="latest").reader(StructType())
 
     assert _stream().partitions(end, end) == []
-    assert list(batch.partitions()) == []
+    assert _rows(batch, batch.partitions()) == []
     assert list(batch.read(InputPartition(None))) == []
 
 

@@ -115,12 +115,12 @@ def test_no_filter_is_pushed_where_scans_share_their_plan(monkeypatch, caplog, v
 def test_starting_offsets_hold(memory_relays, forge):
     for relay in ("a:1", "b:1"):
         memory_relays.put(relay, forge(NS, 1))
-    latest, ahead = Query(startingOffsets="latest"), Query(startingOffsets=f'{{"{NS.hex()}": 2}}')
+    latest, given = Query(startingOffsets="latest"), Query(startingOffsets=f'{{"{NS.hex()}": 1}}')
 
-    assert (latest.batch(), ahead.batch()) == ([], [])
-    assert lanes_of(ahead.offset) == {NS.hex(): 2}
+    assert (latest.batch(), given.batch()) == ([], [])
+    assert lanes_of(given.offset) == {NS.hex(): 1}
     memory_relays.put("a:1", forge(NS, 2), forge(NS, 3))
-    assert (latest.batch(), ahead.batch()) == ([(NS, 2), (NS, 3)], [(NS, 3)])
+    assert (latest.batch(), given.batch()) == ([(NS, 2), (NS, 3)], [(NS, 2), (NS, 3)])
     for starting in ("earliest", "latest"):
         with pytest.raises(ArchiveArgumentError, match="no relay has a message of topic"):
             Query(subscribe="/typo", startingOffsets=starting).batch()

@@ -147,3 +147,9 @@ def test_sizes_are_written_as_in_spark() -> None:
     for wrong in ("0", "-1", "1.5g", "", "m"):
         with pytest.raises(ArchiveArgumentError, match="such as 64m"):
             size(wrong)
+
+
+@pytest.mark.parametrize("text", ["2026-12-24T18.30+01:00", "2026-12-24T18,5Z", "2026-12-24T18:30"])
+def test_a_time_that_could_be_misread_is_refused(text):
+    with pytest.raises(ArchiveArgumentError, match="ISO 8601 with a zone"):
+        SourceOptions.parse({"relays": "a:1", "endingTimestamp": text})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import date
 
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64
@@ -70,6 +71,8 @@ def test_complete_means_nothing_is_missing_doubled_or_unread() -> None:
     assert not replace(WHOLE, namespaces=(doubled,)).complete
     assert not replace(WHOLE, unreachable=("a:1",)).complete
     assert not replace(WHOLE, cut=True).complete
+    waiting = replace(WHOLE, waiting=(date(2027, 1, 4),))
+    assert (waiting.complete, waiting.has_faults) == (False, False)
 
 
 def test_gaps_name_who_may_still_hold_them() -> None:

@@ -87,6 +87,8 @@ class _PublicServer(RelaySyncServer):
         )
         self._gateway = GatewayServicer(relay, LoopBridge(), self._reading)
         self._inner_interceptors = [TopicInterceptor(relay)]
+        fitness = parts.fitness
+        self.report_readiness(lambda: fitness.look().ready, refilled=fitness.is_refilled)
 
     def _serve(self, server: grpc.Server) -> None:
         super()._serve(server)

@@ -10,15 +10,16 @@ import grpc
 from grpc_health.v1.health import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from luxrelay.sync.rpc._readiness import PEER, REACHES, READY
+from luxrelay.sync.rpc._readiness import PEER, REACHES, READY, REFILLED
 
 _REACHES: Final = re.compile(re.escape(REACHES) + "((?:[0-9a-f]{2}){1,64})")
 
 
 class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library has no types
-    """Answers ``Check`` for `READY`, `PEER` and `REACHES` as well, once these are set."""
+    """Also answers ``Check`` for `READY`, `REFILLED`, `PEER` and `REACHES`, once these are set."""
 
     ready: Callable[[], bool] | None = None
+    refilled: Callable[[], bool] | None = None
     peer_id = b""
     reaches: Callable[[bytes], bool] | None = None
 
@@ -30,6 +31,8 @@ class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library ha
             passes = self.reaches(bytes.fromhex(named[1]))
         elif request.service == READY and self.ready is not None:
             passes = self.ready()
+        elif request.service == REFILLED and self.refilled is not None:
+            passes = self.refilled()
         else:
             return super().Check(request, context)
         serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING

@@ -228,13 +228,17 @@ class RelaySyncServer:
         ready: Callable[[], bool],
         peer_id: bytes = b"",
         reaches: Callable[[bytes], bool] | None = None,
+        *,
+        refilled: Callable[[], bool] | None = None,
     ) -> None:
         """Answer health checks of the service ``luxrelay.ready``; ``ready`` must not block.
 
         By ``peer_id`` the relays that have a link with this one know that they need not poll it.
-        ``reaches`` says whether the relay is connected to the peer of an id.
+        ``reaches`` says whether the relay is connected to the peer of an id, and ``refilled``
+        whether it has fetched its peers' messages.
         """
         self._health.ready, self._health.peer_id, self._health.reaches = ready, peer_id, reaches
+        self._health.refilled = refilled
 
     def start(self) -> int:
         """Start serving; return the port, which the system chooses if the configured one is 0.

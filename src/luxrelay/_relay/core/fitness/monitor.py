@@ -72,6 +72,10 @@ class FitnessMonitor:
                 self._token.run_sync_soon(self._enforce)
         return found
 
+    def is_refilled(self) -> bool:
+        """Return whether the relay has ended the refill of its start."""
+        return not self.look().troubles.get(REFILL)
+
     def of_topic(self, topic: NamespaceId, of_page: Impairment | None = None) -> Fitness:
         """Return `current` as it holds for a page of one topic's history."""
         found, why = self.current, self._incomplete(topic) or of_page

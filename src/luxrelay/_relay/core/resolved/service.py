@@ -46,7 +46,7 @@ from luxrelay._relay.core.resolved.values import (
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._model.resolution import Resolution
+from luxrelay.bus._model.resolution import OPEN_NETWORK, Resolution
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.errors import BusArgumentError, StoreError
@@ -265,7 +265,7 @@ class ResolvedTime:
         If a change of the cluster may be the cause, the second value is the time of that change.
         """
         if self.is_open:
-            return "this relay is on the open network, where nobody knows all relays", 0
+            return OPEN_NETWORK, 0
         for each, until_ms in table.headers_only.items():
             if question.since_ms < until_ms and any(map(each.overlaps, question.ttls_ms)):
                 keeps = "keeps" if each.id in self.headers_only else "then kept"

@@ -20,18 +20,22 @@ _ID: Final = "[0-9a-f]{40}"
 _SEQ: Final = "[0-9]{1,19}"
 _KEYS: Final = (
     "version",
+    # Where the query began.
+    f"start(:(?s:.+))?|before:{_ID}:{_SEQ}|from",
     # What the query selects.
     f"scope:{_ID}|pattern:(?s:.+)|since:(?s:.+)|relay:\\S+|rows:raw|unknown:(rows|selection)",
     # Single lanes.
-    f"(at|began|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}",
+    f"(at|began|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
     # Ranges and messages that are read out of turn.
     f"(owed|open):{_ID}:{_SEQ}|(late|read):{_ID}:{_SEQ}:[0-9a-f]{{64}}",
     # The account of the whole query.
     f"lost|complete|missed:[0-9]{{1,20}}|horizon(:{_ID}|:\\*)?|policy:{_ID}:{_ID}",
     # Its status.
-    f"behind|resolved|planned|(away|refused|disputed|served:{_ID}):\\S+|token:\\S+ (?s:.+)",
+    f"behind|resolved|(away|refused|disputed|served:{_ID}):\\S+|token:\\S+ (?s:.+)",
+    # Only without a version.
+    "planned",
 )
-"""All keys but the lanes; `position` and `status` say what each means."""
+"""All keys but the lanes; `position`, `start` and `status` say what each means."""
 _KEY: Final = re.compile("|".join(_KEYS))
 _NAMESPACE: Final = re.compile(_ID)
 
@@ -41,14 +45,17 @@ def upgraded(offset: Mapping[str, int]) -> Mapping[str, int]:
 
     An offset without a version does not say which kind of rows its query delivers. Its selection is
     all topics if it names none, unless it lacks ``complete`` too: that format saved no selection.
-    Its lanes may have no dates, like those of a server that reports none.
+    Its lanes may have no dates, like those of a server that reports none. In place of a start, its
+    first batch has its number of messages, under ``planned``.
     """
     if "version" in offset:
         return offset
     added = {"version": VERSION, "unknown:rows": 0}
     if not any(key.startswith(("scope:", "pattern:", "complete")) for key in offset):
         added["unknown:selection"] = 0
-    return {**offset, **added}
+    if "planned" in offset:
+        added["start"] = offset["planned"]
+    return {key: value for key, value in offset.items() if key != "planned"} | added
 
 
 def parse_offsets(value: object) -> Offsets:

@@ -10,6 +10,8 @@ other keys are there only when needed:
     version                             of this format (`formats`)
     at:<namespace>                      the lane's date: no message that was read is newer
     again:<namespace>:<after>:<upto>    a `Restart`, with its ``since_ms``
+    fork:<namespace>:<relay>            the relay has a numbering of its own, this one (`forks`)
+    from                                ``startingTimestamp``: no row is dated earlier
     horizon                             a deleted message of this date or older is accounted for
     horizon:*                           so is a stored one, in the topics that are selected now
     horizon:<topic>                     both, for a topic with a shorter retention than others
@@ -34,7 +36,7 @@ other keys are there only when needed:
     policy:<topic>:<owner>              the highest version of that owner's policy (`owners`)
     lost                                sequences that expired unread, in total
 
-`status.py` has the keys that only describe the stream.
+`status.py` has the keys that only describe the stream, and `start.py` those of a first offset.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ _MARKS: Final = {
     "relay": "relays",
     "since": "since",
     "policy": "policies",
+    "fork": "forks",
 }
 """The kinds of keys that map a name to a number, each with its field of `Position`."""
 
@@ -141,6 +144,9 @@ class Position:
     """The listed relays, each with the date after which its deletions count."""
     since: Mapping[str, int] = field(default_factory=dict)
     """The same date for each topic, pattern or `ALL` that was added to the selection."""
+    from_ms: int = 0
+    forks: Mapping[str, int] = field(default_factory=dict)
+    """By ``<lane>:<relay>``, the number of the lane's further numbering that the relay has."""
     is_raw: bool = field(default=False, compare=False)
     unknown: frozenset[str] = field(default=frozenset(), compare=False)
     """Which of ``rows`` and ``selection`` the offset does not say."""
@@ -198,6 +204,8 @@ class Position:
             policies=marks["policy"],
             status=Status.parse(offset),
             lanes=frozenset(lasts.keys() - named["plain"] if "lanes" in offset else ()),
+            forks=marks["fork"],
+            from_ms=offset.get("from", 0),
             is_raw="rows:raw" in offset,
             unknown=frozenset(named["unknown"]),
         )
@@ -231,7 +239,12 @@ class Position:
             keys |= {"lanes": 0} | {f"plain:{name}": 0 for name in self.lasts.keys() - self.lanes}
         if self.missed:
             keys[f"missed:{self.missed[0]}"] = self.missed[1]
-        numbers = {"lost": self.lost, "horizon": self.horizon_ms, "complete": self.complete_ms}
+        numbers = {
+            "lost": self.lost,
+            "horizon": self.horizon_ms,
+            "complete": self.complete_ms,
+            "from": self.from_ms,
+        }
         keys |= {key: number for key, number in numbers.items() if number}
         return dict(sorted({**self.lasts, **keys, **self.status.entries()}.items()))
 

@@ -9,7 +9,6 @@ A source written in Python cannot report metrics, but Spark shows its offsets in
     resolved                  with ``waitForResolved``: the time before which rows are delivered
     served:<topic>:<relay>    the relay has had the topic; a date to catch up with (`absence`)
     token:<relay> <name>      0; the relay has listed the topic to a token (`token_topics`)
-    planned                   in a query's first offset: the messages of its batch
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ class Status:
     behind: int = 0
     resolved_ms: int = 0
     servers: Servers = field(default_factory=dict)
-    planned: int = 0
     token_topics: Mapping[str, str] = field(default_factory=dict)
     """A relay for each name."""
     disputed: Mapping[str, int] = field(default_factory=dict)
@@ -49,17 +47,15 @@ class Status:
             away[rest] = offset[key]
             if kind == "refused":
                 refused.add(rest)
-        behind, resolved_ms, planned = (offset.get(x, 0) for x in ("behind", "resolved", "planned"))
+        behind, resolved_ms = offset.get("behind", 0), offset.get("resolved", 0)
         pairs = (x.removeprefix("token:").split(" ", 1) for x in offset if x.startswith("token:"))
         topics = {name: relay for relay, name in pairs}
         disputed = {x.partition(":")[2]: y for x, y in offset.items() if x.startswith("disputed:")}
-        return cls(
-            away, frozenset(refused), behind, resolved_ms, servers, planned, topics, disputed
-        )
+        return cls(away, frozenset(refused), behind, resolved_ms, servers, topics, disputed)
 
     def entries(self) -> dict[str, int]:
         """Return its part of an offset."""
-        numbers = {"behind": self.behind, "resolved": self.resolved_ms, "planned": self.planned}
+        numbers = {"behind": self.behind, "resolved": self.resolved_ms}
         keys = {key: number for key, number in numbers.items() if number}
         for relay, since_ms in self.away.items():
             keys[f"{'refused' if relay in self.refused else 'away'}:{relay}"] = since_ms

@@ -110,18 +110,21 @@ def _is_recent(position: Position, facts: Facts, forgotten_ms: int) -> bool:
     return not read
 
 
-def with_lanes_dropped(start: Position, step: Step, facts: Facts, given: AbstractSet[str]) -> Step:
+def with_lanes_dropped(
+    saved: Position, start: Position, step: Step, facts: Facts, given: AbstractSet[str]
+) -> Step:
     """Return a step whose end has the horizons in place of the lanes that are over.
 
     Args:
-        start: Where the batch begins; a lane that it moves stays, for the batch's tasks.
+        saved: Where the batch begins.
+        start: The same with its restarts; a lane that the batch moves stays, for its tasks.
         step: The batch.
         facts: What the relays say.
         given: The lanes of ``startingOffsets``, which relays may not have yet.
 
     """
     end = _with_waiting_lanes(step.end, facts)
-    spent = {x for x, y in end.restarts.items() if _is_spent(start, x, y.upto, y.since_ms)}
+    spent = {x for x, y in end.restarts.items() if _is_spent(saved, x, y.upto, y.since_ms)}
     end = replace(end, restarts={x: y for x, y in end.restarts.items() if x not in spent})
     general_ms = facts.horizon_ms()
     if not general_ms and len(end.lasts) <= NAMESPACES_MAX:

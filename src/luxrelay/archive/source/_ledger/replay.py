@@ -52,18 +52,6 @@ def stored_count(start: Position, end: Position, facts: Facts) -> int:
     return sum(span.size for span in beside(spans, lost_spans(spans, facts.reach)))
 
 
-def with_lost_start(end: Position, count: int, awaited: Sequence[Span]) -> Position:
-    """Return the end of a repeated first batch whose first ``count`` messages are gone.
-
-    Spark does not save where a first batch begins, so only the batch's size shows the loss. While a
-    relay is away, nothing is counted yet: the position owes the ``awaited`` ranges, which are all
-    that lies below the new start.
-    """
-    if not awaited:
-        return replace(end, lost=end.lost + count)
-    return replace(end, owed=tuple(joined([*end.owed, *awaited])))
-
-
 def deleted_since(read: Sequence[Span], facts: Facts) -> list[Span]:
     """Return what of the last batch's ranges the relays have deleted since its planning.
 

@@ -153,7 +153,7 @@ class BatchEnd:
     def _advance(self, begin: Offsets, target: Offsets) -> tuple[Offsets, list[Span]]:
         """Return the last sequences of the batch, and what it passes unread."""
         lasts, passed = dict(begin), list[Span]()
-        is_final = self.options.rows == "raw" and self.options.deliver == "rows"
+        is_final = self.options.gives_raw_rows
         # Nothing can still arrive before the resolved time, so no lane waits at an obstacle.
         now_ms = self.now_ms if self.until_ms is None else 2 * MAX_U64
         while self.room != 0:

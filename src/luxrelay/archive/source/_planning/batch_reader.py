@@ -2,11 +2,15 @@
 
 It waits ``holePatienceMs`` for payloads that are on their way, reads all that the relays have
 then, and warns of the rest.
+
+Spark plans a DataFrame once, and runs the same tasks for each action on it. So unless the options
+give an end, the last task plans again, and reads what has come since.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
@@ -21,11 +25,11 @@ from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._ledger.balance import check_balance
-from luxrelay.archive.source._ledger.facts import ReadKind
+from luxrelay.archive.source._ledger.facts import Facts, ReadKind
+from luxrelay.archive.source._ledger.forgetting import blind_relays, missed_until
 from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._ledger.steps import SourceLedger, Step
-from luxrelay.archive.source._losses import refuse_loss, warn_of
-from luxrelay.archive.source._outage import Outage
+from luxrelay.archive.source._losses import missed_text, refuse_loss, warn_of
 from luxrelay.archive.source._planning.bounds import last_offsets, require_known
 from luxrelay.archive.source._planning.division import (
     partitions_of,
@@ -41,26 +45,32 @@ from luxrelay.archive.source._planning.starts import (
     warning_of_doubts,
     warning_of_starts,
 )
+from luxrelay.archive.source._planning.stream_view import StreamView
 from luxrelay.archive.source._relays.absence import Coverage, not_served
 from luxrelay.archive.source._relays.arrivals import await_payloads
-from luxrelay.archive.source._relays.contests import Contests
-from luxrelay.archive.source._relays.owners import OwnerPolicies
+from luxrelay.archive.source._relays.coverage import require_copies, require_refilled
+from luxrelay.archive.source._relays.forks import NewForks
 from luxrelay.archive.source._relays.restarts import view_of
-from luxrelay.archive.source._relays.survey import Survey, Surveyor
+from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.late_contents import (
     within,
 )
 from luxrelay.archive.source._tasks.partitions import (
+    RelayPartition,
     read_partition,
     windows_of,
 )
 from luxrelay.archive.source.offsets import (
     Offsets,
+    beside,
+    end_offsets,
+    joined,
+    lost_spans,
     spans_between,
 )
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.task_source import Planned
-from luxrelay.errors import ArchiveArgumentError
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 
@@ -79,79 +89,95 @@ class RelayBatchReader(DataSourceReader):
         self._columns = columns
 
     def partitions(self) -> list[InputPartition]:
-        """Return the tasks; none when there is nothing to read."""
+        """Return the tasks."""
         options = self._options
-        period = None if options.ending_ms is None else Period(options, options.ending_ms)
+        forks = {**options.starting_position.forks, **options.ending_position.forks}
         with carried():
-            if period:
-                period.await_close()
-            surveyor, outage = Surveyor(options), Outage(0)
-            survey = outage.outlast(lambda: self._survey(surveyor, outage))
-            if options.starting == "earliest" and options.starting_ms is None:
-                survey = without_hidden(options, survey, survey.reach.keys())
-            begin, survey = view_of(options, first_position(options, survey), survey)
-            start = dict(begin.lasts)
-            end = last_offsets(options, survey.reach, start, survey.doubted)
-            if period:
-                end = period.last_offsets(survey, end)
-                period.check(survey)
-            step, added = self._settled(surveyor, survey, begin, end)
-            spans = spans_between(start, end)
-            if not spans and options.ending is None:
-                surveyor.refuse_stalled(survey.down, start)
-            if warning := warning_of_doubts(survey, start):
-                _LOG.warning("source luxrelay: %s", warning)
-            reads_all = options.starting == "earliest" and not period
-            if reads_all and (warning := warning_of_starts(survey, start)):
-                _LOG.warning("source luxrelay: %s", warning)
-            if options.heads == "contiguous":
-                await_payloads(options, survey.heads, spans, self._clock)
-        read, contests = step.spans(RangeVerdict.READ), Contests(options)
-        tasks = partitions_of(options, survey, read, added, windows=windows_of(begin))
-        if options.deliver == "rows":
-            contests.poll(survey.heads)
-        else:
-            tasks = with_plan(tasks, step, spans, added, Planned())
-        offers = [x for each in within(contests, spans) for x in each.offers.values()]
-        with carried():
-            (owners := OwnerPolicies(options)).refresh(
-                survey.down, options.starting_position.policies
-            )
-        whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
-        return with_policies(whole, owners)
+            return _planned(replace(options, forks=forks), self._clock)
 
-    def _settled(
-        self, surveyor: Surveyor, survey: Survey, start: Position, end: Offsets
-    ) -> tuple[Step, set[str]]:
-        """Return the read as one step of the ledger, and the lanes that begin where relays do."""
-        options, facts = self._options, facts_of(surveyor, survey, start, ReadKind.BATCH)
-        facts = replace(facts, added=(added := added_at_first(options, start, facts.topics)))
-        ledger = SourceLedger(start, start, facts, is_end_given=True)
-        findings = by_heads(survey, spans_between(start.lasts, end))
-        if not isinstance(options.starting, str) and options.ending is None:
-            # What was deleted above a given offset is a loss, also if nothing follows it.
-            skips = ((x, last) for x, last in ledger.skips().items() if x in start.lasts)
-            end = end | {lane: max(last, end[lane]) for lane, last in skips}
-        step = ledger.settle(end, findings)
-        check_balance(start, step)
-        refuse_loss(options, step, facts)
-        warn_of(step, facts)
-        return step, added
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of one task as Arrow batches."""
+        yield from read_partition(self._options, partition, self._columns)
+        if isinstance(partition, RelayPartition) and (end := partition.planned_end) is not None:
+            with carried():
+                rest = _planned(replace(self._options, forks=end.forks), self._clock, end)
+            for task in rest:
+                yield from read_partition(self._options, task, self._columns)
 
-    def _survey(self, surveyor: Surveyor, outage: Outage) -> Survey:
-        """Return the heads, unless a relay is absent that the read cannot do without."""
-        options = self._options
+
+def _planned(
+    options: SourceOptions, clock: Clock, after: Position | None = None
+) -> list[InputPartition]:
+    """Return the tasks of a read, or of what has come ``after`` the end of its plan."""
+    while True:
         try:
-            survey = surveyor.survey()
-        finally:
-            if surveyor.awaits_token:
-                outage.allow(options.outage_ms)
-        # Only after a first answer: until then an outage looks like a wrong address.
-        outage.allow(options.outage_ms)
+            planner = _BatchPlanner(options, clock)
+            return planner.tasks() if after is None else planner.rest(after)
+        except NewForks as new:
+            options = replace(options, forks={**options.forks, **new.forks})
+
+
+class _BatchPlanner:
+    """One planning of a batch read."""
+
+    def __init__(self, options: SourceOptions, clock: Clock) -> None:
+        self._options, self._clock = options, clock
+        self._view = StreamView(options, ReadKind.BATCH, clock.now_ms, time.monotonic)
+
+    def tasks(self) -> list[InputPartition]:
+        options, view = self._options, self._view
+        period = None if options.ending_ms is None else Period(options, options.ending_ms)
+        if period:
+            period.await_close()
+        view.follow(options.starting_position)
+        survey, first = view.outlast(self._start)
+        # Otherwise each task asks all relays, and so finds the messages of every numbering.
+        is_single = options.read_mode == "any" and isinstance(options.starting, str)
+        forked = view.forks.applied(first, survey) if options.continues or is_single else first
+        begin, survey = view_of(options, forked, survey)
+        end = last_offsets(options, survey.reach, dict(begin.lasts), survey.doubted)
+        if period:
+            end = period.last_offsets(survey, end)
+            period.check(survey)
+        if not spans_between(begin.lasts, end) and options.ending is None:
+            view.surveyor.refuse_stalled(survey.down, begin.lasts)
+        view.warn_once("doubts", warning_of_doubts(survey, begin.lasts))
+        if options.starting == "earliest" and not period:
+            view.warn_once("starts", warning_of_starts(survey, begin.lasts))
+        tasks = self._tasks(begin, end, survey, self._facts(first, begin, survey))
+        if options.ending is not None or period or options.deliver == "tasks":
+            return tasks
+        last = tasks.pop() if tasks else RelayPartition(())
+        assert isinstance(last, RelayPartition)
+        ended = Position({**begin.lasts, **end}, from_ms=begin.from_ms, forks=options.forks)
+        return [*tasks, replace(last, planned_end=ended)]
+
+    def rest(self, start: Position) -> list[InputPartition]:
+        """Return the tasks for what the relays that answer have above the end of a plan."""
+        options, view = self._options, self._view
+        view.outage.allow(options.outage_ms)
+        survey = view.outlast(view.survey)
+        ends = end_offsets(survey.reach, start.lasts).items()
+        newer = {lane: last for lane, last in ends if last > start.lasts.get(lane, 0)}
+        newer = {lane: last for lane, last in newer.items() if survey.reach[lane].held}
+        if not newer:
+            return []
+        facts = facts_of(view.surveyor, survey, start, ReadKind.BATCH)
+        is_given = not isinstance(options.starting, str)
+        facts = replace(facts, added=newer.keys() - (start.lasts.keys() if is_given else set()))
+        return self._tasks(start, {**start.lasts, **newer}, survey, facts, is_rest=True)
+
+    def _start(self) -> tuple[Survey, Position]:
+        """Return the heads and the start, unless a relay is absent that the read needs."""
+        options, view = self._options, self._view
+        surveyor, survey, given = view.surveyor, self._survey(), options.starting_position
+        if options.continues and view.recall(given, survey, given.complete_ms):
+            survey = self._survey()
         if not survey.reach:
             surveyor.refuse_stalled(survey.down, {})
         if options.fail_on_data_loss:
-            if error := Coverage(options, survey, surveyor.denied).unserved({}, surveyor.faults):
+            coverage = Coverage(options, survey, surveyor.denied)
+            if error := coverage.unserved({}, surveyor.faults):
                 raise error
             # If the answering relays have only expired lanes, an absent relay may have all the
             # messages. A read of a period need not fail for that: the resolved time covers it.
@@ -159,9 +185,72 @@ class RelayBatchReader(DataSourceReader):
             is_open = options.starting == "earliest" and not is_period
             if survey.down and is_open and not any(each.held for each in survey.reach.values()):
                 raise not_served("any of the messages", survey.down, surveyor.faults)
+            if options.ending is None and options.ending_ms is None:
+                require_copies(options, survey, surveyor.faults)
+        require_refilled(options, survey)
         require_known(options, survey.stated)
-        return survey
+        if options.starting == "earliest" and options.starting_ms is None:
+            survey = without_hidden(options, survey, survey.reach.keys())
+        strict = replace(options, fail_on_unknown=options.fail_on_unknown is not False)
+        return survey, first_position(strict, survey, surveyor.faults)
 
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Yield the raw rows of one task as Arrow batches."""
-        return read_partition(self._options, partition, self._columns)
+    def _survey(self) -> Survey:
+        self._view.wake()  # a batch read has no later chance
+        return self._view.survey()
+
+    def _facts(self, first: Position, begin: Position, survey: Survey) -> Facts:
+        options, view = self._options, self._view
+        if not options.continues:
+            facts = facts_of(view.surveyor, survey, begin, ReadKind.BATCH)
+            return replace(facts, added=added_at_first(options, begin, facts.topics))
+        _, _, facts = view.facts(first, begin, survey, first.complete_ms, None)
+        blind = blind_relays(begin, first.complete_ms, facts, holds=False)
+        until_ms = missed_until(blind, facts.listed, first.status.servers)
+        if until_ms and options.ending is None:
+            what = missed_text((first.complete_ms, until_ms))
+            if options.fail_on_data_loss:
+                raise ArchiveError(what, where="startingOffsets", code="archive.data_loss")
+            _LOG.warning("source luxrelay: %s", what)
+        return facts
+
+    def _tasks(
+        self, start: Position, end: Offsets, survey: Survey, facts: Facts, *, is_rest: bool = False
+    ) -> list[InputPartition]:
+        options, view = self._options, self._view
+        step = self._settled(start, end, survey, facts, is_rest=is_rest)
+        # What the ending offset still owes belongs to the read that begins there.
+        later = options.ending_position.owed
+        read = beside(step.spans(RangeVerdict.READ), later)
+        spans = beside([*spans_between(start.lasts, end), *read], later)
+        if options.heads == "contiguous":
+            await_payloads(options, survey.heads, spans, self._clock)
+        tasks = partitions_of(
+            options, survey, view.forks, read, facts.added, windows=windows_of(start), is_batch=True
+        )
+        if options.deliver == "rows":
+            view.contests.poll(survey.heads)
+        else:
+            tasks = with_plan(tasks, step, spans, facts.added, Planned())
+        offers = [x for each in within(view.contests, spans) for x in each.offers.values()]
+        view.owners.refresh(survey.down, options.starting_position.policies)
+        whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
+        return with_policies(whole, view.owners, start.from_ms)
+
+    def _settled(
+        self, start: Position, end: Offsets, survey: Survey, facts: Facts, *, is_rest: bool
+    ) -> Step:
+        """Return the read as one step of the ledger."""
+        options = self._options
+        ledger = SourceLedger(start, start, facts, is_end_given=True)
+        # Of the ranges that a copied offset owes, a hole that no relay has filled is no loss.
+        owed = [*beside(start.owed, lost_spans(start.owed, survey.reach)), *start.unconfirmed]
+        findings = by_heads(survey, [*spans_between(start.lasts, end), *owed])
+        if not (is_rest or isinstance(options.starting, str)) and options.ending is None:
+            # What was deleted above a given offset is a loss, also if nothing follows it.
+            skips = ((x, last) for x, last in ledger.skips().items() if x not in facts.added)
+            end = end | {lane: max(last, end.get(lane, 0)) for lane, last in skips}
+        step = ledger.settle(end, findings, joined(owed))
+        check_balance(start, step)
+        refuse_loss(options, step, facts)
+        warn_of(step, facts)
+        return step

@@ -33,11 +33,11 @@ LATEST: Final = {"latest": 0}
 _WHERE: Final = "source luxrelay"
 
 
-def require_known(options: SourceOptions, heads: Heads) -> None:
+def require_known(options: SourceOptions, heads: Heads, *, by_default: bool = True) -> None:
     """Refuse, or warn of, a topic or namespace of which no relay has had a message.
 
     Raises:
-        ArchiveArgumentError: there is one, and ``failOnUnknown`` is not false.
+        ArchiveArgumentError: there is one, and ``failOnUnknown`` or else ``by_default`` is true.
 
     """
     used = [head for held in heads.values() for head in held if head_seq(head)]
@@ -58,7 +58,8 @@ def require_known(options: SourceOptions, heads: Heads) -> None:
     what = f"no relay has a message of {first}{absent}"
     if any(map(looks_like_pattern, options.topics)):
         what += "; a pattern belongs in the option subscribePattern"
-    if options.fail_on_unknown is not False and (options.fail_on_data_loss or not silent):
+    fails = by_default if options.fail_on_unknown is None else options.fail_on_unknown
+    if fails and (options.fail_on_data_loss or not silent):
         hint = "check the name in subscribe or namespaces, or give failOnUnknown=false"
         if options.namespaces:
             hint += "; the messages of a topic are in its lanes, which parent:<hex> reads"
@@ -166,18 +167,11 @@ def last_offsets(
     heads = end_offsets(reach, start)
     # A stream's offset keeps a lane for a while after relays have stopped listing it.
     copied = options.starting_position.dates.keys() | options.ending_position.dates.keys()
-    if not isinstance(options.starting, str) and options.fail_on_unknown is not False:
-        for name in sorted(options.starting.keys() - heads.keys() - doubted.keys() - copied)[:1]:
-            raise ArchiveArgumentError(
-                f"startingOffsets names {name}, which is not among the namespaces that are read",
-                where=_WHERE,
-                hint="name lanes, as the column namespace does, or give failOnUnknown=false",
-            )
     if options.ending is None:
         return advance(start, heads)
     for name, seq in options.ending.items():
         first, last = start.get(name, 0), doubted.get(name, heads.get(name))
-        if name in copied and last is None:
+        if (name in copied or not seq) and last is None:
             continue
         # An end below the first stored message is an error only if the user gave the start. Under
         # `earliest`, those expired messages were never asked for.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from typing import Final
 
 from pyspark.sql.datasource import InputPartition
@@ -13,6 +14,7 @@ from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source._planning.batch_size import average_bytes
 from luxrelay.archive.source._relays.contests import Offer
+from luxrelay.archive.source._relays.forks import ForkFinder
 from luxrelay.archive.source._relays.owners import OwnerPolicies
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.partitions import RelayPartition, windows_within
@@ -31,15 +33,20 @@ _SIGNATURE_BYTES: Final = 4_096
 def partitions_of(
     options: SourceOptions,
     survey: Survey,
+    forks: ForkFinder,
     spans: Sequence[Span],
     added: AbstractSet[str],
     *,
     windows: Mapping[bytes, Window],
     exact: bool = False,
     late: bool = False,
+    is_batch: bool = False,
     copies: Copies | None = None,
 ) -> list[RelayPartition]:
-    """Return the tasks of some spans; the first messages of the ``added`` lanes may expire."""
+    """Return the tasks of some spans; the first messages of the ``added`` lanes may expire.
+
+    In a stream only a lane's first task may go without them, since its offset covers the rest.
+    """
     heads = survey.by_lane({span.namespace.hex() for span in spans})
     sizes = {bytes.fromhex(name): average_bytes(each) for name, each in heads.items()}
     holders: dict[bytes, dict[str, tuple[int, int, int]]] = {span.namespace: {} for span in spans}
@@ -47,7 +54,12 @@ def partitions_of(
         for x in (each for each in held if each.earliest_seq and each.namespace_id in holders):
             holders[x.namespace_id][relay] = x.earliest_seq, x.contiguous_seq, x.latest_seq
     tasks, lenient = [], {name for name in holders if name.hex() in added}
-    for part in _split_by_bytes(options, spans, sizes):
+    # A task asks only the clusters at which the planner has seen its lanes.
+    groups: dict[frozenset[str], list[Span]] = {}
+    for span in spans:
+        groups.setdefault(forks.others(span.namespace, holders[span.namespace]), []).append(span)
+    parts = [(x, y) for x, some in groups.items() for y in _split_by_bytes(options, some, sizes)]
+    for others, part in parts:
         own: dict[bytes, Holders] = {span.namespace: holders[span.namespace] for span in part}
         tasks.append(
             RelayPartition(
@@ -61,10 +73,29 @@ def partitions_of(
                 windows=windows_within(windows, part),
                 copies=_copies_within(copies or {}, part),
                 holders=own,
+                others=others,
             )
         )
-        lenient.difference_update(own)
-    return tasks
+        if not is_batch:
+            lenient.difference_update(own)
+    return [_with_real_lanes(task, forks.lanes) for task in tasks] if forks.lanes else tasks
+
+
+def _with_real_lanes(task: RelayPartition, lanes: Mapping[bytes, bytes]) -> RelayPartition:
+    """Return a task that names its lanes as its relays do, given the lane of each alias."""
+
+    def real(name: bytes) -> bytes:
+        return lanes.get(name, name)
+
+    return replace(
+        task,
+        spans=tuple(span._replace(namespace=real(span.namespace)) for span in task.spans),
+        parents=tuple((real(name), parent) for name, parent in task.parents),
+        lenient=frozenset(map(real, task.lenient)),
+        windows={real(name): window for name, window in task.windows.items()},
+        copies={(real(name), seq): copy for (name, seq), copy in task.copies.items()},
+        holders={real(name): each for name, each in (task.holders or {}).items()},
+    )
 
 
 def with_plan(
@@ -114,10 +145,13 @@ def with_offers(
     return [*tasks, offering] if offers else [*tasks]
 
 
-def with_policies(tasks: list[InputPartition], owners: OwnerPolicies) -> list[InputPartition]:
-    """Return the tasks, which now apply the owners' policies."""
+def with_policies(
+    tasks: list[InputPartition], owners: OwnerPolicies, from_ms: int
+) -> list[InputPartition]:
+    """Return the tasks, which now apply the owners' policies and leave out earlier rows."""
     for task in tasks:
         assert isinstance(task, RelayPartition)
         task.policies, task.absent = dict(owners.policies), owners.absent
         task.awaited_ms = owners.awaited_ms
+        task.from_ms = from_ms
     return tasks

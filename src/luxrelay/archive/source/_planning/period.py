@@ -59,6 +59,16 @@ class Period:
             if said.faults and options.fail_on_data_loss and (found.strays or found.untimed):
                 # An absent relay may have what the others lack.
                 raise said.error(f"{self._text} cannot be closed", found.reason or found.untimed)
+            if options.fail_on_data_loss and options.members is None and (denied := said.denials()):
+                relay, subject = denied[0]
+                what = f"the token for {relay} does not allow {subject}, which it may carry"
+                raise ArchiveError(
+                    f"{self._text} may be incomplete: {what}",
+                    where="endingTimestamp",
+                    hint="list only your own relays, which have all that partners share;"
+                    " or read that topic in a source of its own",
+                    code="archive.data_loss",
+                )
             is_behind = found.resolved_ms is not None and found.resolved_ms < self._until_ms
             if found.state == "open" or is_behind:
                 raise SyncUnreachableError(

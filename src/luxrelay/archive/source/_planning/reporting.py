@@ -86,7 +86,7 @@ class Reporter:
         refused.update(self.denying(before))
         away = {relay: before.away.get(relay, now_ms) for relay in {*down, *refused}}
         names = before.token_topics if self._token_topics is None else self._token_topics
-        status = replace(before, servers=servers, token_topics=names, planned=0)
+        status = replace(before, servers=servers, token_topics=names)
         return replace(status, away=away, refused=frozenset(refused))
 
     def is_due(self, before: Status, status: Status, now: float, *, has_batch: bool) -> bool:

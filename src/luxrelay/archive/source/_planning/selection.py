@@ -14,7 +14,7 @@ from luxrelay.archive.source._ledger.steps import Step
 from luxrelay.archive.source.offsets import described
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.errors import ArchiveArgumentError
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 
 def require_same_rows(options: SourceOptions, saved: Position) -> None:
@@ -33,6 +33,13 @@ def require_same_rows(options: SourceOptions, saved: Position) -> None:
             where="source luxrelay",
             hint="give rows=raw to keep the query's columns, or rows=records to change them",
         )
+
+
+def warning_of_rows(options: SourceOptions, saved: Position) -> str:
+    """Return the warning for a checkpoint that `require_same_rows` cannot judge."""
+    if options.is_rows_given or options.rows == "raw" or "rows" not in saved.unknown:
+        return ""
+    return "this checkpoint continues with records; if its query had raw rows, give rows=raw"
 
 
 def added_at_first(options: SourceOptions, start: Position, lanes: Iterable[str]) -> set[str]:
@@ -83,7 +90,7 @@ def with_selection(
     # A message that is dated a little earlier may still be acknowledged.
     since_ms = max(0, facts.now_ms - facts.grace_ms)
     selected = start.selecting(options.scope, options.pattern_texts, facts.reach.keys())
-    selected = replace(selected, is_raw=(options.rows, options.deliver) == ("raw", "rows"))
+    selected = replace(selected, is_raw=options.gives_raw_rows)
     if not (
         any(x.horizon_ms for x in facts.relays.values()) or facts.heads.keys() - facts.reach.keys()
     ):
@@ -119,6 +126,37 @@ def since_by_topic(position: Position, facts: Facts) -> Mapping[str, int]:
         return min(position.since.get(x, position.since.get(ALL, 0)) for x in subjects)
 
     return {topic: since_ms(topic) for topic in {*facts.topics.values()}}
+
+
+def refuse_other_source(options: SourceOptions, start: Position, facts: Facts) -> None:
+    """Fail a strict query whose checkpoint has nothing in common with what it reads.
+
+    Spark assigns offsets to the sources of a query by their order.
+
+    Raises:
+        ArchiveError: ``archive.data_loss``.
+
+    """
+    stored = {lane for lane, reach in facts.reach.items() if reach.held}
+    if not (options.fail_on_data_loss and stored) or start.lasts.keys() & facts.heads.keys():
+        return
+    saved = _subjects(start.scope, start.patterns)
+    selected = _subjects(options.scope, options.pattern_texts)
+    if start.relays and start.relays.keys().isdisjoint(options.relays):
+        what = "relays"
+    elif ALL in saved | selected or not saved.isdisjoint(selected):
+        return
+    elif facts.topics.keys() <= of_added_topics(options, start, facts):
+        what = "topics"
+    else:
+        return
+    raise ArchiveError(
+        f"the checkpoint is of other {what}, so rows may be missing or come twice",
+        where="source luxrelay",
+        hint="if two sources of the query have changed places, restore their order;"
+        " to continue with this checkpoint, run once with failOnDataLoss=false",
+        code="archive.data_loss",
+    )
 
 
 def warning_of_changes(options: SourceOptions, start: Position, facts: Facts) -> str:

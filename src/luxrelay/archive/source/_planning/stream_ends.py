@@ -14,7 +14,6 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.balance import check_balance
 from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
@@ -25,7 +24,7 @@ from luxrelay.archive.source._ledger.forgetting import (
     missed_until,
     with_lanes_dropped,
 )
-from luxrelay.archive.source._ledger.replay import deleted_since, stored_count
+from luxrelay.archive.source._ledger.replay import deleted_since
 from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._ledger.steps import SourceLedger, Step, with_missed
 from luxrelay.archive.source._losses import missed_text, refuse_loss, warn_of
@@ -33,21 +32,28 @@ from luxrelay.archive.source._planning.batch_end import BatchEnd
 from luxrelay.archive.source._planning.bounds import require_known
 from luxrelay.archive.source._planning.evidence import (
     facts_of,
-    oldest_recalled_ms,
-    recalled_ms,
     without_hidden,
 )
 from luxrelay.archive.source._planning.reporting import backlog
+from luxrelay.archive.source._planning.run import Run
 from luxrelay.archive.source._planning.selection import (
+    refuse_other_source,
     warning_of_changes,
     warning_of_repeats,
     with_selection,
 )
-from luxrelay.archive.source._planning.starts import first_position, holes_at_time, unseen_starts
+from luxrelay.archive.source._planning.starts import (
+    first_position,
+    holes_at_time,
+    past_hidden,
+    unseen_starts,
+)
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch
 from luxrelay.archive.source._planning.stream_view import REST_TIMES, StreamView
 from luxrelay.archive.source._pyspark import ReadLimit, ReadMaxRows
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder
+from luxrelay.archive.source._relays.coverage import require_refilled
+from luxrelay.archive.source._relays.forks import forks_of
 from luxrelay.archive.source._relays.restarts import current, view_of
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.late_contents import with_contests
@@ -76,12 +82,26 @@ class _Idle(NamedTuple):
 
     start: Position
     listed: Survey
-    survey: Survey
-    """The heads of ``listed`` that count."""
+    planning: Planning
     news: object
     """What the relays said of lanes that they do not list."""
     retention_ms: int
     """The time back to the latest horizon."""
+
+
+class Planning(NamedTuple):
+    """What one planning has found."""
+
+    end: Position | None
+    """None if there is no batch."""
+    survey: Survey
+    """The heads that count."""
+    batch: JudgedBatch | None = None
+    available: Offsets | None = None
+    """How far the lanes could be read."""
+    behind: int = 0
+    left_out: Collection[str] = ()
+    """The relays that it has gone without."""
 
 
 class EndPlanner:
@@ -89,98 +109,69 @@ class EndPlanner:
 
     def __init__(self, options: SourceOptions, view: StreamView) -> None:
         self._options, self._view = options, view
-        self.fixed: Survey | None = None
-        """The heads at which a run under ``availableNow`` ends."""
-        self.has_batch = False
-        """Whether Spark has asked for the tasks of a batch."""
-        self.keeps_owed = False
-        """Whether owed messages are left for a later batch."""
-
-        # What the last planning has found.
-        self.batch: JudgedBatch | None = None
-        self.available: Offsets | None = None
-        self.behind = self.first_size = 0
-        self.left_out: list[str] = []
-        """The relays that the last planning has gone without."""
-        self.unreadable: Collection[str] = ()
-        """The relays that list heads, but fail to show messages."""
-
-        # While this is set, plan again only if something has changed.
-        self._idle: _Idle | None = None
+        self._idle: _Idle | None = None  # while this is set, plan only if something has changed
+        self._available: Offsets | None = None
+        self._unreadable: Collection[str] = ()
         self._complete_ms = 0  # newer than the offset's value, which changes only with a batch
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
-        self._recalled_ms = MAX_I64
-        self._ran: JudgedBatch | None = (
-            None  # the batch whose tasks have run since the last planning
-        )
-        self._ran_at = 0.0
 
-    def first_position(self) -> Position:
-        """Return where a new query begins."""
-        survey = self._view.survey() if self.fixed else self._view.resolved_survey()
-        if not survey.reach and (self.fixed or self._options.fail_on_unknown):
-            self._view.surveyor.refuse_stalled(survey.down, {})
-        require_known(self._options, survey.stated)
-        self._view.first = set(survey.down)
-        survey = without_hidden(self._options, survey, survey.reach.keys())
-        first = first_position(self._options, survey)
-        if not isinstance(self._options.starting, str):
-            return first
-        unseen = unseen_starts(self._options, survey, first.lasts)
-        unseen = sorted([*unseen, *holes_at_time(self._options, survey, first.lasts)])
+    @property
+    def unreadable(self) -> Collection[str]:
+        """The relays that list heads but fail to show messages, also in a planning that failed."""
+        return self._unreadable
+
+    def first_position(self, run: Run) -> tuple[Position, frozenset[str]]:
+        """Return where a new query begins, and the relays that are down."""
+        options, view = self._options, self._view
+        survey = view.survey() if run.fixed else view.resolved_survey()
+        if not survey.reach and (run.fixed or options.fail_on_unknown):
+            view.surveyor.refuse_stalled(survey.down, {})
+        require_refilled(options, survey)
+        require_known(options, survey.stated, by_default=False)
+        survey = without_hidden(options, survey, survey.reach.keys())
+        first, down = first_position(options, survey, view.surveyor.faults), frozenset(survey.down)
+        if not isinstance(options.starting, str):
+            return first, down
+        unseen = unseen_starts(options, survey, first.lasts)
+        unseen = sorted([*unseen, *holes_at_time(options, survey, first.lasts)])
         began = {span.namespace.hex(): span.last for span in unseen}
-        return replace(first, owed=tuple(unseen), began=began)
+        first = replace(first, owed=tuple(unseen), began=began)
+        return past_hidden(options, survey, first), down
 
-    def latest_position(self, survey: Survey) -> Position:
-        """Return where a new query with ``startingOffsets=latest`` begins."""
-        with carried():
-            require_known(self._options, survey.stated)
-        survey, surveyor = current(Position(), survey), self._view.surveyor
+    def latest(self, run: Run) -> Planning:
+        """Plan the empty first batch of ``startingOffsets=latest``."""
+        options, view = self._options, self._view
+        survey = view.survey()
+        require_refilled(options, survey)
+        require_known(options, survey.stated, by_default=False)
+        view.forks.require_known(Position(), survey)
+        survey = current(Position(), survey)
         lasts = end_offsets(survey.reach)
         newest = Position(lasts, dates={x: y for x, y in survey.dates.items() if x in lasts})
-        facts = facts_of(surveyor, survey, newest, ReadKind.STREAM)
-        newest = with_selection(self._options, newest, facts, is_first=True)
-        if horizon := surveyor.horizon:  # what relays have deleted by now is not a loss
+        newest = past_hidden(options, survey, newest)
+        facts = facts_of(view.surveyor, survey, newest, ReadKind.STREAM)
+        newest = with_selection(options, newest, facts, is_first=True)
+        if horizon := view.surveyor.horizon:  # what relays have deleted by now is not a loss
             newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
-        self._view.reporter.unserved(newest, survey)
-        return self._with_lanes(self._with_contests(newest, newest, survey), survey)
+        view.reporter.unserved(newest, survey)
+        newest = self._with_contests(newest, newest, survey, run)
+        return Planning(self._with_lanes(newest, survey), survey)
 
-    def fix_end(self) -> None:
-        """End this run at the current heads."""
-        self.fixed = self._view.resolved_survey()
-
-    def note_run(self, batch: JudgedBatch) -> None:
-        """Note that the tasks of a batch run now."""
-        if self._ran is None:
-            self._ran_at = self._view.monotonic()
-        self._ran = batch
-
-    def next_end(self, start: Position, limit: ReadLimit | None) -> tuple[Position, Survey]:
-        """Return the end of the next batch, and the heads that count for it."""
-        view, idle = self._view, self._idle if self._idle and self._idle.start is start else None
-        if not idle and view.surveyor.keep(start) and self.fixed:
-            # The end was fixed before Spark passed the start, which selects more topics.
-            self.fix_end()
-        listed, known_ms = self.fixed or view.resolved_survey(), self._known_ms(start)
-        if not (idle and idle.listed is listed):
-            horizon_ms = view.surveyor.horizon.horizon_ms if view.surveyor.horizon else 0
-            self._recalled_ms = oldest_recalled_ms(self._options, start, listed, horizon_ms)
-        times = (recalled_ms(start, relay, known_ms) for relay in listed.heads if known_ms)
-        since_ms = min([self._recalled_ms, *times])
-        if (
-            since_ms < MAX_I64
-            and view.surveyor.recall(max(0, since_ms - SKEW_MS))
-            and not self.fixed
-        ):
+    def next_end(
+        self, start: Position, limit: ReadLimit | None, run: Run, *, keeps_owed: bool
+    ) -> Planning:
+        """Plan the next batch; with ``keeps_owed`` it leaves owed messages to a later one."""
+        view = self._view
+        listed = run.fixed or view.resolved_survey()
+        if view.recall(start, listed, self._known_ms(start)) and not run.fixed:
             listed = view.survey()
-        view.watch(listed, start, once=bool(self.fixed))
-        if idle and idle.listed is listed and self._stays_idle(idle):
-            return start, idle.survey
+        view.watch(listed, start, once=bool(run.fixed))
+        idle = self._idle
+        if idle and idle.start is start and idle.listed is listed and self._stays_idle(idle, run):
+            return idle.planning
         with carried():
-            self.batch = batch = self._plan(start, listed, limit)
-        self._ran = None
-        return batch.step.end, batch.survey
+            return self._plan(start, listed, limit, run, keeps_owed=keeps_owed)
 
     def _known_ms(self, start: Position) -> int:
         return max(start.complete_ms, self._complete_ms)
@@ -197,23 +188,25 @@ class EndPlanner:
             found += [(relay, time_ms) for time_ms in times if time_ms > known_ms]
         return found
 
-    def _stays_idle(self, idle: _Idle) -> bool:
+    def _stays_idle(self, idle: _Idle, run: Run) -> bool:
         """Return whether nothing but the time has changed since a planning that found nothing."""
         start, now_ms = idle.start, self._view.surveyor.now_ms
-        if self._news(start) != idle.news or self._is_stale(start, now_ms, idle.retention_ms):
+        if self._news(start) != idle.news or self._is_stale(start, now_ms, idle.retention_ms, run):
             return False
-        if self._with_contests(start, start, idle.survey) != start:
+        if self._with_contests(start, start, idle.planning.survey, run) != start:
             return False
         if start.complete_ms and not idle.news:
             self._complete_ms = now_ms
         return True
 
-    def _is_stale(self, start: Position, now_ms: int, retention_ms: int) -> bool:
+    def _is_stale(self, start: Position, now_ms: int, retention_ms: int, run: Run) -> bool:
         # A run that is to end makes no second empty batch, however slow the first one was.
-        is_done = self._view.surveyor.horizon is None or (self.fixed and self.has_batch)
+        is_done = self._view.surveyor.horizon is None or (run.fixed and run.has_batch)
         return not is_done and is_stale(start, now_ms, retention_ms)
 
     def _with_lanes(self, end: Position, survey: Survey) -> Position:
+        """Return an end with what it must know of its lanes: their forks, and which are proven."""
+        end = replace(end, forks=forks_of(self._options.forks, end.lasts))
         if survey.listed == 1 or self._options.scope:
             return replace(end, lanes=frozenset())
         # Only a head with messages has had to prove its parent.
@@ -221,88 +214,102 @@ class EndPlanner:
         proven = {x.namespace_id.hex() for x in heads if x.parent_id != x.namespace_id}
         return replace(end, lanes=(end.lanes | proven).intersection(end.lasts))
 
-    def _plan(self, start: Position, listed: Survey, limit: ReadLimit | None) -> JudgedBatch:
-        """Return the next batch; its end is ``start`` itself if there is none."""
+    def _plan(
+        self,
+        start: Position,
+        listed: Survey,
+        limit: ReadLimit | None,
+        run: Run,
+        *,
+        keeps_owed: bool,
+    ) -> Planning:
         options, view, began = self._options, self._view, self._view.monotonic()
-        begin, survey = view_of(options, start, view.survey() if self.fixed else listed)
-        begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start))
+        survey = view.survey() if run.fixed else listed
+        begin, survey = view_of(options, view.forks.applied(start, survey), survey)
+        begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start), run.first)
+        if run.first is None and options.deliver == "rows":
+            refuse_other_source(options, start, facts)
         ledger = SourceLedger(start, begin, facts)
         begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
-        if self.fixed:  # what came later, or is only at a relay that is down, waits for a later run
-            fixed = self.fixed.reach
+        if run.fixed:  # what came later, or is only at a relay that is down, waits for a later run
+            fixed = run.fixed.reach
             target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
-        retry = bool(self.fixed or view.bound) or began >= self._retry_at
-        retry &= not self.keeps_owed
-        finder, (room, bytes_max) = view.finder(survey), _limits(options, limit)
+        retry = not keeps_owed and (bool(run.fixed or view.bound) or began >= self._retry_at)
+        finder = view.finder(survey)
         if retry:
             # The finder adds to this dictionary below, also if the planning then fails.
-            self.unreadable = finder.faults
+            self._unreadable = finder.faults
+        room, bytes_max = _limits(options, limit)
+        allowed, until_ms = self._allowed(begin, target, listed, survey)
         waiting = set() if retry else self._waiting
-        planner = BatchEnd(options, survey, finder, view.now_ms(), room, waiting, bytes_max)
-        allowed, planner.until_ms = self._allowed(begin, target, listed, survey)
+        planner = BatchEnd(
+            options, survey, finder, view.now_ms(), room, waiting, bytes_max, until_ms
+        )
         proposal = planner.propose(begin, ledger.skips(), allowed, retry=retry)
         step = ledger.settle(*proposal)
         refuse_loss(options, step, facts)
         if not planner.waiting:  # no lane waits, so the relays that answered had everything
-            self.unreadable = ()
-        self.left_out = [*finder.faults, *survey.down]
+            self._unreadable = ()
         view.rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
         self._waiting, took_s = planner.waiting, view.monotonic() - began
         # No pause while late messages come: the limits may have left some for the next batch.
         if retry and took_s > _QUICK_S and not planner.has_late:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
-        step = self._finished(start, begin, step, survey, facts)
-        self._measure(begin, step.end, facts, target)
-        is_idle = step.end is start and not spans_between(start.lasts, target)
+        batch = self._finished(start, JudgedBatch(begin, step, facts, survey, finder.copies), run)
+        end = batch.step.end if batch else None
+        behind = self._behind(begin, end or start, facts, run)
+        planning = Planning(end, survey, batch, target, behind, [*finder.faults, *survey.down])
+        is_idle = batch is None and not spans_between(start.lasts, target)
         is_idle &= not start.owed or (retry and _heads_will_show(step, proposal.findings))
         retention_ms = facts.now_ms - facts.latest_horizon_ms
-        idle = _Idle(start, listed, survey, self._news(start), retention_ms)
+        idle = _Idle(start, listed, planning, self._news(start), retention_ms)
         self._idle = idle if is_idle and survey.down == listed.down else None
-        return JudgedBatch(step, facts, survey, finder.copies, {})
+        self._available = target
+        return planning
 
-    def _measure(self, start: Position, end: Position, facts: Facts, target: Offsets) -> None:
-        """Set the figures of the status."""
-        before, self.available = self.available, target
+    def _behind(self, start: Position, end: Position, facts: Facts, run: Run) -> int:
+        """Return the lag after a batch."""
         if self._options.deliver != "rows":  # `ingest` reports its lag in the audit
-            return
-        self.behind = backlog(facts.reach, end.lasts)
+            return 0
+        behind = backlog(facts.reach, end.lasts)
         # A job can be slower than its senders although every batch takes the whole backlog. So what
         # has arrived during a slow batch counts as lag too.
-        is_slow = self._ran and self._view.monotonic() - self._ran_at >= _SLOW_BATCH_S
-        if is_slow and before and not self.fixed:
-            self.behind = max(self.behind, backlog(facts.reach, {**start.lasts, **before}))
-        if self._view.first is not None and self._options.starting == "earliest":
-            self.first_size = stored_count(start, end, facts)
+        is_slow = run.running and self._view.monotonic() - run.running.since >= _SLOW_BATCH_S
+        if is_slow and self._available and not run.fixed:
+            return max(behind, backlog(facts.reach, {**start.lasts, **self._available}))
+        return behind
 
-    def _finished(
-        self, start: Position, begin: Position, step: Step, survey: Survey, facts: Facts
-    ) -> Step:
-        """Return the step with its complete offset, checked, and warn of what it leaves out."""
+    def _finished(self, start: Position, batch: JudgedBatch, run: Run) -> JudgedBatch | None:
+        """Return a batch with its complete offset, checked; None if that is not worth saving."""
         options, view = self._options, self._view
-        end = self._with_contests(start, self._after_last_batch(step.end, survey, facts), survey)
-        end, now_ms = self._with_unseen_lanes(begin, end, facts)
+        begin, step, facts, survey, *_ = batch
+        end = self._after_last_batch(step.end, survey, facts, run)
+        end = self._with_contests(start, end, survey, run)
+        end, now_ms = self._with_unseen_lanes(begin, end, facts, run)
         has_news = end != start or end.status.disputed != start.status.disputed
-        if not (has_news or self._is_stale(start, now_ms, facts.now_ms - facts.latest_horizon_ms)):
+        retention_ms = facts.now_ms - facts.latest_horizon_ms
+        if not (has_news or self._is_stale(start, now_ms, retention_ms, run)):
             self._complete_ms = now_ms if start.complete_ms else 0
-            return step._replace(end=start)
+            return None
         given = frozenset(() if isinstance(options.starting, str) else options.starting)
         step = with_lanes_dropped(
-            begin, step._replace(end=replace(end, complete_ms=now_ms)), facts, given
+            start, begin, step._replace(end=replace(end, complete_ms=now_ms)), facts, given
         )
         check_balance(begin, step)
         warn_of(step, facts)
         if step.end.missed and step.end.missed != start.missed:
             _LOG.warning("source luxrelay: %s", missed_text(step.end.missed))
-        if view.first is None and options.deliver == "rows":
+        if run.first is None and options.deliver == "rows":
             view.warn_once("changes", warning_of_changes(options, start, facts))
             view.warn_once("repeats", warning_of_repeats(start, step, facts))
         end = self._with_lanes(step.end, survey)
-        return step._replace(end=replace(end, policies=view.policies(start, end, survey)))
+        end = replace(end, policies=view.policies(start, end, survey))
+        return batch._replace(step=step._replace(end=end))
 
-    def _after_last_batch(self, end: Position, survey: Survey, facts: Facts) -> Position:
+    def _after_last_batch(self, end: Position, survey: Survey, facts: Facts, run: Run) -> Position:
         """Return an end with a missed period if the last batch's tasks may have lacked rows."""
-        options, ran = self._options, self._ran
-        if ran is None or options.fail_on_data_loss or options.deliver != "rows":
+        options, ran = self._options, run.running and run.running.batch
+        if not ran or options.fail_on_data_loss or options.deliver != "rows":
             return end
         # A task gets its first chunk at once, so what that lacks precedes the first row.
         read = [
@@ -326,14 +333,14 @@ class EndPlanner:
         return with_missed(end, since_ms, ran.facts.now_ms + SKEW_MS)
 
     def _with_unseen_lanes(
-        self, start: Position, end: Position, facts: Facts
+        self, start: Position, end: Position, facts: Facts, run: Run
     ) -> tuple[Position, int]:
         """Return an end with a missed period if lanes may have come and gone, and its new time."""
         if self._view.surveyor.horizon is None:
             return end, end.complete_ms
         known_ms = self._known_ms(start)
         now_ms = max(known_ms, complete_ms(end, facts))
-        if self._view.first is not None and not known_ms:
+        if run.first is not None and not known_ms:
             return end, now_ms
         blind = blind_relays(start, known_ms, facts, holds=self._options.handoff)
         if until_ms := missed_until(blind, facts.listed, start.status.servers):
@@ -358,7 +365,7 @@ class EndPlanner:
             return {}, 0
         return self._view.bound.limit(start, target, survey, listed.down, self._view.now_ms())
 
-    def _with_contests(self, start: Position, end: Position, survey: Survey) -> Position:
+    def _with_contests(self, start: Position, end: Position, survey: Survey, run: Run) -> Position:
         # `ingest` removes duplicates by content, and needs no record of contests.
         if self._options.deliver == "tasks":
             return end
@@ -372,7 +379,7 @@ class EndPlanner:
             survey.down,
             now_ms=self._view.now_ms(),
             patience_ms=self._options.hole_patience_ms,
-            first=self._view.first is not None,
+            first=run.first is not None,
         )
 
 

@@ -6,9 +6,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import count
+from typing import NamedTuple
 
 import pyarrow as pa
 from pyspark.sql.datasource import (
@@ -18,14 +20,18 @@ from pyspark.sql.datasource import (
 
 from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._checkpoint.start import SavedStart
 from luxrelay.archive.source._checkpoint.status import Status
+from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._losses import held_back
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.bounds import LATEST
 from luxrelay.archive.source._planning.corrections import Corrections
+from luxrelay.archive.source._planning.evidence import stream_reader
 from luxrelay.archive.source._planning.reporting import backlog
-from luxrelay.archive.source._planning.selection import require_same_rows
-from luxrelay.archive.source._planning.stream_ends import EndPlanner
+from luxrelay.archive.source._planning.run import Run, Running
+from luxrelay.archive.source._planning.selection import require_same_rows, warning_of_rows
+from luxrelay.archive.source._planning.stream_ends import EndPlanner, Planning
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch, TaskPlanner
 from luxrelay.archive.source._planning.stream_view import StreamView
 from luxrelay.archive.source._pyspark import (
@@ -36,16 +42,28 @@ from luxrelay.archive.source._pyspark import (
     SupportsTriggerAvailableNow,
     has_pyspark,
 )
+from luxrelay.archive.source._relays.forks import NewForks
 from luxrelay.archive.source._relays.pacing import IdlePace
+from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.columns import offered_columns
 from luxrelay.archive.source._tasks.partitions import (
     read_partition,
 )
 from luxrelay.archive.source.offsets import (
+    Offsets,
     beside,
 )
 from luxrelay.archive.source.options import OUTAGE_MS, SourceOptions
 from luxrelay.errors import ArchiveArgumentError, SyncUnreachableError
+
+
+class _Proposed(NamedTuple):
+    """An offset that Spark may hand back, and what is known of it."""
+
+    offset: Offsets
+    position: Position
+    batch: JudgedBatch | None = None
+    """The batch that ends there, if this run has planned it."""
 
 
 class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
@@ -59,232 +77,286 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             what = "a stream has no endingOffsets and no endingTimestamp"
             hint = "use trigger(availableNow=True) to end it"
             raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
-        if (
-            options.fail_on_unknown is None
-        ):  # such a stream may wait for a namespace's first message
-            options = replace(options, fail_on_unknown=False)
         if options.outage_ms is None:
             options = replace(options, outage_ms=OUTAGE_MS)
         self._options = options
         self._columns = offered_columns(options) if columns is None else columns
-        self._view = view = StreamView(options, _now_ms, _monotonic)
-        self._ends, self._tasks = EndPlanner(options, view), TaskPlanner(options, view)
+        self._run = Run()
+        self._make_planners()
         self._corrections = Corrections(options.relays)
-        self._initial: dict[str, int] | None = None
-        self._parsed: tuple[dict[str, int], Position] = {}, Position()
-        self._proposed = self._parsed
-        self._batch: JudgedBatch | None = None  # the batch that ends at the proposed offset
-        self._rests_at: Position | None = None  # where the last planning found nothing to read
+        self._initial: Offsets | None = None
+        self._start = self._end = _Proposed({}, Position())  # of the newest planning
+        self._planned_from: Position | None = None
+        self._last: Planning | None = None
         self._unserved = Outage(options.outage_ms)
-        self._has_planned = self._has_read = self._has_failed = False
         self._pace = IdlePace()
-        self._notices = 0  # the batches that only had a new status
-        # An older Spark does not say when its first batch is the only one.
-        self._may_be_only = not has_pyspark(READ_LIMITS)
+        self._is_older = not has_pyspark(READ_LIMITS)
+
+    def _make_planners(self) -> None:
+        options = self._options
+        self._view = view = StreamView(options, stream_reader(options), _now_ms, _monotonic)
+        self._ends, self._tasks = EndPlanner(options, view), TaskPlanner(options, view)
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self._options, self._columns)  # a task needs nothing of the planning
 
-    def initialOffset(self) -> dict[str, int]:  # noqa: N802  # PySpark's name
+    def initialOffset(self) -> Offsets:  # noqa: N802  # PySpark's name
         """Return where the first run begins; Spark asks several times and keeps no answer.
 
-        It does keep where a batch ends. So ``latest`` begins with an empty batch, from a mark to
-        the heads of the first planning.
+        It does keep where a batch ends. So the first end has the start too (`SavedStart`), and
+        ``latest`` begins with an empty batch, from a mark to the heads of the first planning.
         """
-        if self._initial is None or self._view.first is None:
-            self._view.first, self._ends.has_batch = set(), False
-            is_latest = self._options.starting == "latest"
-            first = None if is_latest else self._view.outlast(self._ends.first_position)
-            self._initial = first.offset() if first else LATEST
+        if self._initial is None:
+            offset, down = LATEST, frozenset[str]()
+            if self._options.starting != "latest":
+                position, down = self._view.outlast(lambda: self._ends.first_position(self._run))
+                offset = position.offset()
+            first = None if self._options.continues else down
+            self._initial, self._run = offset, replace(self._run, first=first, has_batch=False)
         return dict(self._initial)
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
         """Return the limit of a micro-batch; the one in bytes applies whenever this does."""
         return ReadMaxRows(self._options.rows_max)
 
-    def latestOffset(self, start: dict[str, int], limit: ReadLimit | None) -> dict[str, int]:  # noqa: N802
+    def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
+        """Fix the end of this run at the current heads."""
+        self._view.outlast(self._fix_end)
+
+    def _fix_end(self) -> None:
+        self._run = replace(self._run, fixed=self._view.resolved_survey())
+
+    def latestOffset(self, start: Offsets, limit: ReadLimit | None) -> Offsets:  # noqa: N802
         """Return the end of the next micro-batch: ``start`` itself when nothing is new."""
-        if self._ends.has_batch:
-            self._view.first, self._ends.first_size = None, 0
+        if self._run.has_batch:
+            self._initial, self._run = None, replace(self._run, first=None)
         if start == LATEST:
-            survey = self._view.outlast(self._view.survey)
-            newest = self._ends.latest_position(survey)
-            return self._with_status(Position(), newest, survey.down).offset()
-        if start != self._parsed[0]:
-            self._parsed = dict(start), self._position(start)
-            self._view.resolved_ms = self._parsed[1].status.resolved_ms
-        logged, right = self._parsed[1], self._corrections.of(self._parsed[0])
+            planning = self._view.outlast(lambda: self._with_forks(self._plan_latest))
+            newest = self._with_status(Position(), planning) or Position()
+            return newest.offset() | SavedStart().entries()
+        if start != self._start.offset:
+            self._start = _Proposed(dict(start), self._position(start))
+        end, batch = self._next_end(self._start, limit)
+        self._run = replace(self._run, has_planned=True)
+        saved: Offsets = {}
+        if start == self._initial:
+            end = end or self._start.position
+            excused = batch.step.spans(RangeVerdict.BEFORE_START) if batch else ()
+            begin = batch.start if batch else self._start.position
+            saved = SavedStart(begin, tuple(excused)).entries()
+        if end is None:
+            return start
+        self._end = _Proposed(end.offset() | saved, end, batch)
+        return dict(self._end.offset)
+
+    def _plan_latest(self) -> Planning:
+        return self._ends.latest(self._run)
+
+    def _position(self, offset: Offsets) -> Position:
+        """Return an offset's position; Spark hands the last two back several times."""
+        for known in (self._start, self._end):
+            if known.offset == offset:
+                return known.position
+        with carried():
+            position = Position.parse(offset)
+            require_same_rows(self._options, position)
+        self._view.warn_once("rows", warning_of_rows(self._options, position))
+        return position
+
+    def _next_end(
+        self, logged: _Proposed, limit: ReadLimit | None
+    ) -> tuple[Position | None, JudgedBatch | None]:
+        """Return the end of the next batch, if there is one, and that batch if it has entries."""
+        right = self._corrections.of(logged.offset)
+        is_only = self._may_be_only(limit)
+        if right and not is_only:
+            return right, None  # an empty batch saves the correction in the checkpoint at once
+        start = right or logged.position
         # While a correction is pending, no batch may read owed ranges. The start that Spark has
         # logged lacks the correction's ranges, so a repeated batch would differ.
-        begin, self._ends.keeps_owed = right or logged, right is not None
-        # Spark 4.2 drops the limit for a run of one batch, as with the trigger `once`.
-        is_only = isinstance(limit, ReadAllAvailable) and not (
-            self._ends.fixed or self._has_planned
-        )
-        is_only, self._has_planned = is_only or self._may_be_only, True
-        self._ends.batch = None
-        if right and not is_only:
-            end = right  # an empty batch saves the correction in the checkpoint at once
-        elif self._ends.fixed or is_only:  # "nothing is new" would end such a run as a success
-            end = self._view.outlast(lambda: self._next_of_run(begin, limit))
-            if end is begin or is_only:
-                self._warn_of_rest(end)
+        plan = partial(self._plan, start, limit, keeps_owed=right is not None)
+        if self._run.fixed or is_only:  # "nothing is new" would end such a run as a success
+            attempts = count()
+            end = self._view.outlast(lambda: self._next_of_run(start, plan, next(attempts)))
+            if end is None or is_only:
+                self._warn_of_rest(end or start)
         else:
             if pause_s := self._pace.pause_s(_monotonic()):
                 time.sleep(pause_s)
-            end = self._next_of_stream(begin, limit)
-            has_rows = end is not begin and end.has_rows_since(begin)
-            self._pace.planned(_monotonic(), has_rows=has_rows)
-        self._may_be_only = False
-        if end is logged:
-            return start
-        self._proposed, self._batch = (end.offset(), end), self._ends.batch
-        return dict(self._proposed[0])
+            end = self._next_of_stream(start, plan)
+            self._pace.planned(_monotonic(), has_rows=bool(end and end.has_rows_since(start)))
+        return end or right, self._last.batch if end and self._last else None
 
-    def _position(self, offset: dict[str, int]) -> Position:
-        """Return an offset's position; Spark hands the last two back several times."""
-        known = (position for each, position in (self._parsed, self._proposed) if each == offset)
-        with carried():
-            position = next(known, None) or Position.parse(offset)
-            if offset != self._initial:
-                require_same_rows(self._options, position)
-        return position
+    def _may_be_only(self, limit: ReadLimit | None = None) -> bool:
+        """Return whether the run may end after the batch that is planned or repeated now."""
+        if self._run.has_planned:
+            return False
+        # Spark 4.2 drops the limit for a run of one batch, as with the trigger `once`. An older
+        # Spark does not say.
+        return self._is_older or (isinstance(limit, ReadAllAvailable) and not self._run.fixed)
 
-    def _next_of_stream(self, start: Position, limit: ReadLimit | None) -> Position:
+    def _plan(self, start: Position, limit: ReadLimit | None, *, keeps_owed: bool) -> Planning:
+        def attempt() -> Planning:
+            # The end may have been fixed before Spark passed the start, which selects more topics.
+            if self._view.follow(start) and self._run.fixed:
+                self._fix_end()
+            return self._ends.next_end(start, limit, self._run, keeps_owed=keeps_owed)
+
+        if start is not self._planned_from:
+            self._use_forks(start.forks)
+        self._planned_from, self._last = start, self._with_forks(attempt)
+        self._run = replace(self._run, running=None)
+        return self._last
+
+    def _with_forks(self, plan: Callable[[], Planning]) -> Planning:
+        """Return a planning, which begins again each time that it finds a further numbering."""
+        while True:
+            try:
+                return plan()
+            except NewForks as new:
+                self._use_forks({**self._options.forks, **new.forks})
+
+    def _use_forks(self, forks: Mapping[str, int]) -> None:
+        """Plan with these forks from now on; all that the planners know is of the former ones."""
+        if forks == self._options.forks:
+            return
+        self._options = replace(self._options, forks=forks)
+        self._make_planners()
+        self._view.outage.allow(self._options.outage_ms)
+        if self._run.fixed:
+            self._fix_end()
+
+    def _next_of_stream(self, start: Position, plan: Callable[[], Planning]) -> Position | None:
         """Return the end of the next batch in a query that keeps running."""
-        if self._view.bound and self._rests_at is start and not self._view.bound.is_due(_now_ms()):
-            return start
+        bound, last = self._view.bound, self._last
+        has_rested = self._planned_from is start and last and last.end is None
+        if bound and has_rested and not bound.is_due(_now_ms()):
+            return None
         if self._unserved.is_over:
-            self._view.resting.clear()  # the relay may be back
+            self._view.wake()  # the relay may be back
         try:
-            end, survey = self._ends.next_end(start, limit)
+            planning = plan()
         except SyncUnreachableError as error:
             # Spark asks again; meanwhile the query can be stopped, and other sources go on.
             with carried():
                 self._view.outage.pause(error)
-            last = self._view.surveyor.last
-            self._ends.behind = backlog(last.reach if last else {}, start.lasts)
-            return self._with_status(
-                start, start, {*self._view.surveyor.faults, *self._view.resting}
-            )
+            self._last = None
+            return self._with_status(start, self._outage(start))
         self._view.outage.end()
-        self._rests_at = start if self._view.bound and end == start else None
-        if unserved := self._view.unserved(start, survey):
+        if unserved := self._view.unserved(start, planning.survey):
             with carried():
                 self._unserved.note(unserved)  # the other topics go on meanwhile
         else:
             self._unserved.end()
-        return self._with_status(start, end, survey.down)
+        return self._with_status(start, planning)
 
-    def _next_of_run(self, start: Position, limit: ReadLimit | None) -> Position:
+    def _outage(self, start: Position) -> Planning:
+        """Return what is known while no relay answers."""
+        surveyor = self._view.surveyor
+        behind = backlog(surveyor.last.reach if surveyor.last else {}, start.lasts)
+        down = (*surveyor.faults, *self._view.resting)
+        return Planning(None, Survey({}, down, {}, {}), behind=behind)
+
+    def _next_of_run(
+        self, start: Position, plan: Callable[[], Planning], attempt: int
+    ) -> Position | None:
         """Return the same in a run that is to end, which an absent relay must not cut short."""
-        if self._has_failed:
-            self._view.resting.clear()
-            if self._ends.fixed:
-                self._ends.fix_end()
-        self._has_failed = False
-        end, survey = self._ends.next_end(start, limit)
-        self._has_failed, has_rows = True, end.has_rows_since(start)
-        if not (self._has_read or has_rows):
-            self._view.surveyor.refuse_stalled(self._ends.left_out, end.lasts)
+        if attempt:
+            self._view.wake()
+            if self._run.fixed:
+                self._fix_end()
+        planning = plan()
+        view, fixed, reached = self._view, self._run.fixed, planning.end or start
+        if not (self._run.has_read or reached.has_rows_since(start)):
+            view.surveyor.refuse_stalled(planning.left_out, reached.lasts)
         # A relay that has returned since the end was fixed has not been read either.
-        unserved = self._view.unserved(start, self._ends.fixed or survey)
-        unserved = unserved or self._view.unserved(start, survey)
-        end = self._with_status(start, end, survey.down)
+        unserved = view.unserved(start, fixed or planning.survey)
+        unserved = unserved or view.unserved(start, planning.survey)
+        end = self._with_status(start, planning)
         # A topic has no relay. Fail only now, after the other topics have been read.
-        if unserved and (end is start or not self._ends.fixed):
+        if unserved and (end is None or not fixed):
             raise unserved
-        self._has_failed = False
         return end
 
     def _warn_of_rest(self, end: Position) -> None:
         """Warn if a run ends before the messages that the relays had at its start."""
-        survey = self._ends.fixed or self._view.surveyor.last
-        count = backlog(survey.reach, end.lasts) if survey else 0
-        if count and self._options.deliver == "rows":  # `ingest` reports each relay's lag
+        survey = self._run.fixed or self._view.surveyor.last
+        unread = backlog(survey.reach, end.lasts) if survey else 0
+        if unread and self._options.deliver == "rows":  # `ingest` reports each relay's lag
             cause = "the resolved time" if self._view.bound else "a missing message or a limit"
             away = f"; {', '.join(end.status.away)} cannot be read" if end.status.away else ""
-            text = f"this run may end with {count} messages unread, behind {cause}{away}"
+            text = f"this run may end with {unread} messages unread, behind {cause}{away}"
             self._view.warn_once("rest", f"{text}. The next run reads them")
 
-    def _with_status(self, start: Position, end: Position, down: Collection[str]) -> Position:
-        """Return the end of a batch with the stream's status; ``start`` itself for no batch."""
-        has_batch = end is not start and end != start
+    def _with_status(self, start: Position, planning: Planning) -> Position | None:
+        """Return the end of a batch with the stream's status; None if neither is worth a batch."""
+        end, reporter, bound = planning.end or start, self._view.reporter, self._view.bound
+        has_batch = planning.end is not None and end != start
         if self._options.deliver == "tasks":  # `ingest` reports the rest of the status itself
-            servers = self._view.reporter.status(start.status, (), 0).servers
-            return replace(end, status=Status(servers=servers)) if has_batch else start
-        if self._ends.fixed and self._notices and not has_batch:
-            return start  # a relay that comes and goes must not keep a run from ending
-        status = self._view.reporter.status(
-            start.status, {*down, *self._ends.unreadable}, _now_ms()
-        )
+            servers = reporter.status(start.status, (), 0).servers
+            return replace(end, status=Status(servers=servers)) if has_batch else None
+        if self._run.fixed and self._run.has_notified and not has_batch:
+            return None  # a relay that comes and goes must not keep a run from ending
+        down = {*planning.survey.down, *self._ends.unreadable}
         status = replace(
-            status,
-            behind=self._ends.behind,
-            planned=self._ends.first_size if has_batch else 0,
+            reporter.status(start.status, down, _now_ms()),
+            behind=planning.behind,
             disputed=end.status.disputed,
+            resolved_ms=(bound.resolved_ms or start.status.resolved_ms) if bound else 0,
         )
-        resolved_ms = (
-            (self._view.bound.resolved_ms or status.resolved_ms) if self._view.bound else 0
-        )
-        status = replace(status, resolved_ms=resolved_ms)
         # The last offset of a run is all that its user sees of it.
-        is_last = bool(self._ends.fixed) and status.behind != start.status.behind
-        now = time.monotonic()
-        if not self._view.reporter.is_due(
-            start.status, status, now, has_batch=has_batch or is_last
-        ):
-            return start
-        self._notices += not has_batch
+        is_last = bool(self._run.fixed) and status.behind != start.status.behind
+        if not reporter.is_due(start.status, status, _monotonic(), has_batch=has_batch or is_last):
+            return None
+        if not has_batch:
+            self._run = replace(self._run, has_notified=True)
         return replace(end, status=status)
 
-    def reportLatestOffset(self) -> dict[str, int] | None:  # noqa: N802  # PySpark's name
+    def reportLatestOffset(self) -> Offsets | None:  # noqa: N802  # PySpark's name
         """Return how far the relays reach, for ``latestOffset`` in the query's progress."""
-        return self._ends.available
+        return self._last.available if self._last else None
 
-    def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
-        """Fix the end of this run at the current heads."""
-        self._view.outlast(self._ends.fix_end)
-
-    def partitions(self, start: dict[str, int], end: dict[str, int]) -> list[InputPartition]:
+    def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]:
         """Return the tasks of a micro-batch; the same sequences each time it is planned."""
-        self._ends.has_batch = True
-        if start == LATEST:
+        self._run = replace(self._run, has_batch=True)
+        logged = self._position(end)
+        batch = self._end.batch if end == self._end.offset else None
+        # Spark names a checkpoint's newest offset by a batch from that offset to itself.
+        saved = None if start == end else SavedStart.parse(end)
+        if saved and not batch:
+            before = saved.position or logged
+        else:
+            before = logged if start == LATEST else self._position(start)
+        if not self._tasks.has_tasks(before, logged, self._run.first):
             return []
-        before, logged = self._position(start), self._position(end)
-        batch = self._batch if logged is self._proposed[1] else None
-        is_first_again = not batch and self._view.first is not None and logged.status.planned > 0
-        if not (is_first_again or self._tasks.has_tasks(before, logged)):
-            return []
-        self._has_read = True
         if batch is None:
-            again = partial(self._again, before, end, logged, is_first=is_first_again)
-            before, batch = self._view.outlast(again)
-        self._ends.note_run(batch)
-        return self._view.outlast(partial(self._tasks.tasks, before, batch))
+            again = partial(self._again, before, end, logged, saved or SavedStart())
+            batch = self._view.outlast(again)
+        since = self._run.running.since if self._run.running else _monotonic()
+        self._run = replace(self._run, has_read=True, running=Running(batch, since))
+        return self._view.outlast(partial(self._tasks.tasks, before, batch, self._run.first))
 
     def _again(
-        self, start: Position, offset: dict[str, int], logged: Position, *, is_first: bool
-    ) -> tuple[Position, JudgedBatch]:
-        """Return the start of a batch that an earlier run has planned, and the batch."""
+        self, start: Position, offset: Offsets, logged: Position, saved: SavedStart
+    ) -> JudgedBatch:
+        """Return a batch that an earlier run has planned."""
         # A sink may have kept the rows of an earlier attempt, so keep that attempt's correction.
         end = self._corrections.of(offset) or logged
-        start, batch = (
-            self._tasks.first_again(end) if is_first else (start, self._tasks.again(start, end))
-        )
+        self._use_forks(end.forks)
+        batch = self._tasks.again(start, end, saved)
         right, down = batch.step.end, (*batch.survey.down, *batch.facts.denying)
         # A correction is a local file, and the next run may be on another machine. So a strict
         # query waits for the absent relays instead of relying on a correction.
-        must_wait = self._options.fail_on_data_loss and (down or self._may_be_only)
+        must_wait = self._options.fail_on_data_loss and (down or self._may_be_only())
         if must_wait and (holes := beside(right.owed, [*end.owed, *right.accounted()])):
             raise held_back(holes, down)
         if right != end:
             self._corrections.save(offset, right)
-        return start, batch
+        return batch
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the raw rows of one task as Arrow batches."""
-        return read_partition(self._options, partition, self._columns)
+        return read_partition(replace(self._options, forks={}), partition, self._columns)
 
 
 def _now_ms() -> int:

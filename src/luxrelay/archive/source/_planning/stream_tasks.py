@@ -7,15 +7,18 @@ ledger judges the batch again, and the plan has a corrected end for what is gone
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from pyspark.sql.datasource import InputPartition
 
 from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.source._checkpoint.start import SavedStart
 from luxrelay.archive.source._ledger.facts import Facts, ReadKind
-from luxrelay.archive.source._ledger.replay import corrected, stored_count, with_lost_start
+from luxrelay.archive.source._ledger.replay import corrected, stored_count
 from luxrelay.archive.source._ledger.rules import RangeVerdict
 from luxrelay.archive.source._ledger.steps import SourceLedger, Step
 from luxrelay.archive.source._losses import held_back, refuse_loss, warn_of
@@ -25,12 +28,10 @@ from luxrelay.archive.source._planning.division import (
     with_plan,
     with_policies,
 )
-from luxrelay.archive.source._planning.evidence import findings_of, without_hidden
+from luxrelay.archive.source._planning.evidence import findings_of
 from luxrelay.archive.source._planning.starts import (
-    first_position,
     may_still_come,
     unseen_added,
-    unseen_starts,
 )
 from luxrelay.archive.source._planning.stream_view import StreamView
 from luxrelay.archive.source._relays.absence import not_served
@@ -59,13 +60,17 @@ _LOG: Final = logging.getLogger("luxrelay.archive")
 class JudgedBatch(NamedTuple):
     """A micro-batch as the ledger has judged it."""
 
+    start: Position
+    """With its restarts, and with the present options."""
     step: Step
     facts: Facts
     survey: Survey
     copies: Copies
     """The messages that the planner has verified."""
-    until_ms: dict[bytes, int]
+    until_ms: Mapping[bytes, int] = MappingProxyType({})
     """The date of each lane that has begun again since the batch was first planned."""
+    excused: Sequence[Span] = ()
+    """What the first attempt of a query's first batch has found to be before the start."""
 
 
 class TaskPlanner:
@@ -74,60 +79,24 @@ class TaskPlanner:
     def __init__(self, options: SourceOptions, view: StreamView) -> None:
         self._options, self._view = options, view
 
-    def has_tasks(self, start: Position, end: Position) -> bool:
+    def has_tasks(self, start: Position, end: Position, first: frozenset[str] | None) -> bool:
         """Return whether a batch has anything to read, or to enter into an archive's account."""
-        return end.has_rows_since(start) or bool(self._unseen_at_first(start))
+        return end.has_rows_since(start) or bool(self._unseen_at_first(start, first))
 
-    def first_again(self, end: Position) -> tuple[Position, JudgedBatch]:
-        """Return the start of an interrupted first batch, and the batch as `again` judges it.
-
-        Spark does not save the start of a first batch, so it is computed again.
-        """
-        self._view.resting.clear()
-        options, survey = self._options, self._view.survey()
-        survey = without_hidden(options, survey, survey.reach.keys())
-        start, self._view.first = first_position(options, survey), set(survey.down)
-        batch = self.again(start, end)
-        facts, right = batch.facts, batch.step.end
-        if (count := end.status.planned - stored_count(start, end, facts)) > 0:
-            awaited = self._awaited_start(start, end, batch, count)
-            right = with_lost_start(replace(right, lost=end.lost), count, awaited)
-        # Save the batch's remaining size, so that a third attempt does not count this loss again.
-        status = replace(end.status, planned=stored_count(start, right, facts))
-        return start, batch._replace(step=batch.step._replace(end=replace(right, status=status)))
-
-    def _awaited_start(
-        self, start: Position, end: Position, batch: JudgedBatch, count: int
-    ) -> list[Span]:
-        """Fail or warn for messages that a first batch has lost; return where they may yet come."""
-        options, survey = self._options, batch.survey
-        what = f"{count} messages of the interrupted first micro-batch"
-        erased = survey.erased(spans_between({}, start.lasts)) if options.pass_erasures else []
-        if options.fail_on_data_loss and count > sum(span.size for span in erased):
-            if away := {*survey.down, *self._view.surveyor.denied}:
-                raise not_served(what, away, self._view.surveyor.faults)
-            what += " were deleted from the relays before they were read"
-            what += ", or the starting options have changed"
-            raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
-        _LOG.warning("source luxrelay: no relay that answers has %s", what)
-        if not survey.down or options.fail_on_data_loss:
-            return []
-        unlisted = {lane: last for lane, last in end.lasts.items() if lane not in survey.reach}
-        below = unseen_starts(options, survey, start.lasts) + spans_between({}, unlisted)
-        return overlap(below, spans_between({}, end.lasts)) if options.heads == "contiguous" else []
-
-    def again(self, start: Position, end: Position) -> JudgedBatch:
+    def again(self, start: Position, end: Position, saved: SavedStart) -> JudgedBatch:
         """Return a batch whose end an earlier run has planned; its step has the corrected end."""
         options, view, begin = self._options, self._view, start.restarted(end.restarts)
-        new, late = end.new_since(begin), end.late_since(begin)
+        new, late = beside(end.new_since(begin), saved.excused), end.late_since(begin)
         # Lanes may have begun again since.
         survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
         # The end may be the only record of a topic that the token now hides.
         view.reporter.unserved(end, survey)
-        begin, survey, facts = view.facts(start, begin, survey, start.complete_ms)
+        begin, survey, facts = view.facts(start, begin, survey, start.complete_ms, None)
         is_narrowed = not (end.scope <= options.scope and end.patterns <= options.pattern_texts)
         is_narrowed |= bool(options.scope or options.patterns) and not (end.scope or end.patterns)
         facts = replace(facts, is_narrowed=is_narrowed)
+        if saved.size:  # it began with whatever the relays still had
+            facts = replace(facts, added=end.lasts.keys())
         finder, spans = view.finder(survey), [*new, *late]
         found = finder.arrivals(sorted(spans)) if facts.reader is ReadKind.STREAM else ()
         findings = findings_of(options, survey, spans, (), found)
@@ -137,26 +106,48 @@ class TaskPlanner:
         )
         refuse_loss(options, step, facts)
         warn_of(step, facts)
-        step = step._replace(end=corrected(begin, end, step))
-        return JudgedBatch(step, facts, survey, finder.copies, until_ms)
+        right = corrected(begin, end, step)
+        if saved.size and (count := saved.size - stored_count(begin, end, facts)) > 0:
+            right = self._without(count, right, survey)
+        step = step._replace(end=right)
+        return JudgedBatch(begin, step, facts, survey, finder.copies, until_ms, saved.excused)
 
-    def tasks(self, start: Position, batch: JudgedBatch) -> list[InputPartition]:
-        """Return the tasks of a batch."""
-        options, (step, facts, survey, copies, until_ms) = self._options, batch
+    def _without(self, count: int, end: Position, survey: Survey) -> Position:
+        """Fail or warn for the messages by which a first batch is below `SavedStart.size`."""
+        what = f"{count} messages of the interrupted first micro-batch"
+        if self._options.fail_on_data_loss:
+            if survey.down:
+                raise not_served(what, survey.down, self._view.surveyor.faults)
+            what += " were deleted from the relays before they were read"
+            raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
+        _LOG.warning("source luxrelay: no relay that answers has %s", what)
+        return replace(end, lost=count)
+
+    def tasks(
+        self, start: Position, batch: JudgedBatch, first: frozenset[str] | None
+    ) -> list[InputPartition]:
+        """Return the tasks of a batch; ``first`` is `Run.first`."""
+        options, (_, step, facts, survey, copies, until_ms, _) = self._options, batch
         end, begin = step.end, start.restarted(step.end.restarts)
         windows = windows_of(begin)
         for lane, date_ms in until_ms.items():
             windows[lane] = windows.get(lane, Window())._replace(until_ms=date_ms)
         read, exact = step.spans(RangeVerdict.READ), facts.reader is ReadKind.STREAM
         tasks_of = partial(
-            partitions_of, options, survey, exact=exact, windows=windows, copies=copies
+            partitions_of,
+            options,
+            survey,
+            self._view.forks,
+            exact=exact,
+            windows=windows,
+            copies=copies,
         )
         tasks = tasks_of(beside(read, begin.owed), facts.added)
         if facts.reader is ReadKind.ARCHIVE:
-            spans = end.new_since(begin)
+            spans = beside(end.new_since(begin), batch.excused)
             lanes = (span.namespace.hex() for span in spans)
             dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)
-            unseen = self._unseen_at_first(start) + unseen_added(survey, start, facts.added)
+            unseen = self._unseen_at_first(start, first) + unseen_added(survey, start, facts.added)
             more = Planned(dates=tuple(dates), unseen=tuple(unseen))
             tasks = with_plan(tasks, step, spans, facts.added, more)
         tasks += tasks_of(overlap(read, begin.owed), facts.added, late=True)
@@ -165,21 +156,22 @@ class TaskPlanner:
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
         # Fetch the policies again, because an earlier run may have planned this batch.
         self._view.policies(start, end, survey)
-        return with_policies(with_offers(tasks, survey, offers, apart), self._view.owners)
+        whole = with_offers(tasks, survey, offers, apart)
+        return with_policies(whole, self._view.owners, end.from_ms)
 
     def _survey_for(self, spans: list[Span], end: Position) -> Survey:
         """Return a survey, with the resting relays if the others lack a part of a batch."""
-        self._view.surveyor.keep(end)
+        self._view.follow(end)
         survey = self._view.survey()
         if self._view.resting and lost_spans(spans, survey.reach):
-            self._view.resting.clear()
+            self._view.wake()
             survey = self._view.survey()
         return survey
 
-    def _unseen_at_first(self, start: Position) -> list[Span]:
+    def _unseen_at_first(self, start: Position, away: frozenset[str] | None) -> list[Span]:
         """Return the ranges below the first batch of ``ingest`` that may still come."""
         reads_all = (self._options.deliver, self._options.starting) == ("tasks", "earliest")
-        away, survey = self._view.first, self._view.surveyor.last
+        survey = self._view.surveyor.last
         if not reads_all or away is None or survey is None:
             return []
         return spans_between({}, start.lasts) if away else may_still_come(survey, start.lasts)

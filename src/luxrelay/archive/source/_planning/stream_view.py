@@ -1,21 +1,23 @@
-"""What a stream knows of its relays, for planning both the ends of its batches and their tasks."""
+"""What a read knows of its relays, for planning both the ends of its batches and their tasks."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger.facts import Facts
+from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, ReadKind
 from luxrelay.archive.source._outage import Outage, ResultT
 from luxrelay.archive.source._planning.evidence import (
     facts_of,
+    oldest_recalled_ms,
+    recalled_ms,
     repeats_of,
-    stream_reader,
     without_hidden,
 )
 from luxrelay.archive.source._planning.reporting import Reporter
@@ -30,6 +32,7 @@ from luxrelay.archive.source._planning.selection import (
 from luxrelay.archive.source._planning.starts import warning_of_doubts
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder
 from luxrelay.archive.source._relays.contests import Contests
+from luxrelay.archive.source._relays.forks import ForkFinder
 from luxrelay.archive.source._relays.owners import OwnerPolicies
 from luxrelay.archive.source._relays.standings import expected, standings_by_heads
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
@@ -53,22 +56,57 @@ class StreamView:
     """Surveys the relays, waits through outages, and leaves slow relays out for a while."""
 
     def __init__(
-        self, options: SourceOptions, now_ms: Callable[[], int], monotonic: Callable[[], float]
+        self,
+        options: SourceOptions,
+        reader: ReadKind,
+        now_ms: Callable[[], int],
+        monotonic: Callable[[], float],
     ) -> None:
+        self._reader = reader
         self._options, self.now_ms, self.monotonic = options, now_ms, monotonic
         self.surveyor, self.contests = Surveyor(options), Contests(options)
         self.owners, self.reporter = OwnerPolicies(options), Reporter(self.surveyor)
         self.bound = ResolvedBound(options) if options.wait_for_resolved else None
-        self.resolved_ms = 0
-        """The resolved time in the checkpoint."""
+        self.forks = ForkFinder(options, monotonic)
         # Until a relay has answered, an outage cannot be told from a wrong address.
         self.outage = Outage(0)
-        self.resting: dict[str, float] = {}
-        """Relays, and until when they are not asked."""
-        self.first: set[str] | None = None
-        """Until the query's first batch is planned: the relays that were down at its start."""
+        self._resting: dict[str, float] = {}  # relays, and until when they are not asked
+        self._followed = Position()
+        self._recalled: tuple[Position, Survey, int] | None = None
         self._watch_at = float("-inf")
         self._warned: dict[str, str] = {}
+
+    @property
+    def resting(self) -> Collection[str]:
+        """The relays that are left out for a while."""
+        return self._resting.keys()
+
+    def wake(self) -> None:
+        """Ask the resting relays again from the next survey on."""
+        self._resting.clear()
+
+    def follow(self, position: Position) -> bool:
+        """Survey for a position from now on; return whether that selects more than before."""
+        if position is self._followed:
+            return False
+        self._followed = position
+        return self.surveyor.keep(position)
+
+    def recall(self, start: Position, survey: Survey, known_ms: int) -> bool:
+        """Ask from now on for the forgotten lanes that concern a position.
+
+        Returns:
+            Whether ``survey`` may lack some of them.
+
+        """
+        # Spark plans a hundred times a second, and this looks at every lane.
+        if not (self._recalled and self._recalled[0] is start and self._recalled[1] is survey):
+            horizon_ms = self.surveyor.horizon.horizon_ms if self.surveyor.horizon else 0
+            oldest_ms = oldest_recalled_ms(self._options, start, survey, horizon_ms)
+            self._recalled = start, survey, oldest_ms
+        times = (recalled_ms(start, relay, known_ms) for relay in survey.heads if known_ms)
+        since_ms = min([self._recalled[2], *times])
+        return since_ms < MAX_I64 and self.surveyor.recall(max(0, since_ms - SKEW_MS))
 
     def outlast(self, call: Callable[[], ResultT]) -> ResultT:
         """Return what ``call`` returns, waiting through an outage."""
@@ -78,17 +116,17 @@ class StreamView:
     def survey(self) -> Survey:
         """Return a survey; a relay that hung in one is left out for a while, if another answers."""
         options, began = self._options, self.monotonic()
-        self.resting = {relay: end for relay, end in self.resting.items() if end > began}
-        awake = tuple(relay for relay in options.relays if relay not in self.resting)
+        self._resting = {relay: end for relay, end in self._resting.items() if end > began}
+        awake = tuple(relay for relay in options.relays if relay not in self._resting)
         try:
             with carried():
                 survey = self.surveyor.survey(awake)
         except SyncUnreachableError:
             if self.surveyor.awaits_token:
                 self.outage.allow(options.outage_ms)
-            if not self.resting:
+            if not self._resting:
                 raise
-            self.resting.clear()
+            self._resting.clear()
             return self.survey()
         self.outage.allow(options.outage_ms)
         self.rest(self.surveyor.faults, began)
@@ -97,12 +135,12 @@ class StreamView:
     def resolved_survey(self) -> Survey:
         """Return a survey that has everything before the resolved time, if the options need one."""
         if self.bound:
-            began = self.monotonic()
-            resting = [relay for relay, end in self.resting.items() if end > began]
+            began, since_ms = self.monotonic(), self._followed.status.resolved_ms
+            resting = [relay for relay, end in self._resting.items() if end > began]
             try:
-                self.rest(self.bound.refresh(resting, self.resolved_ms, self.now_ms()), began)
+                self.rest(self.bound.refresh(resting, since_ms, self.now_ms()), began)
             except SyncUnreachableError:
-                self.resting.clear()
+                self._resting.clear()
                 with suppress(SyncUnreachableError):  # the status names the relays that are away
                     self.surveyor.survey()
                 if self.surveyor.awaits_token:
@@ -115,10 +153,15 @@ class StreamView:
         waited_s = self.monotonic() - began
         if waited_s > SLOW_S:
             end = began + waited_s + min(REST_TIMES * waited_s, REST_MAX_S)
-            self.resting |= dict.fromkeys(failed, end)
+            self._resting |= dict.fromkeys(failed, end)
 
     def facts(
-        self, start: Position, begin: Position, survey: Survey, known_ms: int
+        self,
+        start: Position,
+        begin: Position,
+        survey: Survey,
+        known_ms: int,
+        first: frozenset[str] | None,
     ) -> tuple[Position, Survey, Facts]:
         """Return the start with the present options, the heads that count, and their facts.
 
@@ -127,15 +170,16 @@ class StreamView:
             begin: The same with its restarts.
             survey: The heads that apply to it.
             known_ms: Up to when it is complete.
+            first: See `Run.first`.
 
         Raises:
             SyncUnreachableError: every relay fails.
 
         """
-        options, reader = self._options, stream_reader(self._options)
+        options, reader = self._options, self._reader
         facts = facts_of(self.surveyor, survey, begin, reader, known_ms)
         # A relay that has gone since the start is waited for: it may have the first messages.
-        if self.first is not None and self.first.issuperset(survey.down):
+        if first is not None and first.issuperset(survey.down):
             added = added_at_first(options, start, facts.topics)
         else:
             added = of_added_topics(options, start, facts) | of_added_relays(options, start, facts)
@@ -144,7 +188,7 @@ class StreamView:
         self.reporter.unserved(start, survey)
         denying = self.reporter.denying(start.status)
         facts = replace(facts, added=added, denying=denying)
-        begin = with_selection(options, begin, facts, is_first=self.first is not None)
+        begin = with_selection(options, begin, facts, is_first=first is not None)
         repeats = repeats_of(options, start, survey, facts) if options.deliver == "rows" else {}
         return begin, survey, replace(facts, since=since_by_topic(start, facts), repeats=repeats)
 
@@ -173,7 +217,7 @@ class StreamView:
             return saved
         began = self.monotonic()
         with carried():
-            versions = self.owners.refresh([*survey.down, *self.resting], saved, end.status.away)
+            versions = self.owners.refresh([*survey.down, *self._resting], saved, end.status.away)
         self.rest(self.owners.faults, began)
         return versions
 

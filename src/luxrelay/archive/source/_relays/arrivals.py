@@ -257,7 +257,7 @@ class ArrivalFinder:
         self.faults |= faults
         for relay, probe in probes.items() if verifier else ():
             self._room[relay] = probe.room
-            self.copies |= {(x.namespace_id, x.seq): (relay, x) for x in probe.copies}
+            self.copies |= {(name, x.seq): (relay, x) for name, x in probe.copies}
         return [*probes]
 
 
@@ -333,7 +333,8 @@ class _RelayProbe:
     verifier: Verifier | None
     room: int
     """Bytes of payloads that may still be fetched and kept."""
-    copies: list[WireMessage] = field(default_factory=list)
+    copies: list[tuple[bytes, WireMessage]] = field(default_factory=list)
+    """Each with its lane, which may be an alias (`forks`)."""
 
     def at(self, asked: Sequence[_Question]) -> None:
         rounds: list[list[_Question]] = []  # a call may name a namespace once
@@ -401,7 +402,8 @@ class _RelayProbe:
         )
         if self.room > 0:
             self.room -= sum(len(each.header) + len(each.blob) for each in messages)
-            self.copies += [each for each in valid if is_whole(each) and each.seq <= last]
+            name = question.head.namespace_id
+            self.copies += [(name, each) for each in valid if is_whole(each) and each.seq <= last]
         return valid
 
     def _pages(self, questions: Sequence[_Question], *, whole: bool) -> Sequence[SyncPage]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from copy import copy
+from dataclasses import replace
 from typing import Final
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._client import SourceClient, warn_of_fault
 from luxrelay.archive.source._relays.kept_connection import KeptConnection
+from luxrelay.archive.source.aliases import Aliases
 from luxrelay.archive.source.offsets import (
     LEAP_MAX,
     NAMESPACES_MAX,
@@ -39,6 +42,7 @@ class Listing:
             options.namespaces,
         )
         self._mirrored = -1
+        self._aliases = Aliases(options.forks, relay)
         self._connection = KeptConnection(relay, options)
         self.horizon: HorizonFields | None = None
         """The horizon at the time of `heads`; None from a server of the base protocol."""
@@ -104,16 +108,26 @@ class Listing:
             if isinstance(client, SourceClient):
                 denied = client.take_denied()
                 self.denied = self.denied if self._mirror.listings == listings else denied
-        self.horizon = self._mirror.horizon
+        self.horizon = self._with_aliases(self._mirror.horizon)
         if self._mirror.version == self._mirrored:
             return
         heads = [*self._mirror.heads.values()]
+        if self._aliases:
+            heads = [replace(x, namespace_id=self._aliases.swap(x.namespace_id)) for x in heads]
         for head in heads:
             if head.earliest_seq and head.contiguous_seq - head.earliest_seq > LEAP_MAX:
                 _verify_head(client, self._relay, head)
         self.heads, self.version, self._mirrored = heads, self.version + 1, self._mirror.version
         if self._options.needs_names:
             self.unnamed = {bytes(head.parent_id) for head in heads} - (self._named or set())
+
+    def _with_aliases(self, horizon: HorizonFields | None) -> HorizonFields | None:
+        if not (horizon and self._aliases):
+            return horizon
+        lanes = [*map(copy, horizon.last_forgotten)]
+        for lane in lanes:
+            lane.namespace_id = self._aliases.swap(lane.namespace_id)
+        return horizon._replace(last_forgotten=lanes)
 
     def _list_names(self, client: RelaySyncClient) -> None:
         room, named = NAMESPACES_MAX, self._named or set()

@@ -52,6 +52,19 @@ class Said(NamedTuple):
         absent = {relay: peer for relay, peer in self.peers.items() if relay not in present}
         return judge(self.question, answers, absent)
 
+    def denials(self) -> list[tuple[str, str]]:
+        """Return each relay and subject that its token denies, and that its cluster leaves open.
+
+        A partner's relay may have a topic of that name which it does not share.
+        """
+        return [
+            (relay, subject)
+            for subject, by_relay in self.answers.items()
+            for relay, answer in by_relay.items()
+            if answer.reason == DENIED
+            and all({relay, answer.relay}.isdisjoint(x.cluster) for x in by_relay.values())
+        ]
+
     def error(self, what: str, reason: str) -> SyncUnreachableError:
         """Return an error with a verdict's reason, and with the faults of the absent relays."""
         return SyncUnreachableError(
@@ -91,14 +104,14 @@ class ResolvedQuestions:
         found, faults = ask_each(self._options, relays, ask, len(self._subjects) * len(periods))
         if not found and faults:
             raise no_relay_answers(faults)
-        peers = self._identified({x: answers[0].values() for x, answers in found.items()})
+        peers = self.identify({x: answers[0].values() for x, answers in found.items()})
 
         def answers_to(number: int) -> Answers:
             return {x: {y: said[number][x] for y, said in found.items()} for x in self._subjects}
 
         return [Said(x, answers_to(n), peers, faults) for n, x in enumerate(questions)]
 
-    def _identified(self, found: Mapping[str, Collection[Resolution]]) -> dict[str, str]:
+    def identify(self, found: Mapping[str, Collection[Resolution]]) -> dict[str, str]:
         """Note who has answered; return `Said.peers`."""
         for relay, answers in found.items():
             named = (each.relay for each in answers if each.relay and each.reason != DENIED)

@@ -13,7 +13,7 @@ from pyspark.sql.datasource import (
 )
 
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.rows.schema import MAX_TIMESTAMP_MS
+from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.source._checkpoint.position import Content, Position
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._relays.contests import Offer, fetched
@@ -77,6 +77,12 @@ class RelayPartition(InputPartition):
     """Until when a refusal waits for the absent relays."""
     holders: Mapping[bytes, Holders] | None = None
     """The relays at which the planner saw each lane; None if any relay may have any."""
+    others: frozenset[str] = frozenset()
+    """The relays of other clusters, which may have other messages with these sequences."""
+    from_ms: int = 0
+    """Messages that were signed earlier are left out."""
+    planned_end: Position | None = None
+    """In the last task of a batch read without an end: it also reads what has come after this."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -120,7 +126,7 @@ class RelayTask:
             if not part.spans:
                 return
             ranges = part.spans, part.down, dict(part.parents)
-            new = NewContests(options, part.down, part.contested)
+            new = NewContests(options, [*part.down, *part.others], part.contested)
             for read in read_spans(
                 options,
                 *ranges,
@@ -129,7 +135,7 @@ class RelayTask:
                 windows=part.windows,
                 topics=part.names,
                 copies=part.copies,
-                distrusted=self.distrusted,
+                distrusted=self.distrusted | part.others,
                 holders=part.holders,
             ):
                 rows = without(read, part.contested)
@@ -148,9 +154,11 @@ def read_partition(
     task = RelayTask(options, partition)
     if options.deliver == "tasks":
         return deliver(task)
+    if not (partition.spans or partition.offers):
+        return iter(())
     found = _messages_of(task) if options.rows != "raw" else task.rows()
-    if options.ending_ms is not None:
-        found = (_within(rows, options.starting_ms or 0, options.ending_ms) for rows in found)
+    if partition.from_ms or options.ending_ms is not None:
+        found = (_within(rows, partition.from_ms, options.ending_ms or MAX_I64) for rows in found)
     if options.rows == "records":
         found = (each for rows in found for each in records(rows))
     return (_shaped(rows, columns, partition) for rows in found)

@@ -1,0 +1,253 @@
+"""Lanes that two clusters have numbered separately.
+
+A key that publishes a topic at two clusters which are not linked has one lane id at both, with
+different messages for the same sequence. One position cannot stand for both. So once their messages
+contradict each other, one cluster keeps the lane's id, and the planner knows each other cluster's
+lane by an alias (`aliases`). To the ledger that is a lane like any other. Tasks get the real id,
+and ask only that cluster.
+
+Until then the clusters share a position, and a message that both have is read once, as after an
+import. Within a cluster or a consortium, two messages for one sequence are a contest (`contests`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from typing import Final, NamedTuple
+
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import Position, Restart
+from luxrelay.archive.source._relays.clusters import clusters_of, memberships
+from luxrelay.archive.source._relays.headers import firsts_since, message_near
+from luxrelay.archive.source._relays.survey import Survey
+from luxrelay.archive.source._relays.verifier import Verifier
+from luxrelay.archive.source.aliases import alias_of, fork_key, forked_lanes
+from luxrelay.archive.source.offsets import deleted_upto
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import connect, timestamp_of
+from luxrelay.bus._model.resolution import Resolution
+from luxrelay.errors import SyncRemoteError, SyncUnreachableError
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.rpc.client import RelaySyncClient
+
+_ASK_AGAIN_S: Final = 60.0
+"""Operators link and split clusters, so their relays are asked again after this time."""
+
+
+class NewForks(Exception):  # noqa: N818  it is no error
+    """The planning must begin again, with these in `SourceOptions.forks` too."""
+
+    def __init__(self, forks: Mapping[str, int]) -> None:
+        super().__init__(forks)
+        self.forks = forks
+
+
+def forks_of(forks: Mapping[str, int], lanes: Collection[str]) -> dict[str, int]:
+    """Return the forks whose aliases are among some lanes."""
+    return {
+        key: number
+        for key, lane, _, number in forked_lanes(forks)
+        if alias_of(lane, number).hex() in lanes
+    }
+
+
+class _Copy(NamedTuple):
+    """A lane at one relay."""
+
+    relay: str
+    head: PeerHead
+
+
+class ForkFinder:
+    """Compares the clusters' lanes; it costs nothing while the relays' heads are equal."""
+
+    def __init__(self, options: SourceOptions, monotonic: Callable[[], float]) -> None:
+        self._options, self._monotonic = options, monotonic
+        self._said: dict[str, Resolution | None] = {}
+        self._ask_at = float("-inf")
+        self._clusters: list[list[str]] = []
+        self._agreeing: set[tuple[_Copy, ...]] = set()
+        self.lanes = {alias_of(x, n): x for _, x, _, n in forked_lanes(options.forks)}
+        """The real id of each alias."""
+
+    def others(self, lane: bytes, holders: Collection[str]) -> frozenset[str]:
+        """Return the relays that a task must not ask for a lane which the planner saw at some."""
+        if not (self.lanes or len(self._clusters) > 1):
+            return frozenset()
+        real, options = self.lanes.get(lane, lane), self._options
+        numbers = {relay: options.forks.get(fork_key(real, relay)) for relay in options.relays}
+        apart = {x for x, y in numbers.items() if (alias_of(real, y) if y else real) != lane}
+        # Such a cluster may get a numbering of its own before the task runs.
+        lacking = (x for x in self._clusters if holders and {*x}.isdisjoint(holders))
+        return frozenset(apart.union(*lacking))
+
+    def applied(self, position: Position, survey: Survey) -> Position:
+        """Return a position in which each new alias begins above what was read under the real id.
+
+        Raises:
+            NewForks: the survey has a numbering that the options lack.
+            SyncUnreachableError: a relay fails while a new alias is placed.
+
+        """
+        self.require_known(position, survey)
+        new = {x.hex(): y.hex() for x, y in self.lanes.items() if x.hex() not in position.lasts}
+        new = {alias: lane for alias, lane in new.items() if position.lasts.get(lane)}
+        restarts = {}
+        with _Probe(self._options) as probe:
+            for alias, lane in new.items():
+                if own := _longest(survey, alias):
+                    main = _longest(survey, lane)
+                    if after := probe.read_upto(own, main, _read_until_ms(position, lane)):
+                        restarts[alias] = Restart(after)
+        return position.restarted(restarts)
+
+    def require_known(self, position: Position, survey: Survey) -> None:
+        """Raise `NewForks` if a cluster's lane contradicts another's, and has no alias."""
+        options = self._options
+        # `ingest` keeps its account of gaps by the lanes' real ids.
+        if options.deliver != "rows" or len(options.relays) == 1 or not _differ(survey):
+            return
+        self._learn_clusters(survey)
+        if len(self._clusters) > 1 and (new := self._joined() or self._found(position, survey)):
+            raise NewForks(new)
+
+    def _learn_clusters(self, survey: Survey) -> None:
+        is_due = self._monotonic() >= self._ask_at
+        if relays := [relay for relay in survey.heads if is_due or relay not in self._said]:
+            self._said |= memberships(self._options, relays)
+            self._clusters = clusters_of(self._said)
+        if is_due:
+            self._ask_at = self._monotonic() + _ASK_AGAIN_S
+
+    def _joined(self) -> dict[str, int]:
+        """Return the forks for the relays that had not answered when their cluster got one."""
+        forks = self._options.forks
+        return {
+            key: number
+            for _, lane, relay, number in forked_lanes(forks)
+            for cluster in self._clusters
+            if relay in cluster
+            for other in cluster
+            if (key := fork_key(lane, other)) not in forks
+        }
+
+    def _found(self, position: Position, survey: Survey) -> dict[str, int]:
+        forks, agreeing = dict[str, int](), set[tuple[_Copy, ...]]()
+        with _Probe(self._options) as probe:
+            for lane, copies in self._shared(survey):
+                # A relay that fails here fails the rest of the planning too, or is asked again.
+                with suppress(SyncUnreachableError, SyncRemoteError):
+                    if copies in self._agreeing or not (apart := probe.apart(copies, position)):
+                        agreeing.add(copies)
+                        continue
+                    used = (n for _, x, _, n in forked_lanes(self._options.forks) if x == lane)
+                    for number, copy in enumerate(apart, max(used, default=0) + 1):
+                        (cluster,) = (each for each in self._clusters if copy.relay in each)
+                        forks |= {fork_key(lane, relay): number for relay in cluster}
+        self._agreeing = agreeing
+        return forks
+
+    def _shared(self, survey: Survey) -> Iterator[tuple[bytes, tuple[_Copy, ...]]]:
+        """Yield the lanes that several clusters store under their real id, with a copy of each."""
+        lanes: dict[bytes, dict[int, _Copy]] = {}
+        for number, cluster in enumerate(self._clusters):
+            copies = (_Copy(relay, x) for relay in cluster for x in survey.heads.get(relay, ()))
+            for copy in sorted(copies, key=lambda each: each.head.latest_seq):
+                name = copy.head.namespace_id
+                if (
+                    copy.head.earliest_seq
+                    and name != copy.head.parent_id
+                    and name not in self.lanes
+                ):
+                    lanes.setdefault(name, {})[number] = copy
+        for lane, by_cluster in lanes.items():
+            copies_of_lane = sorted(by_cluster.values(), key=lambda each: each.relay)
+            if len({(x.head.latest_seq, x.head.newest_ms) for x in copies_of_lane}) > 1:
+                yield lane, tuple(copies_of_lane)
+
+
+class _Probe(ExitStack):
+    """Compares single headers, over one connection to each relay that it needs."""
+
+    def __init__(self, options: SourceOptions) -> None:
+        super().__init__()
+        self._options, self._verifier = options, Verifier(options)
+        self._clients: dict[str, RelaySyncClient] = {}
+
+    def apart(self, copies: Sequence[_Copy], position: Position) -> list[_Copy]:
+        """Return the copies that contradict the one which a position stands for."""
+        lane = copies[0].head.namespace_id.hex()
+        longest = max(copies, key=lambda each: each.head.latest_seq)
+        if not any(self._contradict(x, longest) for x in copies if x is not longest):
+            return []
+        # The lane's date is that of a message which the position has seen.
+        date_ms = position.dates.get(lane, 0)
+        dated = (x for x in copies if date_ms and self._first_since(x, date_ms)[1] == date_ms)
+        main = next(dated, None) or max(copies, key=lambda each: deleted_upto(each.head))
+        return [x for x in copies if x is not main and self._contradict(x, main)]
+
+    def read_upto(self, own: _Copy, main: _Copy | None, until_ms: int) -> int:
+        """Return up to where a new alias has messages of the main lane, or ones dated by a time."""
+        first, last = own.head.earliest_seq, min(own.head.latest_seq, MAX_I64 - 1)
+        seqs = range(first, last + 1)
+        shared = bisect_left(seqs, True, key=lambda x: not main or self._differs_at(x, own, main))
+        newer = self._first_since(own, until_ms + 1)[0] if until_ms else first
+        unread = max(first + shared, newer)
+        return unread - 1 if unread > first else 0
+
+    def _contradict(self, one: _Copy, other: _Copy) -> bool:
+        low, high = sorted((one, other), key=lambda each: each.head.latest_seq)
+        return self._differs_at(low.head.latest_seq, low, high)
+
+    def _differs_at(self, seq: int, one: _Copy, other: _Copy) -> bool:
+        """Return whether one sender cannot have numbered two copies' messages near a sequence."""
+        if not (ours := self._near(one, seq)) or not (theirs := self._near(other, ours.seq)):
+            return False
+        if ours.seq == theirs.seq:
+            return ours.header != theirs.header
+        low, high = sorted((ours, theirs), key=lambda each: each.seq)
+        return timestamp_of(low) > timestamp_of(high)
+
+    def _near(self, copy: _Copy, seq: int) -> WireMessage | None:
+        """Return a copy's valid message with a sequence or the next, or else its last one."""
+        found = message_near(self._client(copy.relay), copy.head, min(seq, copy.head.latest_seq))
+        return next(iter(self._verifier.valid(copy.relay, copy.head.parent_id, found)), None)
+
+    def _first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
+        """Return the sequence and date of a copy's first message from a time on, or of its next."""
+        for _, first in firsts_since(self._client(copy.relay), [copy.head], time_ms):
+            return first.seq, first.timestamp
+        return copy.head.latest_seq + 1, MAX_I64
+
+    def _client(self, relay: str) -> RelaySyncClient:
+        if relay not in self._clients:
+            self._clients[relay] = self.enter_context(connect(relay, self._options))
+        return self._clients[relay]
+
+
+def _differ(survey: Survey) -> bool:
+    """Return whether some relay is away, or has other newest messages than the rest."""
+    tops = {
+        frozenset((x.namespace_id, x.latest_seq, x.newest_ms) for x in heads)
+        for heads in survey.heads.values()
+    }
+    return len(tops) > 1 or bool(survey.down)
+
+
+def _longest(survey: Survey, lane: str) -> _Copy | None:
+    name = bytes.fromhex(lane)
+    copies = (
+        _Copy(x, y) for x, heads in survey.heads.items() for y in heads if y.namespace_id == name
+    )
+    stored = (copy for copy in copies if copy.head.earliest_seq)
+    return max(stored, key=lambda copy: copy.head.latest_seq, default=None)
+
+
+def _read_until_ms(position: Position, lane: str) -> int:
+    """Return the date up to which a position has read a lane at all clusters, if it says so."""
+    if "rows" in position.unknown:  # a converted offset knows no forks, and went by the date alone
+        return position.dates.get(lane, 0)
+    return position.restarts[lane].since_ms if lane in position.restarts else 0
