@@ -58,7 +58,9 @@ def startup_barrier_of(
 ) -> StartupBarrier:
     """Return a gate that is shut if the relay has or had a peer to catch up from."""
     limits = config.sync_limits
-    had_peers = config.gossip_peers or known.earlier or known.unknown
+    # A peer that the file does not list can only come back if it is admitted.
+    admits_others = config.peering.on_open_network or config.consortium.roster is not None
+    had_peers = config.gossip_peers or (admits_others and (known.earlier or known.unknown))
     waits = config.sync_peers or (had_peers and limits.reconcile_interval_ms)
     has_partners = store_is_new and config.consortium.roster is not None
     return StartupBarrier(
