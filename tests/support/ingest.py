@@ -50,6 +50,7 @@ class IngestPaths:
         names=None,
         global_topics=(),
         budgets=None,
+        shared=None,
     ):
         hosted = HostedNamespaces() if hosted is None else hosted
         self.is_unlisted = lambda _address: False
@@ -111,4 +112,5 @@ class IngestPaths:
             names=TopicDirectory(store) if names is None else names,
             hosted=hosted,
             clock_ms=clock_ms,
+            shared=shared,
         )

@@ -242,7 +242,10 @@ def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
 def _line(message: TopicMessage, record: Record, arguments: argparse.Namespace) -> str:
     envelope = {"id": message.id, "attributes": record.attributes}
     if arguments.json:
-        header, blob = message.header.to_json(), b64encode(record.payload).decode()
+        header = message.header.to_json()
+        has_blob = message.packed or record.payload or hasattr(message, "_envelope")
+        is_lacking = message.header.blob_len and not has_blob  # as at a validator's node
+        blob = None if is_lacking else b64encode(record.payload).decode()
         line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
         line["contentId"] = f"0x{message.header.content_id.hex()}"
         line["headerHash"] = f"0x{message.header.header_hash.hex()}"

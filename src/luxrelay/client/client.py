@@ -369,7 +369,8 @@ class AsyncClient(OpensOnUse):
                 is the default in a group.
             ordered: Read as a validator does: a lane goes on only with its next sequence, dated no
                 earlier and allowed by the policy. The relay reports any other message as
-                `Refused`, and a hole as `Waiting`. Not with a pattern or a group.
+                `Refused`, and a hole as `Waiting`. A payload that no relay has is empty, although
+                ``header.blob_len`` is not 0. Not with a pattern or a group.
 
         Raises:
             ClientRefusedError: the relay does not carry a topic, or refuses the token.

@@ -46,7 +46,7 @@ class PutOutcome(IntEnum):
     DUPLICATE = 1
     """Its content was there already; a blob that was missing has been added."""
     LOST_SLOT = 2
-    """Its slot keeps other candidates, or was thinned."""
+    """Its slot keeps other candidates, or was thinned; or see `IncomingMessage.request`."""
     EXPIRED = 3
     """It has already expired."""
     FULL = 4
@@ -119,6 +119,9 @@ class IncomingMessage:
     expires_at: int = 0
     """For a restore, its expiry in the original store, Unix milliseconds; 0 lets the configuration
     decide. The retention window applies all the same."""
+    request: int = 0
+    """Tells clients' requests in one put apart. Once a message has lost its slot, the later ones of
+    its request and lane get LOST_SLOT too, or they would pass it. 0 decides each on its own."""
 
     def __post_init__(self) -> None:
         """Validate the fields."""

@@ -35,10 +35,10 @@ def after_a_kill(relay, file, **scope):
         return int(again.receive(PATIENCE_S).payload[1:])
 
 
-@pytest.mark.parametrize("kind", ["topic", "pattern"])
+@pytest.mark.parametrize("kind", ["topics", "pattern"])
 def test_only_a_committed_batch_is_not_repeated(relay, topic, tmp_path, kind):
     fill(relay, f"{topic}/a", 200)
-    file, scope = tmp_path / "position", {kind: f"{topic}/{'a' if kind == 'topic' else '*'}"}
+    file, scope = tmp_path / "position", {kind: f"{topic}/{'a' if kind == 'topics' else '*'}"}
     with (
         Client(relay) as client,
         client.subscribe(position=file, ack="explicit", **scope) as reader,
@@ -59,9 +59,9 @@ def test_the_position_stops_before_the_first_unacknowledged_message(relay, topic
         slow = (batch := taken(reader, 40)).pop(7)
         list(pool.map(lambda each: each.ack(), [*reversed(batch), batch[0]]))
         reader.flush()
-        assert after_a_kill(relay, file, topic=topic) == 7
+        assert after_a_kill(relay, file, topics=topic) == 7
         slow.ack(wait=True)
-        assert after_a_kill(relay, file, topic=topic) == 40
+        assert after_a_kill(relay, file, topics=topic) == 40
     assert pickle.loads(pickle.dumps(slow)).payload == slow.payload  # noqa: S301
 
 
@@ -82,7 +82,7 @@ def test_tasks_that_wait_together_acknowledge_only_their_own_messages(relay, top
             await client.publish(topic, numbered(3)[2])
 
     anyio.run(read)
-    assert after_a_kill(relay, file, topic=topic) == 0
+    assert after_a_kill(relay, file, topics=topic) == 0
 
 
 @pytest.mark.parametrize("singly", [False, True])

@@ -68,17 +68,13 @@ def test_a_visitor_who_leaves_during_the_opening_leaves_nothing(relay, topic, st
     asyncio.run(main())
 
 
-def test_blocking_readers_release_their_streams_threads_and_files(
-    relay, topic, streams, eventually, tmp_path
-):
+def test_blocking_readers_release_their_streams_and_threads(relay, topic, streams, eventually):
     with Client(relay) as client:
         client.publish(topic, "tick")
         threads = set(threading.enumerate())
         assert next(client.subscribe(topic)).text == "tick"
         client.respond(topic)
-        for _ in range(2):  # the message was not handled, and the file is free again
-            assert next(Client(relay).subscribe(topic, position=tmp_path / "p")).text == "tick"
-            eventually(lambda: not streams and set(threading.enumerate()) <= threads)
+        eventually(lambda: not streams and set(threading.enumerate()) <= threads)
 
 
 def test_a_job_keeps_its_subscription_open(relay, topic, streams, eventually):

@@ -65,8 +65,10 @@ class Machine:
         return connect(urls, token, failover_s=failover_s, connect_s=PATIENCE_S)
 
     def open(self, failover_s: float = PATIENCE_S, **options: Any) -> Client:
-        """Return a publisher with two replicas."""
-        return Client(self.connect(failover_s), key="key.pem", replicas=2, **options)
+        """Return a client with two replicas, which has begun to use the topic."""
+        client = Client(self.connect(failover_s), key="key.pem", replicas=2, **options)
+        client._call(client._inner._lanes.open, [ROOM])
+        return client
 
     def die(self, *, age_ms: int = 0, size: int = 0, forks: bool = False) -> MsgHeader:
         """Run a process that is killed as its message leaves; return that header."""
@@ -156,19 +158,18 @@ def test_an_old_message_whose_sequence_was_taken_gets_another(machine: Machine) 
     """The key was used on another machine meanwhile."""
     machine.die(age_ms=60_000)
     with machine.open(config=PublisherConfig(remember=False)) as elsewhere:
-        elsewhere.publish("elsewhere")
+        elsewhere.publish(ROOM, "elsewhere")
     machine.open().close()
     assert machine.stored() == {1: b"elsewhere", 2: b"recorded"}
 
 
 def test_a_running_process_completes_one_that_never_returns(machine: Machine, monkeypatch: Any):
-    """It takes no record of a process that lives."""
+    """Only one of two takes the record."""
     monkeypatch.setattr("luxrelay.client._state.recorder._LOOK_EVERY_S", 0.0)
     with machine.open() as one, machine.open() as two:
         machine.die()
-        one.publish("one")
-        two.publish("two")
-        assert len(machine.files("*.lock")) == 2
+        one.publish(ROOM, "one")
+        two.publish(ROOM, "two")
     assert machine.stored() == {1: b"recorded", 2: b"one", 3: b"two"}
 
 

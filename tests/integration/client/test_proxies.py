@@ -174,10 +174,7 @@ def test_error_pages_are_waited_out(relay, proxy, topic, eventually, answer):
         proxy.page, seen = answer, len(proxy.heads)
         proxy.cut()
         publisher.send(topic, "during")
-        for stream in (True, False):
-            eventually(
-                lambda s=stream: sum((b"/v1/stream" in x) == s for x in proxy.heads[seen:]) >= 2
-            )
+        eventually(lambda: sum(b"/v1/stream" in x for x in proxy.heads[seen:]) >= 4)
         proxy.page = b""
         assert subscriber.receive(PATIENCE_S).text == "during"
     assert publisher.stats.last_seq == 2

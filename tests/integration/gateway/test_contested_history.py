@@ -79,7 +79,7 @@ def test_a_page_that_was_not_asked_for_both_says_that_there_is_another(stand):
 
 
 def test_what_the_relay_has_not_kept_is_a_gap(stand, monkeypatch):
-    monkeypatch.setattr(limits, "SENDER_BYTES_MAX", 100_000)
+    monkeypatch.setattr(limits, "BYTES_MAX", 100_000)
     texts = begin_twice(stand)
     with Client(stand.address) as client:
         page = client.history(TOPIC)

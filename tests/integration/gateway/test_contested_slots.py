@@ -179,8 +179,9 @@ def test_publishing_a_kept_loser_again_counts_as_stored(stand):
         assert client.publish([slot.loser])[0].stored
 
 
-def test_what_exceeds_a_senders_limit_is_reported_and_harms_no_other(stand, monkeypatch):
-    monkeypatch.setattr(limits, "SENDER_BYTES_MAX", 150_000)
+@pytest.mark.parametrize("limit", [("BYTES_MAX", 150_000), ("MESSAGES_MAX", 3)])
+def test_what_exceeds_a_senders_share_is_reported_and_harms_no_other(stand, monkeypatch, limit):
+    monkeypatch.setattr(limits, *limit)
     modest, events = Slot(stand, b" modest"), []
     modest.bring(modest.winner, modest.loser)
     slots = [Slot(stand, b"%d" % seq + LARGE, key=KEY, seq=seq) for seq in range(1, 6)]

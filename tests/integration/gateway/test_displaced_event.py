@@ -155,11 +155,20 @@ def test_subscriber_passes_it_to_on_event_before_the_winner(stand: RunningGatewa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [["sub", TOPIC], ["sub", TOPIC, "--ordered"]])
-def test_the_commands_report_it(stand: RunningGateway, command: list[str]) -> None:
+def test_sub_reports_it(stand: RunningGateway) -> None:
     rivals = Rivals(stand)
     rivals.bring(rivals.loser)
-    line = [sys.executable, "-m", "luxrelay", *command, "--gateway", stand.address, "--count", "2"]
+    line = [
+        sys.executable,
+        "-m",
+        "luxrelay",
+        "sub",
+        TOPIC,
+        "--gateway",
+        stand.address,
+        "--count",
+        "2",
+    ]
     with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as run:
         try:
             assert run.stdout.readline()

@@ -5,11 +5,22 @@ import pytest
 from luxrelay import Client, connect
 from luxrelay.bus import Code, sender_address
 from luxrelay.client import Refused, SubscriberConfig
+from luxrelay.sync import WireMessage
 
 from .conftest import PARENT
 from .test_ordered_view import Writer, bring
 
 pytestmark = pytest.mark.slow
+
+
+def test_it_does_not_wait_for_a_payload_that_the_relay_lacks(stand):
+    writer = Writer()
+    stand.ingest.history(PARENT, [WireMessage(writer.message(1).header, b"")])
+    bring(stand, writer.message(2))
+    with Client(connect(f"http://{stand.address}")) as client:
+        subscriber = client.subscribe(PARENT, ordered=True)
+        found = [subscriber.receive(30) for _ in range(2)]
+    assert [(x.header.blob_len, x.payload) for x in found] == [(1, b""), (1, b"2")]
 
 
 def test_it_stops_at_an_invalid_message_also_after_a_restart(stand, tmp_path):

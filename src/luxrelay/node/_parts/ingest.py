@@ -19,6 +19,7 @@ from luxrelay._relay.core.commit.payload_limit import PayloadLimit
 from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.commit.rates import NodeRates
 from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.commit.shared_lanes import SharedLanes
 from luxrelay._relay.core.commit.startup import POLICIES_UNKNOWN, StartupBarrier
 from luxrelay._relay.core.commit.tracing import Traces
 from luxrelay._relay.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -175,6 +176,10 @@ def client_ingest_of(
     """Return the way of what clients publish."""
     limits = base.config.store_limits
     stored_max = min(limits.largest_blob, limits.blob_cache_bytes or MAX_BLOB_BYTES)
+
+    def yields() -> bool:
+        return any(x.linked and peer < base.host.peer_id for peer, x in base.links.inbound.items())
+
     return ClientIngest(
         ingest,
         barrier=barrier,
@@ -192,6 +197,7 @@ def client_ingest_of(
         hosted=base.hosted,
         clock_ms=base.clock.now_ms,
         only_copies=only_copies,
+        shared=SharedLanes(base.store, yields, base.clock.now_ms),
     )
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.store import layout
 from luxrelay.store.displaced import limits, rows
-from luxrelay.store.displaced.index import Account, DisplacedIndex, Record, key_of, read_row
+from luxrelay.store.displaced.index import DisplacedIndex, Record, key_of, read_row
 from luxrelay.store.displaced.rows import DisplacedRow, Displacement
 from luxrelay.store.rocks import Database, RowBatch
 
@@ -103,38 +102,28 @@ class DisplacedChanges:
         return {each.namespace_id: each.parent for each in self._new.values()}
 
     def _limit_messages(self, bytes_max: int) -> None:
-        growth: Counter[Account] = Counter()
+        size_bytes, count = self._index.size_bytes, self._index.count
         for entry in self._staged():
             held = self._index.message(entry.content_id)
-            growth[entry.parent, entry.sender] += entry.size_bytes - (
-                held.size_bytes if held else 0
-            )
-        size_bytes = self._index.size_bytes + growth.total()
-        for (parent, sender), more in growth.items():
-            if self._index.account_bytes((parent, sender)) + more > limits.SENDER_BYTES_MAX:
-                own = (each for each in self._messages(parent) if each.sender == sender)
-                fitting = limits.low_water(limits.SENDER_BYTES_MAX)
-                size_bytes -= self._drop(limits.oldest_beyond(own, fitting))
+            size_bytes += entry.size_bytes - (held.size_bytes if held else 0)
+            count += held is None
         if size_bytes > bytes_max:
-            self._drop(limits.beyond_fair_shares(self._messages(None), limits.low_water(bytes_max)))
+            self._trim(bytes_max, lambda entry: entry.size_bytes)
+        if count > limits.MESSAGES_MAX:
+            self._trim(limits.MESSAGES_MAX, lambda _: 1)
 
     def _staged(self) -> list[Displacement]:
         return [each for each in self._new.values() if isinstance(each, Displacement)]
 
-    def _messages(self, parent: NamespaceId | None) -> list[Displacement]:
-        """Return the entries of a topic, or all, as they are with these changes."""
+    def _trim(self, limit: int, size_of: Callable[[Displacement], int]) -> None:
+        """Drop messages to get below a limit, and put them on record as lost."""
         changed = self._new.keys() | self._gone.keys()
-        held = [each for each in self._index.messages(parent) if each.content_id not in changed]
-        return held + [each for each in self._staged() if parent in {None, each.parent}]
-
-    def _drop(self, entries: Iterable[Displacement]) -> int:
-        """Put messages on record as lost; return their bytes."""
-        dropped = list(entries)
-        for entry in dropped:
+        held = [each for each in self._index.messages() if each.content_id not in changed]
+        room = limits.low_water(limit)
+        for entry in limits.beyond_fair_shares(held + self._staged(), room, size_of):
             self._remove(entry)
             lane, seq = entry.namespace_id, entry.seq
             self.lose(DisplacedLoss(lane, entry.parent, seq, seq, entry.expires_at))
-        return limits.size_of(dropped)
 
     def _limit_losses(self) -> None:
         new = {k: v for k, v in self._new.items() if isinstance(v, DisplacedLoss)}

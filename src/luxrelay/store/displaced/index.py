@@ -20,8 +20,6 @@ from luxrelay.store.displaced.rows import DisplacedRow, Displacement
 from luxrelay.store.rocks import Database
 
 Record = Displacement | DisplacedLoss
-Account = tuple[NamespaceId, bytes]
-"""A topic and a sender's address."""
 
 
 def key_of(record: Record) -> bytes:
@@ -52,7 +50,6 @@ class DisplacedIndex:
         self._holders: dict[bytes, dict[ContentId, Displacement]] = {}
         """The displaced messages that refer to a blob or sidecar, by its commitment."""
         self._slots: dict[bytes, dict[ContentId, Displacement]] = {}
-        self._account_bytes: dict[Account, int] = {}
         self.size_bytes = 0
         self._lock = threading.Lock()
 
@@ -68,13 +65,14 @@ class DisplacedIndex:
         self.apply((), [*entries, *(rows.decode_loss(*each) for each in scan(rows.LOSSES))])
 
     @property
+    def count(self) -> int:
+        """The number of messages."""
+        return len(self._digests)
+
+    @property
     def losses(self) -> int:
         """The number of lanes with a loss on record."""
         return len(self._records) - len(self._digests)
-
-    def account_bytes(self, account: Account) -> int:
-        """Return what a sender has in a topic."""
-        return self._account_bytes.get(account, 0)
 
     def message(self, content_id: ContentId) -> Displacement | None:
         """Return the entry of a content, expired or not."""
@@ -144,7 +142,7 @@ class DisplacedIndex:
                     for commitment in record.payloads:
                         self._holders.setdefault(commitment, {})[record.content_id] = record
                     self._slots.setdefault(_slot(record), {})[record.content_id] = record
-                    self._charge(record, record.size_bytes)
+                    self.size_bytes += record.size_bytes
 
     def _remove(self, key: bytes) -> None:
         if key not in self._records:
@@ -166,16 +164,10 @@ class DisplacedIndex:
             del self._slots[slot := _slot(record)][record.content_id]
             if not self._slots[slot]:
                 del self._slots[slot]
-            self._charge(record, -record.size_bytes)
+            self.size_bytes -= record.size_bytes
 
     def _is_current(self, item: tuple[int, bytes]) -> bool:
         return self._records.get(item[1], (0,))[0] == item[0]
-
-    def _charge(self, entry: Displacement, size_bytes: int) -> None:
-        self.size_bytes += size_bytes
-        account = entry.parent, entry.sender
-        if left := self._account_bytes.pop(account, 0) + size_bytes:
-            self._account_bytes[account] = left
 
 
 def _slot(entry: Displacement) -> bytes:

@@ -1,8 +1,8 @@
 """Which displaced messages are dropped when there are too many. Pure.
 
-Any sender can displace its own messages at will, so each has a limit in each topic. When all
-together exceed the store's limit, the space is shared equally among topics and then among a topic's
-senders; whoever is below its share loses nothing.
+Any sender can displace its own messages at will. When all together exceed a limit, the room is
+shared equally among topics and then among a topic's senders; whoever is below its share loses
+nothing.
 
 A sender's oldest messages go first. That order is the same at every relay, so relays that fetch
 each other's lists come to rest.
@@ -12,20 +12,21 @@ A displaced message is dropped only if validators have finalized the winner, or 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store.displaced.rows import Displacement
 
-SENDER_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Most bytes of one sender in one topic."""
-BYTES_MAX: Final = 128 * 1024 * 1024
-"""Most bytes of all, beside max_storage_bytes; a tenth of that where it is less."""
+BYTES_MAX: Final = 1024 * 1024 * 1024
+"""Beside max_storage_bytes, or a tenth of that where it is less. Each start reads them all."""
+MESSAGES_MAX: Final = 100_000
+"""Each takes about 1 KiB of memory."""
 LOSSES_MAX: Final = 16_384
 """Lanes whose dropped messages are on record; the records that expire first make room."""
 
 _Key = TypeVar("_Key")
+_Size = Callable[[Displacement], int]
 
 
 def low_water(limit_bytes: int) -> int:
@@ -33,29 +34,30 @@ def low_water(limit_bytes: int) -> int:
     return limit_bytes - limit_bytes // 10
 
 
-def oldest_beyond(entries: Iterable[Displacement], size_bytes: int) -> Iterator[Displacement]:
-    """Yield those of one sender's entries that do not fit into a size beside its newer ones."""
-    for entry in sorted(entries, key=lambda x: (x.timestamp, x.seq, x.content_id), reverse=True):
-        size_bytes -= entry.size_bytes
-        if size_bytes < 0:
-            yield entry
-
-
-def beyond_fair_shares(entries: Iterable[Displacement], size_bytes: int) -> Iterator[Displacement]:
-    """Yield the entries that do not fit when topics and their senders share a size."""
+def beyond_fair_shares(
+    entries: Iterable[Displacement], room: int, size_of: _Size
+) -> Iterator[Displacement]:
+    """Yield the entries that do not fit when topics and their senders share some room."""
     topics: dict[NamespaceId, dict[bytes, list[Displacement]]] = {}
     for entry in entries:
         topics.setdefault(entry.parent, {}).setdefault(entry.sender, []).append(entry)
-    sizes = {name: sum(map(size_of, senders.values())) for name, senders in topics.items()}
-    for name, topic_bytes in _shares(sizes, size_bytes):
-        senders = topics[name]
-        for sender, share in _shares({k: size_of(v) for k, v in senders.items()}, topic_bytes):
-            yield from oldest_beyond(senders[sender], share)
+    sizes = {
+        name: {sender: sum(map(size_of, own)) for sender, own in senders.items()}
+        for name, senders in topics.items()
+    }
+    for name, topic_room in _shares({k: sum(v.values()) for k, v in sizes.items()}, room):
+        for sender, share in _shares(sizes[name], topic_room):
+            yield from _oldest_beyond(topics[name][sender], share, size_of)
 
 
-def size_of(entries: Iterable[Displacement]) -> int:
-    """Return the bytes that entries are charged."""
-    return sum(entry.size_bytes for entry in entries)
+def _oldest_beyond(
+    entries: list[Displacement], room: int, size_of: _Size
+) -> Iterator[Displacement]:
+    """Yield those of one sender's entries that do not fit beside its newer ones."""
+    for entry in sorted(entries, key=lambda x: (x.timestamp, x.seq, x.content_id), reverse=True):
+        room -= size_of(entry)
+        if room < 0:
+            yield entry
 
 
 def _shares(sizes: Mapping[_Key, int], size_bytes: int) -> Iterator[tuple[_Key, int]]:

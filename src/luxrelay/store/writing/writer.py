@@ -62,6 +62,9 @@ _PLACED_MIN: Final = 16
 ways is a write, so this doubles while little can be appended."""
 _QUOTA: Final = frozenset({Lack.ACCOUNT, Lack.DENIED})
 
+_Stopped = set[tuple[int, NamespaceId]]
+"""The requests and lanes in which a message has lost its slot."""
+
 
 class Recent:
     """The HEADS_MAX most recently written namespaces; not thread-safe."""
@@ -192,6 +195,7 @@ class StoreWriter:
     ) -> list[PutOutcome]:
         """Write the messages and return their outcomes; not yet durable."""
         outcomes: list[PutOutcome] = []
+        stopped: _Stopped = set()
         if self._bounds_blobs:
             messages = self._blobs.admit(messages, now_ms)
         for part in split_groups(
@@ -200,9 +204,9 @@ class StoreWriter:
             with self.lock:
                 put = self._put_unless_erased if self.erasures.count else self._put
                 if provenance or self._ledger.quotas.routes or self._ledger.quotas.rerouted:
-                    outcomes += self._routed.put(part, provenance, partial(put, now_ms=now_ms))
+                    outcomes += self._routed.put(part, provenance, partial(put, now_ms, stopped))
                 else:
-                    outcomes += put(part, now_ms)
+                    outcomes += put(now_ms, stopped, part)
         return outcomes
 
     def note_routes(self, routes: Mapping[NamespaceId, LaneRoute]) -> None:
@@ -219,10 +223,12 @@ class StoreWriter:
                 return True
         return self.erasures.covers(header, parent, blob)
 
-    def _put_unless_erased(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+    def _put_unless_erased(
+        self, now_ms: int, stopped: _Stopped, part: Sequence[IncomingMessage]
+    ) -> list[PutOutcome]:
         erased = [self.is_erased(each.header, each.parent, each.blob) for each in part]
         if not any(erased):
-            return self._put(part, now_ms)
+            return self._put(now_ms, stopped, part)
         # A refused client signs its next message with the same sequence, so that stays free.
         if copies := [each for each in compress(part, erased) if each.replicated]:
             group = self._begin_erase()
@@ -230,22 +236,23 @@ class StoreWriter:
             self._commit(group)
             self._limit_listing()
         self.counters.outcomes[PutOutcome.ERASED] += sum(erased)
-        others = iter(
-            self._put([x for x, gone in zip(part, erased, strict=True) if not gone], now_ms)
-        )
+        rest = [x for x, gone in zip(part, erased, strict=True) if not gone]
+        others = iter(self._put(now_ms, stopped, rest))
         return [PutOutcome.ERASED if gone else next(others) for gone in erased]
 
-    def _put(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+    def _put(
+        self, now_ms: int, stopped: _Stopped, part: Sequence[IncomingMessage]
+    ) -> list[PutOutcome]:
         """Append all that can be, and decide the others one by one."""
         self._require_changeable()
         self.letters.note(part)
         decided: list[PutOutcome] = []
         run = _PLACED_MIN
         while len(decided) < len(part):
-            appended = self._append(part[len(decided) :], now_ms)
+            appended = 0 if stopped else self._append(part[len(decided) :], now_ms)
             decided += [PutOutcome.STORED] * appended
             if rest := part[len(decided) : len(decided) + run]:
-                decided += self._place(rest, now_ms)
+                decided += self._place(rest, now_ms, stopped)
                 run = _PLACED_MIN if appended > run else 2 * run
         while self._bounds_blobs and self._blobs.excess():
             if self._trim_blobs(None, self._config.gc_chunk_size).done:
@@ -261,12 +268,17 @@ class StoreWriter:
             self._wrote(append.changed)
         return count
 
-    def _place(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+    def _place(
+        self, messages: Sequence[IncomingMessage], now_ms: int, stopped: _Stopped
+    ) -> list[PutOutcome]:
         group, decided = self._begin(), []
         for message in messages:
-            outcome = group.place(message, now_ms)
+            run = message.request, message.header.namespace_id
+            outcome = PutOutcome.LOST_SLOT if run in stopped else group.place(message, now_ms)
             if outcome is PutOutcome.FULL:
                 group, outcome = self._evict_and_place(group, message, now_ms)
+            if outcome is PutOutcome.LOST_SLOT and message.request:
+                stopped.add(run)
             decided.append(outcome)
         self._commit(group)
         self._limit_listing()

@@ -246,6 +246,8 @@ class Checked:
     """The rows whose fee is reserved."""
     began_ns: int | None = None
     """When its validation began, Unix nanoseconds; None unless it is traced."""
+    parts: list[int] = field(default_factory=list)
+    """For each row, the number of the batch from which it was `joined`, from 1; else empty."""
 
     @classmethod
     def joined(cls, parts: Sequence[Checked]) -> Checked:
@@ -254,7 +256,8 @@ class Checked:
             return parts[0]
         batch = Batch.joined([each.batch for each in parts])
         whole = cls(batch, parts[0].origin, [], [], parts[0].began_ns)
-        for each in parts:
+        for number, each in enumerate(parts, 1):
+            whole.parts += [number] * len(each.verdicts)
             whole.reserved += [len(whole.verdicts) + row for row in each.reserved]
             whole.verdicts += each.verdicts
         return whole

@@ -19,6 +19,7 @@ from luxrelay._relay.core.commit.batch import Batch, Checked, Commit, Origin
 from luxrelay._relay.core.commit.payload_limit import PayloadLimit
 from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.commit.receipts import ReceiptIssuer
+from luxrelay._relay.core.commit.shared_lanes import SharedLanes
 from luxrelay._relay.core.commit.startup import StartupBarrier
 from luxrelay._relay.core.fitness.assessment import RETRY_MS, Fitness
 from luxrelay._relay.core.fitness.rules import DISK_FULL
@@ -71,6 +72,7 @@ class ClientIngest:
         hosted: If it is open to all namespaces, it starts to follow those that clients publish to.
         clock_ms: The wall clock, Unix milliseconds.
         only_copies: Warns and slows publishers whose messages no peer gets; None in a cluster.
+        shared: Keeps order and turns among the processes of one key.
 
     """
 
@@ -88,7 +90,9 @@ class ClientIngest:
         hosted: HostedNamespaces,
         clock_ms: Callable[[], int],
         only_copies: OnlyCopyGuard | None = None,
+        shared: SharedLanes | None = None,
     ) -> None:
+        self._shared = shared
         self.only_copies = only_copies
         self._ingest = ingest
         self.barrier, self.under_way = barrier, ingest.under_way
@@ -137,6 +141,8 @@ class ClientIngest:
             batch = rule(batch)
         checked = self._ingest.check(batch, Origin.CLIENT)
         checked.verdicts = self._payloads.check(batch, checked.verdicts)
+        if self._shared is not None:
+            self._shared.check(checked)
         if batch.user:  # last, so that only valid and new messages count
             self._budgets.reserve(checked)
         return checked
@@ -153,6 +159,8 @@ class ClientIngest:
             for each in parts:
                 if each.batch.user:
                     self._budgets.settle(each)
+        if self._shared is not None:
+            self._shared.committed(parts, commit)
         if self._hosted.everything:
             self._follow(commit, parts)
         return commit

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Final, Protocol
 
@@ -20,6 +20,7 @@ from luxrelay._relay.core.blobs.arrivals import BlobArrivals
 from luxrelay._relay.core.blobs.missing import WantedBlobs
 from luxrelay._relay.core.commit.batch import NO_MESSAGES, Batch, Checked, Commit, Origin, Served
 from luxrelay._relay.core.commit.fees import FeeCollector
+from luxrelay._relay.core.commit.shared_lanes import BEHIND_REFUSED
 from luxrelay._relay.core.commit.tracing import Traces
 from luxrelay._relay.core.commit.under_way import CommitsUnderWay
 from luxrelay._relay.core.commit.validate import DUPLICATE, ERASED, Validator
@@ -228,7 +229,7 @@ class Ingest:
         batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
         verdicts, displaced = list(checked.verdicts), NO_MESSAGES
         if origin is Origin.CLIENT or not self.fitness.current.troubles.get(DISK_FULL):
-            displaced = self._put(batch, verdicts, now_ms, replicated=origin is not Origin.CLIENT)
+            displaced = self._put(checked, verdicts, now_ms)
         else:
             # What is left of a full disk is for deleting, and for saving the progress of groups.
             verdicts = [_DISK_FULL if verdict.accepted else verdict for verdict in verdicts]
@@ -239,11 +240,13 @@ class Ingest:
             self._log_fault(verdicts)
         return commit
 
-    def _put(
-        self, batch: Batch, verdicts: list[Verdict], now_ms: int, *, replicated: bool
-    ) -> Batch:
+    def _put(self, checked: Checked, verdicts: list[Verdict], now_ms: int) -> Batch:
         """Store the accepted rows, and make their verdicts final; return the displaced ones."""
+        batch, replicated = checked.batch, checked.origin is not Origin.CLIENT
         kind = IncomingMessage if replicated else _kind_of(batch)
+        requests = (
+            [0] * len(batch) if replicated or batch.own else checked.parts or [1] * len(batch)
+        )
         rows, incoming = [], []
         for row, header in enumerate(batch.headers):
             if verdicts[row].accepted:
@@ -255,6 +258,8 @@ class Ingest:
                     source=batch.sources[row],
                     sidecar=batch.sidecars[row],
                     replicated=replicated,
+                    # In a namespace that senders share, each slot is a contest of its own.
+                    request=requests[row] if header.namespace_id != batch.parents[row] else 0,
                 )
                 rows.append(row)
                 incoming.append(message)
@@ -277,9 +282,22 @@ class Ingest:
                 verdicts[row] = ignore(Code.LOCAL_FAULT, str(error))  # not the sender's fault
             return NO_MESSAGES
         if outcomes.count(PutOutcome.STORED) < len(rows):
-            for row, message, outcome in zip(rows, incoming, outcomes, strict=True):
-                verdicts[row] = self._verdict(message, outcome)
+            for row, verdict in zip(rows, self._verdicts(incoming, outcomes), strict=True):
+                verdicts[row] = verdict
         return displaced
+
+    def _verdicts(
+        self, messages: Sequence[IncomingMessage], outcomes: Sequence[PutOutcome]
+    ) -> Iterator[Verdict]:
+        stopped: set[tuple[int, NamespaceId]] = set()
+        for message, outcome in zip(messages, outcomes, strict=True):
+            verdict = self._verdict(message, outcome)
+            if outcome is PutOutcome.LOST_SLOT and message.request:
+                run = message.request, message.header.namespace_id
+                if run in stopped and verdict is not _TAKEN:
+                    verdict = BEHIND_REFUSED
+                stopped.add(run)
+            yield verdict
 
     def _verdict(self, message: IncomingMessage, outcome: PutOutcome) -> Verdict:
         if outcome is PutOutcome.FULL:

@@ -18,7 +18,8 @@ stays recorded with its sequence, later messages pass it, and it is sent again w
 back.
 *Two publishers with one key* can sign the same bytes: equal payloads, one sequence, one
 millisecond. If the relay knows a message that no other has got from us, it is the other's, and ours
-is signed again.
+is signed again. *After a lost slot* the relay has stored nothing behind that message, so all are
+signed again in their order.
 
 A nearly full relay can store a message above one that it refused. The gap closes when it accepts
 the resent message.
@@ -88,6 +89,8 @@ class PublishBacklog(SigningQueue):
         """Messages that relays have called duplicates of another process's."""
         self.signers_min = 0
         """Relays that must have signed for a stored message; with fewer it is sent again."""
+        self.relay_keeps_order = False
+        """The relay in use stores nothing behind a message that has lost its slot; 0.7.0 does."""
 
     def answered(
         self, batch: Sequence[QueuedMessage], receipts: Sequence[Receipt], relay: int = 0
@@ -156,12 +159,14 @@ class PublishBacklog(SigningQueue):
     def shown(self, refused: Sequence[QueuedMessage], headers: Iterable[MsgHeader] | None) -> None:
         """Note the key's headers that a relay has shown; None if it refuses to be read."""
         found = {each.content_id: each for each in headers or ()}
-        # One that is dated before a lower message of ours is from before the lane began again.
+        # One that is dated before a lower message of ours is from before the lane began again,
+        # unless another process has signed it at about the same time.
+        slack_ms = 0 if self.shared is False else 2 * LIVE_TOLERANCE_MS
         last = MsgHeader.decode(self._spent_header) if self._spent_header else None
         current = {
             each.seq
             for each in found.values()
-            if last is None or each.seq < last.seq or each.timestamp >= last.timestamp
+            if last is None or each.seq < last.seq or each.timestamp + slack_ms >= last.timestamp
         }
         for message in refused:
             if message.slot not in {ShownSlot.DELETED, ShownSlot.UNSHOWN}:
@@ -197,10 +202,16 @@ class PublishBacklog(SigningQueue):
 
     def review(
         self, refused: Sequence[QueuedMessage], head: Head, now_ms: int, relay: int = 0
-    ) -> None:
-        """Decide on what a relay refused, by what it has `shown` and by the believed head."""
+    ) -> bool:
+        """Decide on what a relay refused, by what it has `shown` and by the believed head.
+
+        Returns:
+            Whether they have only lost to another process, and can be sent again at once.
+        """
         moved = head.latest_timestamp > self._head_ms
         self.follow(head)
+        if refused and self._moves_in_order(refused, now_ms, relay):
+            return True
         empty, again = [], []
         for message in refused:
             if self._is_overtaken(message, now_ms, relay):
@@ -224,6 +235,32 @@ class PublishBacklog(SigningQueue):
                 free = min(free, message.seq)
         self._sign_again(again + [each for each in self.signed if each.seq >= free], free)
         self._refuse_over_budget(refused)
+        return False
+
+    def _moves_in_order(self, refused: Sequence[QueuedMessage], now_ms: int, relay: int) -> bool:
+        """If the first is overtaken, sign it and all behind it again, if no relay has one."""
+        first = min(refused, key=lambda each: each.seq)
+        assert first.receipt is not None
+        is_proven = first.slot is ShownSlot.OTHER
+        is_lost = is_proven or (first.slot in EXCUSED and first.receipt.code == Code.CONTENTION)
+        if not is_lost or self.shared is False:
+            return False
+        behind, answered = self.signed[self.signed.index(first) + 1 :], set(refused)
+        for message in behind:
+            # Within one run, no request has had it without the first.
+            was_behind = message.number and first.number and message.slot is not ShownSlot.OWN
+            is_gap = message.receipt is not None and message.receipt.code == Code.SEQUENCE_GAP
+            if self.relay_keeps_order and (was_behind or (is_gap and message in answered)):
+                message.holders.discard(relay)
+        if any(x.holders or x.slot in {ShownSlot.OWN, ShownSlot.TWIN} for x in behind):
+            return False
+        if not self._is_overtaken(first, now_ms, relay):
+            return False
+        for message in behind:
+            message.unproven += not is_proven
+            message.earlier, message.refused_by = (), frozenset()
+        self._sign_again([first, *behind], self.spent + 1)
+        return True
 
     def _is_overtaken(self, message: QueuedMessage, now_ms: int, relay: int) -> bool:
         """Return whether a message is to get another sequence, and note that this one is spent."""

@@ -62,6 +62,8 @@ _OVERLOAD_MAX_S: Final = 15.0
 _GOSSIP_S: Final = 2.0
 """How long a visited relay may take to get the message that is said to have a slot."""
 _GOSSIP_POLL_S: Final = 0.05
+_LOSER_PAUSE_S: Final = (0.02, 0.1)
+"""The range of the pause of a lane that keeps losing its slots to another process."""
 
 
 class Courier:
@@ -100,6 +102,8 @@ class Courier:
         self.uplink: Uplink = core.uplinks[self._index]
         """The link to the relay in use."""
         self._visiting = self._has_stored = False
+        self._has_lost = False
+        """Another process has taken a slot, and nothing was stored since."""
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
         self._overloaded: tuple[LaneRelay, float] | None = None
@@ -429,7 +433,7 @@ class Courier:
         taken = len(batch) - len(refused)
         if taken:
             self.state.confirmed(self._relay)
-            self._has_stored = True
+            self._has_stored, self._has_lost = True, False
             self.end.claims.clear()
             self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
@@ -444,8 +448,9 @@ class Courier:
             self.trouble = shortfall.what
         self._settle()
         stays = shortfall is not None and self._lacks_replicas()
-        if unclear:
-            await self._review(unclear)
+        if unclear and await self._has_lost_slots(unclear):
+            self.retries += 1
+            return None
         if all([each.outcome for each in batch]) or self._park():  # noqa: C419  one call in all
             return None
         if self._visiting:
@@ -462,6 +467,13 @@ class Courier:
         pause_s = refused[0].retry_after_ms / 1000 if refused else 0.0
         return pause_s and self._limited(pause_s)
 
+    async def _has_lost_slots(self, refused: Sequence[QueuedMessage]) -> bool:
+        """Review the lane; return whether to send again at once, while its end is still known."""
+        if self._has_lost:
+            await self._runtime.sleep(self._runtime.rng.uniform(*_LOSER_PAUSE_S))
+        self._has_lost = await self._review(refused) and self._is_retried
+        return self._has_lost
+
     def _stay_here(self) -> None:
         """Move the client, if the relay that has stored a message was only visited."""
         if not self._visiting:
@@ -474,8 +486,8 @@ class Courier:
 
     # The review.
 
-    async def _review(self, refused: Sequence[QueuedMessage]) -> None:
-        """Learn limits, policy and head as they are now, and decide on what was refused."""
+    async def _review(self, refused: Sequence[QueuedMessage]) -> bool:
+        """Learn limits, policy and head as they are now; see `PublishBacklog.review`."""
         relay, backlog, ask = self._relay, self.backlog, partial(patiently, self._runtime)
         limits = await ask(partial(self._core.limits, self.relays, relay, fresh=bool(refused)))
         status = await ask(partial(relay.lane_status, backlog.signer.parent, self._lane))
@@ -500,15 +512,17 @@ class Courier:
         self.state.confirmed(relay)
         backlog.signer.policy_hash = self._sender.policy_hash or status.policy_hash
         twins = backlog.twins
-        backlog.review(refused, head, self.timestamps.now_ms(), self._index)
+        has_lost = backlog.review(refused, head, self.timestamps.now_ms(), self._index)
         # Two twins and no other sign of a second process: no other relay can disprove them.
         if 0 < twins < backlog.twins and not backlog.shared:
             self.relays.leave(relay, "it calls new messages duplicates")
         self._settle()
+        return has_lost
 
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
         self.timestamps.adopt(self._index, moved=not self.state.holds_at(self._relay))
         self._pace.follow(limits, policy_rate)
+        self.backlog.relay_keeps_order = limits.default_replicas is not None  # both since 0.8.0
         announced = self._core.announced_replicas(self._index)
         self.submitter.follow(limits, announced)
         self.backlog.signers_min = self._sender.signers_where(announced)

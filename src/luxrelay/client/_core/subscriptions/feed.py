@@ -237,6 +237,8 @@ class StreamFeed:
                 event = self._topics.checked(event)
                 if table.senders.wants(event) and lacks_payload(event):
                     event = await self._pause(with_payload(self._runtime, self._relays, event))
+                    if self._opening.wanted.ordered and lacks_payload(event):
+                        event = replace(event, blob=b"")  # a validator's node has only headers
             case Gap(lane) if table.senders.wants_lane(lane) is None:
                 with suppress(*FAULTS):  # its newest message shows whose lane it is
                     query = Query(namespace_id=lane, limit=1, descending=True)
