@@ -1,7 +1,8 @@
 /* A disk that fills up or hangs, without the right to mount one. It is preloaded into a relay, and
    holds the files under HISTORY_DISK_FOLDER. The first byte of the file HISTORY_DISK is its state:
    'f' full, 'c' full for RocksDB's compactions alone, as if it filled just after each look at its
-   free space, 's' syncs hang, 'w' writes hang too, anything else healthy. */
+   free space, 's' syncs hang, 'w' writes hang too, anything else healthy.
+   HISTORY_DISK_BYTES, unless it is 0, is the size of its volume. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -23,10 +24,12 @@
 
 static const volatile char *state = "-";
 static const char *folder;
+static unsigned long long volume_bytes;
 
 __attribute__((constructor)) static void attach(void) {
     int file = open(getenv("HISTORY_DISK"), O_RDONLY);
     folder = getenv("HISTORY_DISK_FOLDER");
+    volume_bytes = strtoull(getenv("HISTORY_DISK_BYTES"), NULL, 10);
     state = mmap(NULL, 1, PROT_READ, MAP_SHARED, file, 0);
     if (state == MAP_FAILED) abort();
     close(file);
@@ -81,6 +84,8 @@ ssize_t writev(int file, const struct iovec *parts, int count) {
     } \
     int statvfs##width(const char *path, struct statvfs##width *found) { \
         int result = CALL(statvfs##width, path, found); \
+        if (result == 0 && volume_bytes && found->f_blocks > volume_bytes / found->f_frsize) \
+            found->f_blocks = found->f_bavail = found->f_bfree = volume_bytes / found->f_frsize; \
         if (result == 0 && *state == 'f' && holds(path)) found->f_bavail = found->f_bfree = 0; \
         return result; \
     }

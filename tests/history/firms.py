@@ -61,7 +61,7 @@ class FirmRelay(Relay):
         self.config.write_text(self.config.read_text() + entry)
 
     def application(self, **options) -> Client:
-        return Client(connect(self.url, self._token, timeout_s=60), **options)
+        return Client(connect(self.url, self.token, timeout_s=60), **options)
 
     def messages(self, topic: str) -> list:
         with self.client() as client:

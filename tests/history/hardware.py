@@ -19,9 +19,9 @@ _DISK_STATES = {
 
 
 class Hardware:
-    """Make it before the relay starts; it needs a C compiler."""
+    """Make it before the relay starts; it needs a C compiler. ``volume_bytes`` shrinks the disk."""
 
-    def __init__(self, relay: Relay) -> None:
+    def __init__(self, relay: Relay, volume_bytes: int = 0) -> None:
         self.clock, self._disk = Clock(relay.folder / "clock"), relay.folder / "disk"
         self._disk.write_bytes(_DISK_STATES["healthy"])
         library, source = relay.folder.parent / "disk.so", Path(__file__).with_name("disk.c")
@@ -31,6 +31,7 @@ class Hardware:
         relay.variables |= self.clock.variables | {
             "LD_PRELOAD": str(library),
             "HISTORY_DISK": str(self._disk),
+            "HISTORY_DISK_BYTES": str(volume_bytes),
             "HISTORY_DISK_FOLDER": str(relay.data.resolve()),
         }
 

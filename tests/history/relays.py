@@ -56,7 +56,7 @@ class Relay:
     def __init__(
         self, folder: Path, ports: Sequence[int], token: str, tls: ssl.SSLContext | None = None
     ) -> None:
-        self.name, self.folder, self.ports, self._token = folder.name, folder, ports, token
+        self.name, self.folder, self.ports, self.token = folder.name, folder, ports, token
         self.config, self.data, self.log = folder / "relay.toml", folder / "data", folder / "log"
         self.gateway = f"127.0.0.1:{ports[_GATEWAY]}"
         self.url, self._tls = f"http{'s' * bool(tls)}://{self.gateway}", tls
@@ -160,16 +160,17 @@ class Relay:
         if not self.runs:
             raise StuckError(f"{self.name} has ended: {self.log.read_text()[-600:]}")
 
-    def get(self, path: str) -> dict:
-        """Return the JSON of a route of its gateway."""
-        headers = {"Authorization": f"Bearer {self._token}"}
+    def get(self, path: str, token: str | None = None) -> dict:
+        """Return the JSON of a route of its gateway; an empty ``token`` sends none."""
+        token = self.token if token is None else token
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
         request = urllib.request.Request(f"{self.url}{path}", headers=headers)  # noqa: S310
         handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self._tls)
         with urllib.request.build_opener(*handlers).open(request, timeout=60) as answer:
             return json.load(answer)
 
     def client(self) -> RelayClient:
-        client = connect(self.url, self._token, tls=self._tls).client()
+        client = connect(self.url, self.token, tls=self._tls).client()
         if 'signing = "bound"' in self.config.read_text():
             client.checks = Checks(bound_network="devnet")
         return client
@@ -215,10 +216,13 @@ class Cluster:
             folder, [self._port(site, site, each) for each in range(4)], self.token, self.tls
         )
         relay.config.write_text(re.sub(r"(?<=[:/])96\d\d\b", moved, relay.config.read_text()))
+        self._adapt(relay)
+        return relay
+
+    def _adapt(self, relay: Relay) -> None:
         # Peers would dial the announced address too, and so get around a cut link.
         relay.set("gossip", outbound_target=0, announce=[f"/ip4/127.0.0.1/tcp/{held_port()}"])
         relay.set("sync", reconcile_interval_ms=5000)  # a minute would be most of a run
-        return relay
 
     def _port(self, source: int, site: int, listener: int) -> int:
         """Return the port at which one site reaches a listener of another, or its own."""
