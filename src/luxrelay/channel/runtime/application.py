@@ -67,6 +67,8 @@ class _ClientMessaging(RemoteMessaging):
     def __init__(self, client: AsyncClient, calls: AsyncRelayClient, key: SigningKey) -> None:
         super().__init__(calls, key, clock_ms=client._core.relay_time_ms)  # noqa: SLF001
         self._segments = client
+        # What the channel declares about its payloads must reach the lanes that send them.
+        self._sender = client._lanes.sender  # noqa: SLF001
 
     def subscribe(  # type: ignore[override]  # the same, without the decorator's private type
         self, content_topic: str, *, since_ms: int | None = None
