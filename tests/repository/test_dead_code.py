@@ -58,6 +58,7 @@ REASONS = {
     "bus/_merkle.py:differing_buckets": "the walk down a tree, for who asks a relay's (J5)",
     "bus/_merkle.py:differing_nodes": "the walk down a tree, for who asks a relay's (J5)",
     "sync/rpc/node_calls.py:NodeCalls.get_receipts": "public: docs/reference/relay-sync.md",
+    "sync/rpc/node_calls.py:NodeCalls.get_quotas": "public: docs/reference/relay-sync.md",
     "sync/rpc/set_calls.py:SetCalls.get_digests": "public: docs/reference/relay-sync.md",
     "_relay/api/grpc/server.py:MethodPool.FindFileContainingSymbol": "grpc's reflection calls it",
     "sync/rpc/_deadlines.py:stuck_threads": "lets a test see that no thread stays behind",

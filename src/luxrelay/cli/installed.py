@@ -49,6 +49,8 @@ def missing_for(command: str) -> str:
         return _EXTRAS["shtab"]
     if _WITHOUT_NODE.get(command) == _SPARK and find_spec("grpc") is None:
         return _SPARK
+    if command in _OF_THE_NODE and find_spec("fcntl") is None:
+        return _POSIX
     return _node_requirement() if command in _OF_THE_NODE and not has_node() else ""
 
 

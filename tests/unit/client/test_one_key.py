@@ -95,7 +95,8 @@ def stack():
 
 @pytest.fixture
 def stores(stack, tmp_path):
-    config = replace(RelayStoreConfig.small(), max_storage_bytes=2**30)
+    room = {"max_storage_bytes": 2**30, "namespace_quota_bytes": 2**30, "namespaces_max": 10**5}
+    config = replace(RelayStoreConfig.small(), **room)
     return [
         stack.enter_context(RelayStore.open(tmp_path / name, config, now_ms=EPOCH_MS))
         for name in "ab"
