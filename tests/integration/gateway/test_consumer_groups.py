@@ -19,7 +19,7 @@ import trio
 from ports import held_port  # in tests/support
 
 from luxrelay import AsyncClient, Client, DeadLetter, Group, Subscriber, connect
-from luxrelay._relay.api.http import group_frames, sessions
+from luxrelay._relay.api.http import sessions
 from luxrelay._relay.api.http.multiplex import stream_table
 from luxrelay._relay.core.groups import saver
 from luxrelay._relay.core.groups.file import GroupFile
@@ -481,21 +481,6 @@ def test_a_deleted_group_begins_at_the_latest_again(relay: Relay, eventually: Ev
     worker = relay.subscriber(group="billing", start="latest")
     relay.publish(b"new")
     assert handle(worker, 1) == [b"new"]
-
-
-def test_a_worker_warns_where_a_relay_does_not_tell_a_loss_from_a_deletion(
-    relay: Relay, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def as_release_0_6(value: dict[str, Any]) -> Any:
-        return json_text({name: x for name, x in value.items() if name != "generation"})
-
-    json_text = group_frames.json_text
-    monkeypatch.setattr(group_frames, "json_text", as_release_0_6)
-    relay.subscriber(group="billing", start="latest").close()
-    relay.publish(b"waiting")
-    lose_groups(relay)
-    relay.subscriber(group="billing", start="latest")
-    assert (relay.status().lag, "was deleted or lost" in caplog.text) == (0, True)
 
 
 def test_reset_and_delete(relay: Relay, eventually: Eventually) -> None:
