@@ -8,9 +8,19 @@ from mock_partner import MockPartner
 from tests.history.firms import Firms
 
 
+class OneDiskFirms(Firms):
+    """The tests publish at one of a firm's two relays while the other is away."""
+
+    def found(self, *arguments, **options):
+        relays = super().found(*arguments, **options)
+        for relay in relays:
+            relay.set("node", default_replicas=1)
+        return relays
+
+
 @pytest.fixture
 def firms(tmp_path):
-    with closing(Firms(tmp_path)) as made:
+    with closing(OneDiskFirms(tmp_path)) as made:
         yield made
 
 

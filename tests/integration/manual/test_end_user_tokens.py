@@ -38,13 +38,15 @@ def test_check_names_the_open_paths_once_a_token_is_limited(tmp_path, monkeypatc
         return said if code else re.findall(r"topic limits do not cover (\S+)", said)
 
     plain = '[gateway]\nlisten = "127.0.0.1:9643"\ngrpc_listen = "127.0.0.1:9645"\n'
-    between_relays = ["gossip", "sync.listen", "http.listen"]
+    between_relays = ["sync.listen", "http.listen"]
     assert check(plain) == []
     assert "jwt_key_file" in check(GATEWAY, code=1)
     make_keys()
     assert check(GATEWAY) == between_relays
     assert main(NEW) == 0
-    assert check(plain) == ["gateway.listen", "gateway.grpc_listen", *between_relays]
+    assert check(plain) == between_relays
+    opened = f'{plain}anonymous = "loopback"\n[gossip]\nopen = true\n'
+    assert check(opened) == ["gateway.listen", "gateway.grpc_listen", "gossip", *between_relays]
     assert main(REVOKE) == 0
     assert check(plain) == []
 

@@ -33,13 +33,13 @@ def _paths(config: NodeConfig) -> Iterator[str]:
                 f"gateway.{key} ({listen}): {_who(listen)} reads every topic without a token; "
                 'set gateway.anonymous = "nobody"'
             )
-    if config.consortium.roster is None:
+    if config.consortium.roster is not None:
+        yield "consortium.share: every member reads and publishes those topics"
+    elif config.peering.on_open_network:
         yield (
             f"gossip ({', '.join(config.gossip_listen) or 'outbound only'}): any peer reads and "
-            "publishes every topic; admit only your own relays with a firewall"
+            "publishes every topic; leave the open network"
         )
-    else:
-        yield "consortium.share: every member reads and publishes those topics"
     may = "reads and publishes" if config.allow_publish else "reads"
     if config.sync_limits.tls_client_ca is None:
         who, remedy = _who(config.sync_listen), "set sync.tls_client_ca, or use a firewall"
