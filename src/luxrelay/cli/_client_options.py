@@ -51,6 +51,15 @@ def unnamed_topic(arguments: argparse.Namespace) -> UnnamedTopic:
     return UnnamedTopic(hex_bytes(arguments.namespace, NAMESPACE_BYTES, "--namespace").hex())
 
 
+def add_encrypted(parser: argparse.ArgumentParser) -> None:
+    """Add --encrypted."""
+    parser.add_argument(
+        "--encrypted",
+        action="store_true",
+        help="the payloads are encrypted already; needed if the topic's policy declares that",
+    )
+
+
 def add_key(parser: argparse.ArgumentParser) -> None:
     """Add the options that `chosen_key` reads."""
     parser.add_argument(

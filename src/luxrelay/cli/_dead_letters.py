@@ -276,7 +276,9 @@ def _retry(arguments: argparse.Namespace) -> int:
     def client(*, is_withheld: bool) -> Client:
         key = _key_for_retries(arguments) if is_withheld else chosen_key(arguments)
         fee = chosen_fee(arguments, key)
-        return opened.enter_context(Client(relays, key=key, fee=fee, config=config))
+        # A retry has the bytes that the topic has had before.
+        made = Client(relays, key=key, fee=fee, config=config, encrypted=[arguments.topic])
+        return opened.enter_context(made)
 
     try:
         with opened:

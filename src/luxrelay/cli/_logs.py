@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from luxrelay.bus import SigningKey, sender_address
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
+from luxrelay.cli._client_options import add_encrypted
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_relays, use_context
 from luxrelay.cli.output import print_json, printable, table
@@ -84,6 +85,7 @@ def register(commands: SubParsers) -> None:
         help="give up when nothing was stored for so many seconds (default %(default)s)",
     )
     add_quota(ship)
+    add_encrypted(ship)
 
 
 def _prepare(arguments: argparse.Namespace) -> bool:
@@ -262,6 +264,8 @@ def _ship_spool(
     # A spool does not say whether its 1 was asked for, so that is left to the relays.
     replicas = destination.replicas if destination.replicas > 1 else arguments.replicas
     sender = make_sender(key, replicas=replicas, trusted_relays=destination.trusted_relays)
+    if destination.encrypted or arguments.encrypted:
+        sender.encrypted.add(destination.topic)
     sender.fee = chosen_payer(arguments, sender.key)
     network = destination.bound_network if given & saved else relays.bound_network
     relays = replace(relays, withhold_topics=destination.withhold_topics, bound_network=network)

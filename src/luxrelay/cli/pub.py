@@ -17,6 +17,7 @@ from luxrelay.bus._envelope import DELAY_MS_MAX
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.cli._client_options import (
     add_client,
+    add_encrypted,
     add_key,
     add_unnamed_topic,
     at_exit,
@@ -99,6 +100,7 @@ def _add_message(parser: argparse.ArgumentParser) -> None:
         help="a group delivers the jobs after N seconds, at most half of their time to live",
     )
     add_sidecar(parser)
+    add_encrypted(parser)
     parser.add_argument(
         "--kzg",
         action="store_true",
@@ -203,6 +205,7 @@ def _run(arguments: argparse.Namespace) -> int:
             trusted_relays=arguments.trust,
             kzg=arguments.kzg,
             pack=arguments.pack,
+            encrypted=[topic] if arguments.encrypted else [],
         )
         before = None
         read = 0

@@ -9,6 +9,7 @@ from base64 import b64encode
 
 from luxrelay.cli._client_options import (
     add_client,
+    add_encrypted,
     add_key,
     chosen_key,
     read_message,
@@ -53,6 +54,7 @@ def register(commands: SubParsers) -> None:
     add_attributes(parser)
     add_quota(parser)
     add_sidecar(parser)
+    add_encrypted(parser)
     parser.add_argument(
         "--wait-s",
         type=whole_number(1, 3_600),
@@ -90,7 +92,12 @@ def _run(arguments: argparse.Namespace) -> int:
         sigterm_interrupts(),
         relay_with_warnings(arguments) as relay,
         Client(
-            relay, key=key, config=config, fee=chosen_payer(arguments, key), owners=owners
+            relay,
+            key=key,
+            config=config,
+            fee=chosen_payer(arguments, key),
+            owners=owners,
+            encrypted=[arguments.topic] if arguments.encrypted else [],
         ) as client,
     ):
         wanted = {"responders": arguments.responder, "reply_topic": arguments.reply_topic}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._config import PublisherConfig
 from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.encryption import EncryptedTopics
 from luxrelay.client._core.lanes.sender import REPLICAS_WAIT_S, SenderContext
 from luxrelay.client._state.recorder import Recorder
 from luxrelay.client._wire.replicas import checked_request
@@ -46,6 +47,7 @@ def make_sender(
     trusted_relays: Sequence[str] = (),
     kzg: bool = False,
     pack: bool = False,
+    encrypted: Iterable[str | bytes] = (),
 ) -> SenderContext:
     """Return the sender that the arguments of a client describe."""
     if pack and kzg:
@@ -67,4 +69,5 @@ def make_sender(
         replicas=replicas,
         trusted_relays=wanted.relays if wanted else (),
         kzg=kzg,
+        encrypted=EncryptedTopics(encrypted),
     )

@@ -115,6 +115,8 @@ class AsyncClient(OpensOnUse):
         state: For each of some topics, a file in which its messages are recorded before they are
             sent. A later run sends any that remain when it opens, and never reuses a sequence,
             even if the relay has lost its store.
+        encrypted: The topics or patterns whose payloads the application encrypts. To any other
+            topic whose policy declares it encrypted, nothing is sent: its messages are refused.
 
     Raises:
         ClientUnreachableError: no relay can be reached on opening. Later outages are waited out.
@@ -138,6 +140,7 @@ class AsyncClient(OpensOnUse):
         pack: bool = False,
         owners: Mapping[str, bytes | str] | None = None,
         state: StateFiles | None = None,
+        encrypted: Sequence[str | bytes] = (),
     ) -> None:
         relay = _connection(relays, token)
         super().__init__("client", relay)
@@ -153,6 +156,7 @@ class AsyncClient(OpensOnUse):
             trusted_relays=trusted_relays,
             kzg=kzg,
             pack=pack,
+            encrypted=encrypted,
         )
         self.address: bytes = sender_address(sender.key.public_field)
         """Of its key, 20 bytes."""
@@ -632,6 +636,7 @@ class Client(BlockingForm[AsyncClient]):
         pack: bool = False,
         owners: Mapping[str, bytes | str] | None = None,
         state: StateFiles | None = None,
+        encrypted: Sequence[str | bytes] = (),
     ) -> None:
         make = partial(
             AsyncClient,
@@ -641,6 +646,7 @@ class Client(BlockingForm[AsyncClient]):
             trusted_relays=trusted_relays,
             kzg=kzg,
             pack=pack,
+            encrypted=encrypted,
             owners=owners,
         )
         self._parts: dict[BlockingForm[Any], None] = {}

@@ -81,6 +81,7 @@ class LogHandler(logging.Handler):
         fields: Up to 32 names of ``extra`` fields, which become attributes of the records that
             have them.
         host: Add the attribute ``host``: this text, or the machine's name for True.
+        encrypted: The formatter encrypts, so the topic's policy may declare it encrypted.
 
     Raises:
         ClientArgumentError: the topic, a field or a limit is invalid.
@@ -104,6 +105,7 @@ class LogHandler(logging.Handler):
         trusted_relays: Sequence[str] = (),
         fields: Sequence[str] = (),
         host: bool | str = False,
+        encrypted: bool = False,
     ) -> None:
         namespace_of(checked_topic(topic))
         self._encoder = RecordEncoder(fields, host=host)
@@ -120,7 +122,13 @@ class LogHandler(logging.Handler):
         self._block_s, self._wait_s = _limit(block_s, "block_s", 0), _limit(wait_s, "wait_s", 0)
         connection = _connect(relays, token)
         # Read now: a worker may have given up the right to read the key's file.
-        sender = make_sender(key, fee=fee, replicas=replicas, trusted_relays=trusted_relays)
+        sender = make_sender(
+            key,
+            fee=fee,
+            replicas=replicas,
+            trusted_relays=trusted_relays,
+            encrypted=[topic] if encrypted else [],
+        )
         destination = LogDestination(
             topic=topic,
             relays=connection.urls,
@@ -130,6 +138,7 @@ class LogHandler(logging.Handler):
             trusted_relays=tuple(sender.trusted_relays),
             withhold_topics=connection.withhold_topics,
             bound_network=connection.bound_network,
+            encrypted=encrypted,
         )
         self._route = LogRoute(destination, connection, sender)
         self._queues: dict[LoggingProcess, LogQueue] = {}

@@ -30,7 +30,7 @@ from luxrelay.bus import (
 )
 from luxrelay.bus.answers import SeqRange
 from luxrelay.bus.constants import HASH_BYTES
-from luxrelay.bus.policy import default_policy_hash
+from luxrelay.bus.policy import EncryptionMode, default_policy_hash
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.channel import ChannelDefaults, ChannelReceipt, Envelope, Subscription
 from luxrelay.channel._proof_frame import OVERHEAD_BYTES_MAX, attach_proof
@@ -79,6 +79,8 @@ class MessagingParts:
     clock_ms: Callable[[], int]
     payload_bytes_max: int = PAYLOAD_BYTES_MAX
     """Longest payload that is taken: as long as the longest blob the node keeps, or less."""
+    encryption: Callable[[NamespaceId], str] = lambda _: ""
+    """Returns the encryption mode of a topic's policy; empty for plaintext."""
     bound_network: str = ""
     """Name of a network with bound signatures; empty for those of LP-6411."""
     fee: PrepaidPayer | FeePayer | None = None
@@ -111,7 +113,8 @@ class _OwnRelay(PlainRelay):
             parts.barrier.before_head(lane)
             holes = [SeqRange(*each) for each in parts.store.gaps(lane, _HOLES_MAX)]
             policy_hash = parts.policy_hash(parent) or default_policy_hash(parent)
-            return LaneStatus(parts.store.head(lane).answer(None), holes, policy_hash)
+            head = parts.store.head(lane).answer(None)
+            return LaneStatus(head, holes, policy_hash, encryption=parts.encryption(parent))
 
         return await trio.to_thread.run_sync(read)
 
@@ -134,14 +137,16 @@ class NodeMessaging:
     def __init__(self, parts: MessagingParts) -> None:
         self._parts = parts
         config = PublisherConfig(clock_ms=parts.clock_ms, remember=False)
-        sender = SenderContext(
+        self._sender = SenderContext(
             key=parts.key,
             config=config,
             recorder=Recorder,
             fee=parts.fee,
             bound_network=parts.bound_network,
         )
-        self._lanes = ChannelLanes(sender, lambda _: RelayChoice([_OwnRelay(parts)], ["this node"]))
+        self._lanes = ChannelLanes(
+            self._sender, lambda _: RelayChoice([_OwnRelay(parts)], ["this node"])
+        )
         self._subscribers: dict[_UnreadNotices, None] = {}
         self.closed = False
         """The node has stopped."""
@@ -161,6 +166,10 @@ class NodeMessaging:
     def payload_bytes_max(self) -> int:
         """The longest payload that `send` takes, bytes."""
         return self._parts.payload_bytes_max
+
+    def declare_encrypted(self, content_topic: str) -> None:
+        """Say that a topic's payloads are encrypted, which its policy may require."""
+        self._sender.encrypted.add(content_topic)
 
     async def channel_defaults(self) -> ChannelDefaults:
         """Return what the node's configuration says of channels."""
@@ -327,6 +336,7 @@ class MessagingPool:
             key=key,
             carries=partial(parts.hosted.asked, trusted=True),
             policy_hash=self._policy_of,
+            encryption=self._encryption_of,
             blob=parts.catch_up.blobs.get,
             clock_ms=parts.clock_ms,
             payload_bytes_max=min(PAYLOAD_BYTES_MAX, config.store_limits.largest_blob),
@@ -336,6 +346,12 @@ class MessagingPool:
             barrier=parts.barrier,
             names=parts.names,
         )
+
+    def _encryption_of(self, parent: NamespaceId) -> str:
+        modes = (
+            x.encryption_mode for x in self._parts.client_ingest.policies(parent).values() if x
+        )
+        return next((x.name.lower() for x in modes if x is not EncryptionMode.PLAINTEXT), "")
 
     def _policy_of(self, parent: NamespaceId) -> bytes | None:
         hashes = list(self._parts.client_ingest.policies(parent))

@@ -54,7 +54,8 @@ class Place:
         described.topics = [PAID, TFHE, f"{PAID}/replies", f"{TFHE}/replies"]
         for topic in described.topics:
             policy = {"owner": {"type": "raw_key", "value": self.public}}
-            policy |= {"encryptionMode": "tfhe", "tfheOrch": topic == TFHE}
+            if topic == TFHE:
+                policy |= {"encryptionMode": "tfhe", "tfheOrch": True}
             (file := folder / "policy.json").write_text(json.dumps(policy))
             signed = said("policy", "sign", file, *self.signed_by, "--topic", topic)
             described.policies[topic] = signed
@@ -203,6 +204,7 @@ def test_a_paid_message_is_stored(place, send, topic):
 def test_a_channels_transport_reads_where_sidecars_are_required_and_cannot_write(place):
     async def use():
         below = place.node.messaging(SigningKey.generate(), fee=place.payer())
+        below.declare_encrypted(TFHE)
         async with below.subscribe(TFHE):
             with pytest.raises(MessagingError, match="requires a TFHE sidecar"):
                 await below.send(TFHE, b"never")

@@ -120,7 +120,7 @@ class Story:
         return ["pub", "--gateway", self.places["relay"].gateway, "--token-file",
                 self.folder / "relay.token", "--namespace", self.namespace.hex(), "--key",
                 self.pem(name), "--quota", self.folder / f"{name}.quota", "--json",
-                *words]  # fmt: skip
+                "--encrypted", *words]  # fmt: skip
 
     def start(self, node: NodeProcess, **more: str | bool) -> RuntimeInfo:
         """Start a node that carries the namespace by the policy, and give it a token."""
@@ -321,7 +321,7 @@ def a_validator_finalizes(story: Story) -> None:
         mine = [each for each in headers if each.namespace_id == story.lane(name)]
         assert [each.seq for each in mine] == [*range(1, WRITES + 1)]
         assert mine == sorted(mine, key=lambda each: each.timestamp)
-    assert all(each["blob"] is None for each in seen)  # headers alone
+    assert all(each["blob"] for each in seen)  # its node fetches them when they are asked for
     with story.client("validator") as client:
         assert HEADERS in client.described("/v1/peers")["mesh"]
         assert story.namespace.hex() not in str(client.described("/v1/peers")["mesh"])

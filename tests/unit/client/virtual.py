@@ -105,7 +105,11 @@ class MemoryRelay:
 
     async def limits(self):
         await self._call("limits")
-        return Limits(self.document, true_ms() + self.ahead_ms, impaired=self.impaired)
+        return Limits(
+            {"plaintextOnly": True} | self.document,
+            true_ms() + self.ahead_ms,
+            impaired=self.impaired,
+        )
 
     async def impairments(self):
         await self._call("impairments")

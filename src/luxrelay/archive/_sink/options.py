@@ -70,6 +70,7 @@ class SinkOptions:
     id_column: str | None = None
     delay_column: str | None = None
     pack: bool = False
+    encrypted: bool = False
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> SinkOptions:
@@ -207,6 +208,7 @@ _TABLE: Final[tuple[tuple[str, str, Callable[[str], object]], ...]] = (
     ("outageTimeoutMs", "outage_ms", _number(1_000, OUTAGE_MAX_MS)),
     ("skipInvalidRows", "skip_invalid", _flag),
     ("pack", "pack", _flag),
+    ("encrypted", "encrypted", _flag),
     ("quotaFile", "quota_file", _path),
     ("feeFile", "fee_file", _path),
     ("payerKeyFile", "payer_key_file", _path),

@@ -62,6 +62,8 @@ class Sender:
     open_s: float
     """Seconds to wait for a relay that is away when the client opens, beyond the usual few."""
     pack: bool = False
+    encrypted: bool = False
+    """The job has encrypted the payloads, for whichever topic."""
 
     def open(self) -> Client:
         """Return an open client."""
@@ -85,6 +87,7 @@ class Sender:
             replicas=self.replicas,
             trusted_relays=self.trusted_relays,
             pack=self.pack,
+            encrypted=["**"] if self.encrypted else [],
         )
 
 

@@ -74,6 +74,7 @@ class _Writer:
             trusted_relays=options.trusted_relays,
             open_s=(outage_ms or 0) / 1000,
             pack=options.pack,
+            encrypted=options.encrypted,
         )
 
     def _key(self, task: TaskContext, writer_id: str | None) -> SigningKey:

@@ -28,6 +28,7 @@ from luxrelay.errors import (
     ClientUnreachableError,
     LuxRelayError,
     MessagingError,
+    PolicyError,
 )
 
 TOPICS_MAX: Final = 1024
@@ -146,6 +147,8 @@ def _refusal(receipt: Receipt, *, final: bool) -> MessagingError:
 
 def failed(error: LuxRelayError) -> MessagingError:
     """Return what a client's error is for a channel."""
+    if isinstance(error, PolicyError):
+        return MessagingError(error.what, hint=error.hint, code="channel.refused")
     final = isinstance(error, ClientRefusedError) and error.status in _FINAL and not error.renewable
     return MessagingError(
         error.what,

@@ -212,6 +212,8 @@ async def _made(asked: _OpenArguments) -> _UnstartedChannel:
     if encryption is None and defaults.encryption_key is not None:
         context = asked.scope.channel_id.encode()
         encryption = SharedKeyEncryption(defaults.encryption_key, context)
+    if encryption is not None and (declare := getattr(messaging, "declare_encrypted", None)):
+        declare(asked.topic)
     payload_bytes_max = messaging.payload_bytes_max
     if pace.proof_provider is not None:
         payload_bytes_max -= getattr(messaging, "proof_overhead_bytes", 0)

@@ -106,6 +106,10 @@ class RemoteMessaging:
         """The longest payload that `send` takes, bytes."""
         return self._payload_bytes_max
 
+    def declare_encrypted(self, content_topic: str) -> None:
+        """Say that a topic's payloads are encrypted, which its policy may require."""
+        self._sender.encrypted.add(content_topic)
+
     def clock_ms(self) -> int:
         """Return Unix milliseconds; from the first subscription on, corrected by the relays'."""
         return self._clock_ms()

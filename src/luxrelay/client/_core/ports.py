@@ -128,6 +128,11 @@ class Limits:
         return min(max(1, value), REPLICAS_MAX) if isinstance(value, int) else None
 
     @property
+    def is_plaintext_only(self) -> bool:
+        """Whether the relay says that none of its policies declares a topic encrypted."""
+        return self.document.get("plaintextOnly") is True
+
+    @property
     def cluster_size(self) -> int:
         """The relay and the peers that it lists; 0 if it does not say."""
         named = self.document.get("replicaRelays")
@@ -157,6 +162,8 @@ class LaneStatus:
     policy_hash: bytes
     rate: tuple[int, int] | None = None
     """Messages a second and burst of a signed policy."""
+    encryption: str = ""
+    """The policy's ``encryptionMode``; empty for plaintext."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,6 +49,7 @@ class LogDestination:
     trusted_relays: Sequence[str] = ()
     withhold_topics: bool = False
     bound_network: str | None = None
+    encrypted: bool = False
 
     @property
     def folder_name(self) -> str:
@@ -59,6 +60,8 @@ class LogDestination:
         # ``replicas=2`` must not share a spool with one that has ``replicas=1``.
         identity += [self.replicas, sorted(self.trusted_relays)]
         identity += [self.withhold_topics, self.bound_network]
+        if self.encrypted:  # or its turn would ship the clear text of other handlers
+            identity.append("encrypted")
         return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]
 
     @classmethod
@@ -79,6 +82,7 @@ class LogDestination:
             found = parse_json(read_bounded(path, _BYTES_MAX))
             version, name = found["version"], "the log spool"
             check_version(version, supported=_VERSION, name=name, where=path, error=NewerSpoolError)
+            found = {"encrypted": False} | found
             return cls(**{name: found[name] for name in cls.__dataclass_fields__})
 
     def write(self, folder: Path) -> None:

@@ -26,6 +26,7 @@ from luxrelay.bus._policy_chain import PolicyChain, Version, decode_document, st
 from luxrelay.bus._saved_chain import CHAINS_FOLDER, FILE_BYTES_MAX, SUFFIXES, SavedChain
 from luxrelay.bus._validity import PolicyHistory
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.policy import EncryptionMode
 from luxrelay.bus.registry import PolicyRecord, RegistryConfig
 from luxrelay.errors import GatewayError, NodeError, PolicyError
 from luxrelay.sync._policy_exchange import Chains, PolicyState, decode, encode, reply
@@ -70,6 +71,11 @@ class PolicyStore:
         self._folder: Path | None = None
         self._saved: dict[NamespaceId, SavedChain] = {}
         self._troubles: dict[NamespaceId, tuple[float, str, str]] = {}
+
+    def is_plaintext_only(self) -> bool:
+        """Return whether no policy declares its topic encrypted; versions never differ in that."""
+        modes = (each.records[-1].policy.encryption_mode for each in self.chains.values())
+        return all(each is EncryptionMode.PLAINTEXT for each in modes)
 
     def open(self, folder: Path) -> None:
         """Read the saved versions for the next `trust`, and save new ones there.

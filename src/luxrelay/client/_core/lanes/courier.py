@@ -121,6 +121,9 @@ class Courier:
         self.timestamps = Timestamps(core, sender.config.clock_ms, self.backlog)
         self.submitter = Submitter(core, sender, self.relays, self.backlog, departing)
         self._pace = LanePace()
+        self._topic = topic
+        self._encryption = ""
+        """The mode of the topic's policy, once a relay has named one."""
 
         self.has_batch = False
         """From signing a batch until its answer is judged; nobody else may change it meanwhile."""
@@ -169,6 +172,8 @@ class Courier:
         if limits is None or self.state.phase is not CourierPhase.UNKNOWN:
             return False
         if sender.fee is not None or not sender.lanes_were_new:
+            return False
+        if not limits.is_plaintext_only:  # a wrong guess would show clear text to the relay
             return False
         if not sender.key_is_new:
             # The condition speaks for one relay; another may have what this one lacks.
@@ -397,6 +402,9 @@ class Courier:
                 await self.recorder.take_over()
             # Another process with the key may have gone further.
             backlog.signer.next_seq = max(backlog.signer.next_seq, self.recorder.remembered() + 1)
+        if mode := self._encryption:
+            parent = backlog.signer.parent
+            self._sender.encrypted.check(self._topic, parent, mode, backlog.unfinished())
         signed_ms = self.timestamps.for_batch(lead_ms)
         batch = backlog.batch(count_max, self._sender.config.batch_bytes_max, signed_ms)
         if not batch:  # no quota covers them
@@ -491,6 +499,7 @@ class Courier:
         relay, backlog, ask = self._relay, self.backlog, partial(patiently, self._runtime)
         limits = await ask(partial(self._core.limits, self.relays, relay, fresh=bool(refused)))
         status = await ask(partial(relay.lane_status, backlog.signer.parent, self._lane))
+        self._encryption = status.encryption or self._encryption  # a relay may lack the policy
         if refused or not self._sender.quotas_followed:
             await self._follow_quotas()
         await self._core.compare_clocks(self.relays, relay, self._sender.config.clock_ms)

@@ -44,6 +44,7 @@ from luxrelay.errors import (
     BusArgumentError,
     ClientArgumentError,
     LuxRelayError,
+    PolicyError,
     PublishError,
     ReplicationError,
 )
@@ -494,6 +495,8 @@ class PublishLane(Activity):
         if not code and (denial := self._denial) is not None:
             error = self._error(f"{which} {fate}: {reason}", denial.hint)
             error.__cause__ = denial
+            if isinstance(denial, PolicyError):
+                error.verdict_code = Code.POLICY_VIOLATION
             return error
         error = self._error(f"{which} {fate}: {reason} (code {code:d}){remark}", hint)
         error.verdict_code, error.budget = code, message.receipt.budget

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from luxrelay.bus import FeePayer, MsgHeader, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.encryption import EncryptedTopics
 from luxrelay.client._core.lanes.intake import Intake
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ class SenderContext:
     """None for as many as the relay announces."""
     trusted_relays: Sequence[str] = ()
     kzg: bool = False
+    encrypted: EncryptedTopics = field(default_factory=EncryptedTopics)
     policy_hash: bytes = b""
     """Signed in place of the one that the relay names, if not empty."""
     bound_network: str = ""
