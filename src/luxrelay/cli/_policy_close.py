@@ -14,9 +14,10 @@ from collections.abc import Container, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
+from typing import Any
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay.bus import NamespaceId, NamespacePolicy
+from luxrelay.bus import NamespaceId, NamespacePolicy, SigningKey
 from luxrelay.bus._closure import Closure
 from luxrelay.bus._policy_file import DOCUMENTS_MAX
 from luxrelay.bus._validity import stays_open
@@ -56,30 +57,20 @@ def register(actions: SubParsers) -> None:
 
 
 def _close(arguments: argparse.Namespace) -> int:
-    name, relays = chosen_namespace(arguments), chosen_relays(arguments)
+    name = chosen_namespace(arguments)
     key = open_key(arguments.key, arguments.passphrase_file)
     with ExitStack() as stack:
-        # No failover: what only a silent relay holds would become invalid.
-        clients = {
-            url: stack.enter_context(replace(relays, url=url, fallbacks=()).client())
-            for url in relays.urls
-        }
-        for client in clients.values():
-            client.checks = Checks(signatures=False)  # listing a forged message makes nothing valid
+        clients = each_relay(arguments, stack)
         policies = {url: _settled_policy(client, name, url) for url, client in clients.items()}
-        policy, first = policies[relays.url], clients[relays.url]
+        first, policy = next(iter(policies.items()))
         for url, other in policies.items():
             if other != policy:
-                what = f"the relay has another policy in force than {relays.url}"
+                what = f"the relay has another policy in force than {first}"
                 raise UsageError(what, where=url, hint="wait until `luxrelay policy show` agrees")
         if not identity_access(policy.owner, key.public_field):
             raise UsageError("the key is not the policy's owner", where=str(arguments.key))
-        closure = _survey(clients, name, policy, strict=arguments.strict)
-        parts = closure.sign(key, str(first.described("/v1/limits")["network"]), name)
-        documents = (each.encode() for each in parts)
-        while group := list(islice(documents, DOCUMENTS_MAX // 8)):  # within a request's size
-            for client in clients.values():
-                answer = client.publish_policy(name, group)
+        closure = survey(clients, name, policy, strict=arguments.strict)
+        answer = publish_closure(clients, closure, key, name)
     print(
         f"closed the lanes that version {policy.version} does not list; "
         f"{len(closure.listed):,} messages at {len(clients)} relays stay valid",
@@ -87,6 +78,30 @@ def _close(arguments: argparse.Namespace) -> int:
     )
     print_versions(arguments, answer)
     return 0
+
+
+def each_relay(arguments: argparse.Namespace, stack: ExitStack) -> dict[str, RelayClient]:
+    """Return a client for each relay, without failover: a silent relay may have an only copy."""
+    relays = chosen_relays(arguments)
+    clients = {
+        url: stack.enter_context(replace(relays, url=url, fallbacks=()).client())
+        for url in relays.urls
+    }
+    for client in clients.values():
+        client.checks = Checks(signatures=False)  # listing a forged message makes nothing valid
+    return clients
+
+
+def publish_closure(
+    clients: Mapping[str, RelayClient], closure: Closure, key: SigningKey, name: NamespaceId
+) -> dict[str, Any]:
+    """Sign a closure and give it to every relay; return what the last says of the policy."""
+    network = str(next(iter(clients.values())).described("/v1/limits")["network"])
+    documents = (each.encode() for each in closure.sign(key, network, name))
+    while group := list(islice(documents, DOCUMENTS_MAX // 8)):  # within a request's size
+        for client in clients.values():
+            answer = client.publish_policy(name, group)
+    return answer
 
 
 def _settled_policy(client: RelayClient, name: NamespaceId, url: str) -> NamespacePolicy:
@@ -104,8 +119,12 @@ def _settled_policy(client: RelayClient, name: NamespaceId, url: str) -> Namespa
         raise ClientRemoteError("the answer is not a policy", where=url) from error
 
 
-def _survey(
-    clients: Mapping[str, RelayClient], name: NamespaceId, policy: NamespacePolicy, *, strict: bool
+def survey(
+    clients: Mapping[str, RelayClient],
+    name: NamespaceId,
+    policy: NamespacePolicy,
+    *,
+    strict: bool = False,
 ) -> Closure:
     """Return the closure that keeps valid what the relays hold or have held."""
     surveys = {url: _closing(client, name, policy) for url, client in clients.items()}

@@ -13,7 +13,7 @@ from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.cli import _policy_close, _policy_relay
+from luxrelay.cli import _policy_close, _policy_relay, _policy_replace
 from luxrelay.cli._input import input_name, read_input
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -93,6 +93,7 @@ def register(commands: SubParsers) -> None:
     )
     _policy_relay.register(actions)
     _policy_close.register(actions)
+    _policy_replace.register(actions)
 
 
 def _start_ms(text: str) -> int:

@@ -110,6 +110,9 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("namespace", "followed"): gateway,
         ("namespace", "unfollow"): [*gateway, *of_topic],
         ("policy", "publish"): ["0x" + version(2).encode().hex(), *gateway],
+        ("policy", "replace-key"): [
+            *gateway, *of_topic, "--key", str(key), "--old", "01" * 20, "--new", "02" * 20
+        ],
         ("policy", "close"): [*gateway, *of_topic, "--key", str(key)],
         ("policy", "show"): [*gateway, *of_topic],
         ("fees", "show"): [*gateway, str(folder / "quota")],

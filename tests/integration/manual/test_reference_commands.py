@@ -51,6 +51,7 @@ ELSEWHERE = {
     "namespace followed": ("tests/integration/cluster/test_carried.py", '"followed"'),
     "namespace unfollow": ("tests/integration/cluster/test_carried.py", 'command("unfollow"'),
     "policy publish": ("docs/how-to/write-a-policy.md", "luxrelay policy publish"),
+    "policy replace-key": ("tests/integration/validity/test_replace_key.py", '"replace-key"'),
     "policy close": ("tests/integration/validity/test_validity.py", '"policy", "close"'),
     "policy show": ("docs/how-to/write-a-policy.md", "luxrelay policy show"),
     "namespace derive": ("tests/integration/validity/test_producers.py", '"namespace", "derive"'),
