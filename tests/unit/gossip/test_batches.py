@@ -355,7 +355,7 @@ def test_a_published_batch_reaches_every_peer_in_its_form_and_is_echoed(kit: Kit
 
 
 def test_followers_of_all_headers_get_those_of_a_batch_without_blobs(kit: Kit) -> None:
-    """An older peer that follows both topics gets both copies, for one signature a header."""
+    """A peer without batches that follows both topics gets both copies, signed once."""
     relay, sent = Relay(kit), entries(1, 2, 3)
     far = kit.peer_id(9)
     relay.router.peer_connected(far, "/meshsub/1.2.0", False, relay.desk.now)

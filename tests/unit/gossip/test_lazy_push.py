@@ -38,7 +38,7 @@ def pushed_later(desk: Any, data: bytes) -> list[bytes]:
 
 
 def test_a_large_message_goes_as_its_id_to_who_takes_it_so(kit: Kit) -> None:
-    """An earlier version is sent the message; so is everybody a small one, and our own."""
+    """A peer without it is sent the message; so is everybody a small one, and our own."""
     desk, topic, (source, new, old) = desk_of(kit)
     large, small = kit.envelope(topic, 1, blob=LARGE), kit.envelope(topic, 2, blob=LARGE[:4000])
 

@@ -98,7 +98,7 @@ def test_who_follows_one_topic_alone_joins_two_parts_of_a_namespace() -> None:
 
 
 def test_who_does_not_pass_headers_on_is_sent_both() -> None:
-    """A relay of an earlier version feeds its followers of ``headers/global`` itself (G34)."""
+    """A relay without ``passes_on`` feeds its followers of ``headers/global`` itself (G34)."""
     world = World(4, plain=[1])
     for node in range(3):
         world.connect(node, node + 1)

@@ -495,7 +495,7 @@ class SearchResponse(_message.Message):
     partial: _builtins.bool
     """the archive behind the node, which has older ones, is silent"""
     descending: _builtins.bool
-    """it was served so; an older node leaves this out and ascends"""
+    """it was served so"""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[_relay_sync_pb2.StoredMessage]: ...
     def __init__(

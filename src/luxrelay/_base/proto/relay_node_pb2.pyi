@@ -136,7 +136,7 @@ class PublishItem(_message.Message):
     sidecar: _builtins.bytes
     """the TFHE sidecar that the header refers to"""
     topic: _builtins.str
-    """the name of its topic, for patterns; an older node ignores it"""
+    """the name of its topic, for patterns"""
     def __init__(
         self,
         *,
@@ -573,9 +573,7 @@ class WatermarksResponse(_message.Message):
         """as they stand now, durably, in the order asked"""
 
     @_builtins.property
-    def holds(self) -> Global___Holds:
-        """absent at relays before 0.3.0"""
-
+    def holds(self) -> Global___Holds: ...
     def __init__(
         self,
         *,
@@ -641,7 +639,7 @@ class SubscribeRequest(_message.Message):
     """messages a second, 0 = all; what is more is told later"""
     blobs: Global___SubscribeRequest.Blobs.ValueType
     displaced: _builtins.bool
-    """also send FollowedDisplaced; older relays send none"""
+    """also send FollowedDisplaced"""
     missed_since_ms: _builtins.int
     """also send FollowedMissed, for losses reported after this; 0 = none"""
     @_builtins.property
@@ -877,11 +875,11 @@ class FollowedGap(_message.Message):
     coming: _builtins.bool
     """a catch-up may bring it; what it does not is told again"""
     reason: _builtins.str
-    """expired, unanswered, coming, missing; an older node sets the flags only"""
+    """expired, unanswered, coming, missing"""
     evicted: _builtins.bool
     """beside the reason expired: deleted before the time to live ended"""
     parent_id: _builtins.bytes
-    """the lane's topic, 20 bytes; empty from an older node"""
+    """the lane's topic, 20 bytes"""
     newest_ms: _builtins.int
     """no deleted message of the lane is dated later; 0 if unknown"""
     erased: _builtins.bool

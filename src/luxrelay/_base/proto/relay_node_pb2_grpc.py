@@ -64,7 +64,7 @@ class RelayNodeServicer:
 
     def PublishReplicated(self, request_iterator, context):
         """The same, answered when enough relays have signed for each stored message or the time is over.
-        A call of its own, so that an older node refuses it instead of ignoring a field.
+        A call of its own, so that a node without it refuses it instead of ignoring a field.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,7 @@ class RelayNodeStub:
     """One answer a request, in order, with one receipt an item, in order."""
     PublishReplicated: _grpc.StreamStreamMultiCallable[_relay_node_pb2.ReplicatedRequest, _relay_node_pb2.ReplicatedReceipts]
     """The same, answered when enough relays have signed for each stored message or the time is over.
-    A call of its own, so that an older node refuses it instead of ignoring a field.
+    A call of its own, so that a node without it refuses it instead of ignoring a field.
     """
     Subscribe: _grpc.UnaryStreamMultiCallable[_relay_node_pb2.SubscribeRequest, _relay_node_pb2.SubscribeReply]
     """What is stored behind the begin, then what comes: one stream without a seam between them."""
@@ -58,7 +58,7 @@ class RelayNodeAsyncStub(RelayNodeStub):
     """One answer a request, in order, with one receipt an item, in order."""
     PublishReplicated: _aio.StreamStreamMultiCallable[_relay_node_pb2.ReplicatedRequest, _relay_node_pb2.ReplicatedReceipts]  # type: ignore[assignment]
     """The same, answered when enough relays have signed for each stored message or the time is over.
-    A call of its own, so that an older node refuses it instead of ignoring a field.
+    A call of its own, so that a node without it refuses it instead of ignoring a field.
     """
     Subscribe: _aio.UnaryStreamMultiCallable[_relay_node_pb2.SubscribeRequest, _relay_node_pb2.SubscribeReply]  # type: ignore[assignment]
     """What is stored behind the begin, then what comes: one stream without a seam between them."""
@@ -87,7 +87,7 @@ class RelayNodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_relay_node_pb2.ReplicatedReceipts], _abc.AsyncIterator[_relay_node_pb2.ReplicatedReceipts]]:
         """The same, answered when enough relays have signed for each stored message or the time is over.
-        A call of its own, so that an older node refuses it instead of ignoring a field.
+        A call of its own, so that a node without it refuses it instead of ignoring a field.
         """
 
     @_abc_1.abstractmethod

@@ -90,7 +90,7 @@ class SyncRequest(_message.Message):
     descending: _builtins.bool
     """the same range from its upper end; see SyncStatus.descending"""
     blob_marks: _builtins.bool
-    """the first byte of each blob alone; an older relay sends all of it"""
+    """the first byte of each blob alone"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaneRange]:
         """instead of namespace_id, from_seq, to_seq and cursor"""
@@ -126,7 +126,7 @@ Global___SyncRequest: _TypeAlias = SyncRequest  # noqa: Y015
 class LaneRange(_message.Message):
     """One namespace of several in one call. They are served in order until the page is full; each that
     was begun ends with a status that names it, those after it were not looked at. Only the last may
-    have more; a relay before 0.5.0 may go on after such a lane, and the reader ignores the rest.
+    have more.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -338,9 +338,9 @@ class SyncStatus(_message.Message):
     namespace_id: _builtins.bytes
     """in a call with lanes: which one ends here"""
     descending: _builtins.bool
-    """it was served so; an older relay leaves this out and ascends"""
+    """it was served so"""
     slowed_by: _builtins.str
-    """since 0.5.0: the relay's setting that delayed this answer most"""
+    """the relay's setting that delayed this answer most"""
     slowed_ms: _builtins.int
     """by how much, since the last status of the call"""
     @_builtins.property
@@ -728,7 +728,7 @@ class Horizon(_message.Message):
     """a complete list begins, which replaces the lanes listed before"""
     @_builtins.property
     def last_forgotten(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForgottenLane]:
-        """Since 0.4.0. For each of parent_ids, as far as the relay can tell: of the lanes that are no
+        """For each of parent_ids, as far as the relay can tell: of the lanes that are no
         longer listed, the one with the latest arrival.
         With recall_since_ms also a page of all of them, in the order in which they were forgotten. On
         its last page, forgotten_ms and unread_ms cover only the lanes that no page has named.
@@ -812,13 +812,11 @@ class ListChangedHeadsResponse(_message.Message):
     restarted: _builtins.bool
     """a complete list begins, which replaces the heads listed before"""
     selected: _builtins.bool
-    """as in the request; an older relay leaves this out"""
+    """as in the request"""
     @_builtins.property
     def heads(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceHeadResponse]: ...
     @_builtins.property
-    def horizon(self) -> Global___Horizon:
-        """absent at relays before 0.3.0"""
-
+    def horizon(self) -> Global___Horizon: ...
     @_builtins.property
     def unlisted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """with selected: namespaces that the relay has stopped listing"""
@@ -1557,7 +1555,7 @@ class Resolved(_message.Message):
     reason: _builtins.str
     """why it is unknown, or what keeps it open"""
     since_ms: _builtins.int
-    """the period that was judged; 0.6.0 sends no field from here on"""
+    """the period that was judged"""
     until_ms: _builtins.int
     relay: _builtins.str
     """its peer id"""

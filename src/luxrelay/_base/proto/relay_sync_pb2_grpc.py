@@ -189,7 +189,7 @@ class RelaySyncServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetResolved(self, request, context):
-        """Since 0.6.0. Whether the relay has all messages of a period; it does not wait.
+        """Whether the relay has all messages of a period; it does not wait.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -66,7 +66,7 @@ class RelaySyncStub:
     ListPolicyDocuments: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.PolicyDocumentsRequest, _relay_sync_pb2.PolicyDocuments]
     """A topic's changes of owner, newest policy version and closures; one page a call."""
     GetResolved: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.ResolvedRequest, _relay_sync_pb2.Resolved]
-    """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
+    """Whether the relay has all messages of a period; it does not wait."""
     GetSeal: _grpc.UnaryUnaryMultiCallable[_relay_sync_pb2.SealRequest, _relay_sync_pb2.SealPart]
     """Since 0.7.0. One part of a relay's signed list of what it has stored of a topic in a period."""
 
@@ -104,7 +104,7 @@ class RelaySyncAsyncStub(RelaySyncStub):
     ListPolicyDocuments: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.PolicyDocumentsRequest, _relay_sync_pb2.PolicyDocuments]  # type: ignore[assignment]
     """A topic's changes of owner, newest policy version and closures; one page a call."""
     GetResolved: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.ResolvedRequest, _relay_sync_pb2.Resolved]  # type: ignore[assignment]
-    """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
+    """Whether the relay has all messages of a period; it does not wait."""
     GetSeal: _aio.UnaryUnaryMultiCallable[_relay_sync_pb2.SealRequest, _relay_sync_pb2.SealPart]  # type: ignore[assignment]
     """Since 0.7.0. One part of a relay's signed list of what it has stored of a topic in a period."""
 
@@ -223,7 +223,7 @@ class RelaySyncServicer(metaclass=_abc_1.ABCMeta):
         request: _relay_sync_pb2.ResolvedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_relay_sync_pb2.Resolved, _abc.Awaitable[_relay_sync_pb2.Resolved]]:
-        """Since 0.6.0. Whether the relay has all messages of a period; it does not wait."""
+        """Whether the relay has all messages of a period; it does not wait."""
 
     @_abc_1.abstractmethod
     def GetSeal(

@@ -184,7 +184,7 @@ class BanList:
             {
                 "peer": peer_text(peer),
                 "left_ms": max(0, ban.until_ms - now_ms),
-                "until_ms": wall_ms + ban.until_ms - now_ms,  # for people, and for older nodes
+                "until_ms": wall_ms + ban.until_ms - now_ms,  # for people
                 "reason": ban.reason,
             }
             for peer, ban in bans.items()

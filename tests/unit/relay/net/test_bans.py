@@ -126,7 +126,7 @@ def test_a_ban_lasts_as_long_whatever_the_clock_says(
 def test_a_file_of_wall_times_is_believed_up_to_a_bound(
     tmp_path: Path, until_ms: int, left_ms: int
 ) -> None:
-    """A file that an older node wrote stays readable; a ban in it lasts a day at most."""
+    """A file without ``left_ms`` stays readable; a ban in it lasts a day at most."""
     path = tmp_path / "bans.json"
     row = {"peer": peer_text(peer(1)), "until_ms": until_ms, "reason": "spam"}
     path.write_text(json.dumps({"version": 1, "bans": [row]}))

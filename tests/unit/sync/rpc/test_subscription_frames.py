@@ -93,7 +93,7 @@ def test_any_bytes(data: bytes) -> None:
 
 @pytest.mark.parametrize("reason", ["expired", "coming", "missing"])
 def test_a_gap_without_a_reason_is_read_by_its_flags(reason: str) -> None:
-    """An older node sets them alone, and an older client reads them alone."""
+    """A frame may have the flags alone, and a reader may read them alone."""
     gap = FollowedGap(ONE, 3, 5, reason)
     (frame,) = from_events([gap])
     frame.events[0].gap.ClearField("reason")

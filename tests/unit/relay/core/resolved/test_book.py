@@ -357,7 +357,7 @@ def test_a_period_is_judged_by_what_was_shared_then(how, is_stated):
 
     share(2, 1, whole=True), share(4, 3, whole=False), share(7, 6, whole=True)
     share(10, 9, whole=True)
-    # A member of 0.6.0 does not say whether it had messages left when the topic stopped crossing.
+    # A member without terms does not say whether it had messages left when the topic stopped.
     before = "complete" if is_stated else "lost"
     assert states(ORDERS) == ["complete", before, "unknown", "complete"]
     assert states(FREIGHT) == ["complete", before, "complete", "complete"]
@@ -392,7 +392,7 @@ def test_only_a_limit_that_0_6_0_has_applied_waits_for_no_absent_member():
     table, bills = limit(started(NORTH), 2, ORDERS.name), TopicCover.named("/freight/bills")
     records = json.loads(codec.encode_records(table))
     records = {key: records[key] for key in ("losses", "carried", "shared", "shares")}
-    records["shared"]["member north"][0][4] = NOW  # 0.6.0 has saved the member's row there
+    records["shared"]["member north"][0][4] = NOW  # the first format has the row there
     table = limit(restarted(table, json.dumps(records).encode()), 4, ORDERS.name, bills.name)
     book = restarted(table, codec.encode_records(table))
 

@@ -263,7 +263,7 @@ def ask_of(relay, topics, members, **more):
 def test_each_named_member_must_share_each_named_topic(shipper, topics, members, reason):
     found = ask_of(shipper, topics, members)
     assert (found.complete, found.reason) == (not reason, reason)
-    assert (found.resolved_ms is None) == bool(reason)  # Spark of 0.6.0 reads only the time
+    assert (found.resolved_ms is None) == bool(reason)
 
 
 def test_an_answer_names_its_relay_its_period_and_what_each_member_shares(shipper):
