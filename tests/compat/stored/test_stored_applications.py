@@ -9,7 +9,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.parametrize(
         "stored",
-        ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"],
+        ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
         indirect=True,
     ),
 ]

@@ -12,7 +12,7 @@ from luxrelay.client import Client
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("stored", ["625272d3", "e0d429f9"], indirect=True),
+    pytest.mark.parametrize("stored", ["625272d3", "e0d429f9", "68c428c2"], indirect=True),
 ]
 ROOM = "/chat/1/room"
 

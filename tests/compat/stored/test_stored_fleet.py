@@ -13,7 +13,9 @@ from luxrelay.node.folder import DataFolder
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.parametrize(
-        "stored", ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"], indirect=True
+        "stored",
+        ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
+        indirect=True,
     ),
 ]
 JOBS, CLUB, ROOM, NOTES = "/jobs/1/work", "/club/1/talk", "/chat/1/room", "/visits/1/notes"

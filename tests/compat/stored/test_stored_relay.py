@@ -125,7 +125,16 @@ def test_sub_goes_on_from_a_place_file(stored, relay, cli):
 
 @pytest.mark.parametrize(
     "stored",
-    ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9"],
+    [
+        "ba98f2a9",
+        "e2253339",
+        "f31dd203",
+        "5c3ce7e3",
+        "72fc6e31",
+        "625272d3",
+        "e0d429f9",
+        "68c428c2",
+    ],
     indirect=True,
 )
 def test_subscriber_and_publisher_go_on(stored, relay):
