@@ -64,6 +64,27 @@ def test_the_relay_seals_the_day_again(stored, expected, verify, cli, eventually
 
 
 @pytest.mark.slow
+def test_a_new_key_seals_the_day(stored, expected, cli, eventually):
+    Path("data/identity.pem").unlink()
+    cli("keys", "new", "data/identity.pem")
+
+    with stored.running_relay(eventually, "seals") as relay:
+        exported = cli("prove", ROOM, *expected["period"], "--gateway", relay.gateway)
+
+    assert (relay.peer_id in exported, expected["peerId"] in exported) == (True, False)
+    assert messages_of(exported) == messages_of(Path("room.proof").read_text())
+
+
+@pytest.mark.slow
+def test_prove_says_that_the_day_has_expired(stored, expected, cli, eventually, monkeypatch):
+    with stored.days_later(7, monkeypatch).running_relay(eventually, "seals") as relay:
+        said = cli("prove", ROOM, *expected["period"], "--gateway", relay.gateway, status=1)
+
+    assert said.startswith("expired: ")
+    assert ("archive prove" in said, "missing" in said) == (True, False)
+
+
+@pytest.mark.slow
 def test_a_worker_notices_that_its_group_is_lost(stored, expected, eventually, caplog):
     """The name of its file has the relay's address."""
 

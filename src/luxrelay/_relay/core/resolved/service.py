@@ -29,6 +29,7 @@ from luxrelay._relay.core.resolved.answer import (
 )
 from luxrelay._relay.core.resolved.book import ResolvedBook
 from luxrelay._relay.core.resolved.exchange import MarkExchange
+from luxrelay._relay.core.resolved.new_key import with_key
 from luxrelay._relay.core.resolved.owed import BEHIND_MS
 from luxrelay._relay.core.resolved.retention import TopicRetention, deleted_topics
 from luxrelay._relay.core.resolved.values import (
@@ -105,6 +106,9 @@ class ResolvedTime:
         self._store, self._retention = store, TopicRetention(store, names)
         store.reopened.subscribe(self._divide)
         saved = None if is_outdated else saved_table(store)
+        if saved is not None:
+            cluster = set(map(peer_text, membership.cluster))
+            saved = with_key(saved, MarkSource(peer_text(own)), cluster)
         self.book = book = ResolvedBook(MarkSource(peer_text(own)), saved, now_ms := clock_ms())
         if follows_a_lost_store:  # its messages may be dated ahead of now
             book.table = book.table._replace(vouches_from_ms=now_ms + AHEAD_MS)
