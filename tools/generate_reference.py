@@ -228,8 +228,8 @@ def command_page() -> str:
             f"| [`{name}`](#luxrelay-{name.replace(' ', '-')}) | {purposes[name]} |"
             for name in USUAL_COMMANDS
         ),
-        "\n`publish` and `subscribe` are the low-level forms of `pub` and `sub`. `--gateway` names",
-        "a relay's port for applications (9643), and `--relay` its sync port (9641).\n",
+        "\n`--gateway` names a relay's port for applications (9643),",
+        "and `--relay` its sync port (9641).\n",
         "Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage, 130 Ctrl-C,",
         "143 SIGTERM.",
     ]
