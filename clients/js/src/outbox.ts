@@ -16,7 +16,7 @@ import type { Head, Verdict } from "./gateway.js";
 import { decodeHeader, type Header } from "./header.js";
 import { array, integer, string } from "./json.js";
 import { fitting, PACK_BYTES_MAX, packOf, type Row, rowsOf } from "./pack.js";
-import { hasDeleted, mayRenumber, type Slot } from "./proof.js";
+import { hasDeleted, isExcused, mayRenumber, type Slot } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
 import { storedLane } from "./stored-formats.js";
 
@@ -187,6 +187,8 @@ export class Outbox {
   packBytesMax = PACK_BYTES_MAX;
   /** The sequence of the first message that waits for a new header. It keeps that, as the head may be its old one. */
   #resumeSeq = 0;
+  /** Of the last message that is stored. */
+  #stored: Header | undefined;
   #timestamp = 0;
   #headMs = 0;
   #offsetMs = 0;
@@ -257,11 +259,16 @@ export class Outbox {
   /** Notes the key's headers that a relay has shown; undefined if it refuses to be read. */
   shown(refused: readonly Signed[], headers: readonly Header[] | undefined): void {
     const ids = new Set(headers?.map(({ contentId }) => contentId));
+    const last = this.#stored;
+    // Another writer's clock may be behind ours, by as much as relays tolerate on both sides.
+    const slackMs = this.shared === false ? 0 : 2 * TOLERANCE_MS;
     for (const entry of refused.filter(({ slot }) => slot !== "free")) {
       const own = [entry.header, ...entry.earlier].find(({ contentId }) => ids.has(contentId));
       const rival = headers?.find(({ seq }) => seq === entry.header.seq);
+      // One that is dated before a lower message of ours is from before the lane began again.
+      const isPast = rival && last && rival.seq >= last.seq && rival.timestamp + slackMs < last.timestamp;
       if (own) [entry.header, entry.slot] = [own, "own"];
-      else if (rival) entry.slot = "other";
+      else if (rival) entry.slot = isPast ? "deleted" : "other";
       else if (!headers) entry.slot = "unreadable";
     }
   }
@@ -341,7 +348,8 @@ export class Outbox {
     const absent = refused.filter((entry: Entry) => {
       if (!isSigned(entry)) return false; // it follows one that has lost its slot
       const isAbsent = this.#isAbsent(entry, view.relay);
-      if (entry.slot === "other" && !isSigned(entry)) this.#unsignBehind(entry, refused, view.relay);
+      const hasLost = entry.slot === "other" || (isExcused(entry.slot) && entry.verdict?.code === Code.contention);
+      if (hasLost && !isSigned(entry)) this.#unsignBehind(entry, refused, view.relay);
       return isAbsent;
     });
     const open = this.entries.filter(isSigned).filter((entry) => !entry.outcome);
@@ -439,7 +447,7 @@ export class Outbox {
   #isStored(entry: Signed): void {
     entry.asked.clear();
     if ((entry.verdict?.storedBy.length ?? 0) < this.signersMin) entry.holders.add(SOME_RELAY);
-    else entry.outcome = "stored";
+    else [entry.outcome, this.#stored] = ["stored", entry.header];
   }
 
   /** Takes a message's sequence away if the rule allows it; returns whether it has. */
@@ -465,6 +473,7 @@ export class Outbox {
       const isDenied = entry.verdict?.code === Code.sequenceGap || entry.verdict?.code === Code.contention;
       const mayBeHeld = [...entry.holders].some((each) => each !== relay || !isDenied);
       if (entry.outcome || entry.erasure || isOwn || mayBeHeld) continue;
+      if (displaced.slot !== "other" && isSigned(entry)) entry.unproven++;
       this.#unsign(entry);
       entry.earlier = [];
     }

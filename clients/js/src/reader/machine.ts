@@ -188,7 +188,7 @@ export class Reader {
       table.emit({ type: "missed", sinceMs: this.completeMs });
       table.emit({ type: "progress", completeMs: forgottenMs, horizonMs: 0 }); // so that it is reported once
     }
-    if (nowMs) this.completeMs = Math.max(this.completeMs || Math.max(1, expiredMs), forgottenMs);
+    this.completeMs = Math.max(this.completeMs || Math.max(1, expiredMs), forgottenMs);
   }
 
   #progress(progress: Progress): void {
@@ -223,7 +223,6 @@ export class Reader {
     table.memory.senders.accepts(record); // which tells whose lane a hole is in
     // A relay may send a contested message before its lane has begun.
     if (record.contested && !table.find(name)?.seq) return undefined;
-    this.#enter(name, seq - 1);
     const isAnew = table.restart(record, false);
     const found = yield* this.#skipped(name, seq - 1, record.topic.name);
     if (!isAnew) return found;
@@ -244,19 +243,10 @@ export class Reader {
     this.table.emit({ type: "progress", completeMs, horizonMs: 0 });
   }
 
-  /** Begins a lane where the stream does, if its relay is too old to name all its starts. */
-  #enter(name: string, seq: number): void {
-    const [table, stream] = [this.table, this.#stream];
-    if (!stream.hasStart || stream.nowMs || seq < 1 || table.find(name)) return;
-    table.start(name, { seq, timestamp: 0 }, table.clockMs);
-    table.save(name);
-  }
-
   /** Takes sequences up to which the relay says that it has sent everything. */
   *#reach(lanes: Starts): Steps {
     const { source } = this;
     for (const [name, { seq }] of lanes) {
-      this.#enter(name, seq);
       if (seq <= (this.table.find(name)?.seq ?? (this.#hasForgotten ? seq : 0))) continue;
       yield* this.#name(source, name, yield* this.#skipped(name, seq));
     }
@@ -275,7 +265,6 @@ export class Reader {
       return;
     }
     if (!first || first > last) return;
-    this.#enter(name, first - 1);
     const skipped = yield* this.#skipped(name, first - 1, declared.topic);
     const lane = table.get(name, declared.topic);
     // A relay's date cannot overrule a signed one, nor lie in the future.
