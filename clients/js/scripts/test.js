@@ -16,7 +16,8 @@ writeFileSync(join(folder, "jwt.key"), jwtKey, { mode: 0o600 });
 const start = (name, settings) => startRelay(folder, name, settings, children);
 
 try {
-  const common = { GATEWAY_GAP_WAIT_MS: 20, NODE_NETWORK_ID: "0a0b" };
+  // The tests of forgetting move their clocks by days.
+  const common = { GATEWAY_GAP_WAIT_MS: 20, NODE_NETWORK_ID: "0a0b", STORE_TTL_MS: 86_400_000 };
   // A and B are not peers, so to a client of one, the other is behind or has lost its store.
   const [a, b, strict] = await Promise.all([
     start("a", {

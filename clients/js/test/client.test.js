@@ -280,9 +280,9 @@ test("Python and Node answer each other", async (t) => {
   await client.serve(back, ({ text, attributes }) => ({ payload: `Node has ${text}`, attributes }));
   const program = `
 import sys
-from luxrelay import Client, Responder, connect
+from luxrelay import Client
 url, token, forward, back = sys.argv[1:]
-with Responder(forward, relay=connect(url, token)) as responder:
+with Client(url, token) as client, client.respond(forward) as responder:
     reply = Client(url, token).request(back, "a question", 60, attributes={"by": "Python"})
     print(reply.text, "by", reply.attributes["by"], flush=True)
     responder.reply(asked := next(responder), f"Python has {asked.text}", attributes=asked.attributes)`;
