@@ -123,6 +123,14 @@ class ListStore:
         assert parent == self.parents.get(namespace_id, namespace_id)
         self.watermarks[namespace_id] = max(seq, self.watermarks.get(namespace_id, 0))
 
+    def set_holds(self, add: Any, _drop: Any, _now_ms: int) -> None:
+        """Note what an archive asks to keep; nothing expires here."""
+        self._holds = [*add]
+
+    def holds(self) -> list[str]:
+        """Return what `set_holds` has noted."""
+        return self._holds
+
     def drop_watermark(self, namespace_id: NamespaceId) -> None:
         """Note that none reads it."""
         del self.watermarks[namespace_id]

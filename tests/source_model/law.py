@@ -29,6 +29,7 @@ The exceptions, each for something that the source cannot know:
 - A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
   and some relay cannot confirm it.
 - A message that a relay evicts and then gets again may lie in a reported loss.
+- A wiped relay cannot name the topic of its former lanes, so the longest retention counts.
 - A lane with missing messages stays until those cannot come, counted from when it passed them.
 - With startingTimestamp, `lost` may count the older messages of a lane that appears later.
 - An added relay's old message repeats, with a warning, if no other relay remembers its lane.
@@ -552,7 +553,7 @@ class Law:
                 self._owing.add(lane)
                 continue
             ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
-            if status.missing or self.last_lie_ms > lane.messages[0].sent_ms:
+            if status.missing or self._was_wiped or self.last_lie_ms > lane.messages[0].sent_ms:
                 # A relay that does not know a topic would keep it for its longest retention.
                 ttl_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
             age_ms = now_ms - max(lane.messages[-1].header.timestamp, self.last_lie_ms)

@@ -215,3 +215,22 @@ def test_no_read_begins_at_a_relay_that_is_being_refilled(east, west, clusters):
         with pytest.raises(SyncUnreachableError, match="still fetching"):
             read(options(east))
         assert read(options(east, west)) == sent
+
+
+def test_a_numbering_that_came_and_went_is_reported(east, west, clusters):
+    clusters([east], [west])
+    send(east, 1, 9, "east")
+    (stream := PlannedStream(options(east, west))).run()
+    send(west, 1, 2, "west")
+    expire(west)
+
+    assert stream.run() == []
+    assert stream.status.disputed_losses == {west.address: 2}
+
+
+def test_a_new_numbering_is_read_whole_beside_a_shorter_one(east, west, clusters):
+    clusters([east], [west])
+    stream = PlannedStream(options(east, west))
+
+    assert send(east, 1, 1, "east") == stream.run()
+    assert send(west, 1, 8, "west") == stream.run()

@@ -54,7 +54,7 @@ from luxrelay.archive.source._pyspark import ReadLimit, ReadMaxRows
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder
 from luxrelay.archive.source._relays.coverage import require_refilled
 from luxrelay.archive.source._relays.forks import forks_of
-from luxrelay.archive.source._relays.restarts import current, view_of
+from luxrelay.archive.source._relays.restarts import View, current, view_of
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source._tasks.late_contents import with_contests
 from luxrelay.archive.source._tasks.reading import CHUNK_SEQUENCES
@@ -224,8 +224,7 @@ class EndPlanner:
         keeps_owed: bool,
     ) -> Planning:
         options, view, began = self._options, self._view, self._view.monotonic()
-        survey = view.survey() if run.fixed else listed
-        begin, survey = view_of(options, view.forks.applied(start, survey), survey)
+        begin, survey = self._continued(start, view.survey() if run.fixed else listed)
         begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start), run.first)
         if run.first is None and options.deliver == "rows":
             refuse_other_source(options, start, facts)
@@ -266,6 +265,17 @@ class EndPlanner:
         self._idle = idle if is_idle and survey.down == listed.down else None
         self._available = target
         return planning
+
+    def _continued(self, start: Position, survey: Survey) -> View:
+        """Return where each lane continues, and the heads that apply to it."""
+        options, view = self._options, self._view
+        found = view_of(options, view.forks.applied(start, survey), survey)
+        if view.resting and view.forks.has_clusters and found.start.restarts != start.restarts:
+            # What looks like a restart is a further numbering if a resting cluster has the lane.
+            view.wake()
+            survey = view.survey()
+            return view_of(options, view.forks.applied(start, survey), survey)
+        return found
 
     def _behind(self, start: Position, end: Position, facts: Facts, run: Run) -> int:
         """Return the lag after a batch."""

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._relays.clusters import clusters_of, memberships
 from luxrelay.archive.source._relays.headers import firsts_since, message_near
 from luxrelay.archive.source._relays.survey import Survey
@@ -30,7 +31,6 @@ from luxrelay.archive.source.relays import connect, timestamp_of
 from luxrelay.bus._model.resolution import Resolution
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
-from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 _ASK_AGAIN_S: Final = 60.0
@@ -61,6 +61,14 @@ class _Copy(NamedTuple):
     head: PeerHead
 
 
+class _Mark(NamedTuple):
+    """One message of a copy; of a deleted one, only the head's word is left."""
+
+    seq: int
+    date_ms: int
+    header: bytes = b""
+
+
 class ForkFinder:
     """Compares the clusters' lanes; it costs nothing while the relays' heads are equal."""
 
@@ -73,9 +81,14 @@ class ForkFinder:
         self.lanes = {alias_of(x, n): x for _, x, _, n in forked_lanes(options.forks)}
         """The real id of each alias."""
 
+    @property
+    def has_clusters(self) -> bool:
+        """Whether the relays are known to be of several clusters."""
+        return len(self._clusters) > 1
+
     def others(self, lane: bytes, holders: Collection[str]) -> frozenset[str]:
         """Return the relays that a task must not ask for a lane which the planner saw at some."""
-        if not (self.lanes or len(self._clusters) > 1):
+        if not (self.lanes or self.has_clusters):
             return frozenset()
         real, options = self.lanes.get(lane, lane), self._options
         numbers = {relay: options.forks.get(fork_key(real, relay)) for relay in options.relays}
@@ -111,7 +124,7 @@ class ForkFinder:
         if options.deliver != "rows" or len(options.relays) == 1 or not _differ(survey):
             return
         self._learn_clusters(survey)
-        if len(self._clusters) > 1 and (new := self._joined() or self._found(position, survey)):
+        if self.has_clusters and (new := self._joined() or self._found(position, survey)):
             raise NewForks(new)
 
     def _learn_clusters(self, survey: Survey) -> None:
@@ -151,17 +164,13 @@ class ForkFinder:
         return forks
 
     def _shared(self, survey: Survey) -> Iterator[tuple[bytes, tuple[_Copy, ...]]]:
-        """Yield the lanes that several clusters store under their real id, with a copy of each."""
+        """Yield the lanes that several clusters have under their real id, with a copy of each."""
         lanes: dict[bytes, dict[int, _Copy]] = {}
         for number, cluster in enumerate(self._clusters):
-            copies = (_Copy(relay, x) for relay in cluster for x in survey.heads.get(relay, ()))
+            copies = (copy for relay in cluster for copy in _copies_at(survey, relay))
             for copy in sorted(copies, key=lambda each: each.head.latest_seq):
                 name = copy.head.namespace_id
-                if (
-                    copy.head.earliest_seq
-                    and name != copy.head.parent_id
-                    and name not in self.lanes
-                ):
+                if name != copy.head.parent_id and name not in self.lanes:
                     lanes.setdefault(name, {})[number] = copy
         for lane, by_cluster in lanes.items():
             copies_of_lane = sorted(by_cluster.values(), key=lambda each: each.relay)
@@ -180,20 +189,25 @@ class _Probe(ExitStack):
     def apart(self, copies: Sequence[_Copy], position: Position) -> list[_Copy]:
         """Return the copies that contradict the one which a position stands for."""
         lane = copies[0].head.namespace_id.hex()
+        # What was deleted before the position was complete is accounted for, or precedes its start.
+        since_ms = position.complete_ms - SKEW_MS if position.complete_ms else MAX_I64
+        current = [x for x in copies if x.head.earliest_seq or x.head.newest_ms > since_ms]
         longest = max(copies, key=lambda each: each.head.latest_seq)
-        if not any(self._contradict(x, longest) for x in copies if x is not longest):
+        if not current or not any(self._contradict(x, longest) for x in copies if x is not longest):
             return []
         # The lane's date is that of a message which the position has seen.
         date_ms = position.dates.get(lane, 0)
         dated = (x for x in copies if date_ms and self._first_since(x, date_ms)[1] == date_ms)
-        main = next(dated, None) or max(copies, key=lambda each: deleted_upto(each.head))
-        return [x for x in copies if x is not main and self._contradict(x, main)]
+        known = copies if lane in position.lasts else current
+        main = next(dated, None) or max(known, key=lambda each: deleted_upto(each.head))
+        return [x for x in current if x is not main and self._contradict(x, main)]
 
     def read_upto(self, own: _Copy, main: _Copy | None, until_ms: int) -> int:
         """Return up to where a new alias has messages of the main lane, or ones dated by a time."""
-        first, last = own.head.earliest_seq, min(own.head.latest_seq, MAX_I64 - 1)
-        seqs = range(first, last + 1)
-        shared = bisect_left(seqs, True, key=lambda x: not main or self._differs_at(x, own, main))
+        first, shared = own.head.earliest_seq, 0
+        if main:
+            seqs = range(first, min(own.head.latest_seq, main.head.latest_seq, MAX_I64 - 1) + 1)
+            shared = bisect_left(seqs, True, key=lambda seq: self._differs_at(seq, own, main))
         newer = self._first_since(own, until_ms + 1)[0] if until_ms else first
         unread = max(first + shared, newer)
         return unread - 1 if unread > first else 0
@@ -207,17 +221,22 @@ class _Probe(ExitStack):
         if not (ours := self._near(one, seq)) or not (theirs := self._near(other, ours.seq)):
             return False
         if ours.seq == theirs.seq:
-            return ours.header != theirs.header
+            return ours != theirs if ours.header and theirs.header else ours[:2] != theirs[:2]
         low, high = sorted((ours, theirs), key=lambda each: each.seq)
-        return timestamp_of(low) > timestamp_of(high)
+        return low.date_ms > high.date_ms
 
-    def _near(self, copy: _Copy, seq: int) -> WireMessage | None:
+    def _near(self, copy: _Copy, seq: int) -> _Mark | None:
         """Return a copy's valid message with a sequence or the next, or else its last one."""
+        if not copy.head.earliest_seq:
+            return _Mark(copy.head.latest_seq, copy.head.latest_timestamp)
         found = message_near(self._client(copy.relay), copy.head, min(seq, copy.head.latest_seq))
-        return next(iter(self._verifier.valid(copy.relay, copy.head.parent_id, found)), None)
+        valid = self._verifier.valid(copy.relay, copy.head.parent_id, found)
+        return next((_Mark(x.seq, timestamp_of(x), x.header) for x in valid), None)
 
     def _first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
         """Return the sequence and date of a copy's first message from a time on, or of its next."""
+        if not copy.head.earliest_seq:
+            return copy.head.latest_seq, copy.head.newest_ms
         for _, first in firsts_since(self._client(copy.relay), [copy.head], time_ms):
             return first.seq, first.timestamp
         return copy.head.latest_seq + 1, MAX_I64
@@ -228,11 +247,18 @@ class _Probe(ExitStack):
         return self._clients[relay]
 
 
+def _copies_at(survey: Survey, relay: str) -> Iterator[_Copy]:
+    """Yield a relay's proven lanes, and those that it says it has deleted."""
+    yield from (_Copy(relay, x) for x in survey.heads.get(relay, ()) if x.earliest_seq)
+    deleted = (x for x in survey.stated.get(relay, ()) if x.latest_seq and not x.earliest_seq)
+    yield from (_Copy(relay, x) for x in deleted if x.latest_timestamp)
+
+
 def _differ(survey: Survey) -> bool:
     """Return whether some relay is away, or has other newest messages than the rest."""
     tops = {
         frozenset((x.namespace_id, x.latest_seq, x.newest_ms) for x in heads)
-        for heads in survey.heads.values()
+        for heads in survey.stated.values()
     }
     return len(tops) > 1 or bool(survey.down)
 
