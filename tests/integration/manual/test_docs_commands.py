@@ -236,7 +236,8 @@ def test_a_first_relay_from_a_profile(terminal: Terminal, eventually: Callable[.
     """A node of its own making, a message published, and read over the sync port."""
     terminal.type("luxrelay node init --profile messenger --topic /chat/1/room")
     terminal.move_listeners()
-    terminal.type("luxrelay node token new alice --scope read --scope publish --out alice.token")
+    scopes = "--scope read --scope publish"
+    terminal.type(f"luxrelay node token new alice --config relay.toml {scopes} --out alice.token")
     gateway = {"LUXRELAY_GATEWAY_LISTEN": "127.0.0.1:0", "LUXRELAY_GATEWAY_ADMIN_LISTEN": ""}
     line = "luxrelay node run --config relay.toml"
     runtime = terminal.run_node(line, terminal.folder, eventually, gateway)
