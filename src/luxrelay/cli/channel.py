@@ -258,6 +258,7 @@ async def _open(
             folder=folder,
         ) as channel,
     ):
+        earlier = len(channel.open_requests)  # stored acknowledgements are about to end some
         if hook is None:
             _note(
                 "not encrypted: anyone who reads the topic can read this; use --encryption-key FILE"
@@ -266,9 +267,8 @@ async def _open(
             _note(printable(warning))
         place = arguments.state or folder
         _note("state is not kept" if place is None else f"state is kept in {place}")
-        if channel.open_requests:
-            count = len(channel.open_requests)
-            _note(f"{count} unacknowledged messages from an earlier run are sent again")
+        if earlier:
+            _note(f"{earlier} unacknowledged messages from an earlier run are sent again")
         yield channel
     if unsent := channel.acknowledgements_unsent:
         _note(f"{unsent} acknowledgements were not sent; their senders may report a failure")
