@@ -385,6 +385,7 @@ def test_the_members_of_a_consortium_are_listed(node: Any, browser: Browser) -> 
     }
     roster = Roster.signed(SigningKey.generate(), "freight", 7, TOPICS, members)
     (node.folder / "freight.roster").write_bytes(roster.encoded)
+    node.sections["gossip"]["open"] = False
     node.sections["consortium"] = {"roster": "freight.roster", "share": list(TOPICS)}
     browser.open(f"http://{node.start().gateway}/", dark=False)
     browser.until(says("consortium-title", "freight"))
