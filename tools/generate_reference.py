@@ -22,10 +22,11 @@ from luxrelay._relay.core.commit.rates import LAYERS
 from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.core.latency import LatencyHistogram
 from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.net import DriverCounters, HostStats, NetStats
 from luxrelay._relay.net._libp2p.swarm import SwarmCounters
 from luxrelay._relay.net._libp2p.yamux import MuxCounters
+from luxrelay._relay.net._stats import DriverCounters, NetStats
 from luxrelay._relay.net.guarded import Faults
+from luxrelay._relay.net.host import HostStats
 from luxrelay.archive.rows.schema import RAW, TABLES
 from luxrelay.bus import structure
 from luxrelay.bus._validity import REFUSALS
@@ -40,7 +41,7 @@ from luxrelay.bus.semantics import (
 )
 from luxrelay.cli.main import build_parser
 from luxrelay.errors import CATALOGUE
-from luxrelay.gossip import GossipStats
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.node._metrics.collector import NodeCollector, Sources
 from luxrelay.node.settings import KEYS, PROFILES
 from luxrelay.sim.faults import KINDS

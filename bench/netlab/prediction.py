@@ -11,10 +11,10 @@ from __future__ import annotations
 from bench.netlab.measures import Measured
 from bench.netlab.scenario import CasePlan, LabScenario, StepPlan
 from luxrelay.errors import ScenarioError, SimulationError
-from luxrelay.sim import Scenario, simulate
+from luxrelay.sim import simulate
 from luxrelay.sim._plans import LinkPlan, NetworkPlan, RecoveryPlan
 from luxrelay.sim.faults import Partition
-from luxrelay.sim.scenario import MeasurePlan
+from luxrelay.sim.scenario import MeasurePlan, Scenario
 from luxrelay.sim.traffic import TrafficPlan
 
 PREDICTED = ("delivered_share", "stored_share", "p50_ms", "p99_ms")

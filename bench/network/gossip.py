@@ -29,10 +29,10 @@ from luxrelay.gossip import (
     RelayMessage,
     Send,
     Validate,
-    encode_header_with_blob,
-    relay_message_id,
     topic_for_namespace,
 )
+from luxrelay.gossip.announcements import encode_header_with_blob
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.gossip.rpc import decode_rpc, encode_message
 
 NODES = 3

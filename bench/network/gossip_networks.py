@@ -24,7 +24,9 @@ from typing import Any
 
 import trio
 
-from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.driver import GossipDriver
+from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import Digest, SignatureScheme, SigningKey, VerdictKind
 from luxrelay.gossip import (
     Deliver,

@@ -27,8 +27,10 @@ from typing import Any
 
 import trio
 
-from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost, RelayStream
-from luxrelay._relay.net.streams import FrameReader, PeerWriter
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.driver import GossipDriver
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.streams import FrameReader, PeerWriter, RelayStream
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     GossipParams,

@@ -28,6 +28,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.support.rounds import median_round
+from luxrelay._base.limits.fairness import FairnessConfig
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.blobs.missing import WantedBlobs
 from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -45,15 +47,11 @@ from luxrelay.bus import (
 )
 from luxrelay.bus.policy import default_policy
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import (
-    FairnessConfig,
-    RelaySyncClient,
-    RelaySyncServer,
-    SyncServerConfig,
-    WireMessage,
-    run_catchup,
-)
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.postponed import PostponedMessages
+from luxrelay.sync.rpc.catchup_driver import run_catchup
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 MESSAGES = int(os.environ.get("LUXRELAY_BENCH_SYNC", "100000"))
 VERIFIED = min(MESSAGES, int(os.environ.get("LUXRELAY_BENCH_VERIFIED", "20000")))

@@ -32,6 +32,7 @@ import pyarrow as pa
 from pyspark import cloudpickle
 
 from bench.spark.archive_spark import BLOB_BYTES, KEYS, ROUNDS, STAMP, Unsigned
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import derive, ingest_segments
 from luxrelay.archive.rows.schema import MS_PER_DAY, RAW
@@ -42,7 +43,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.bus.constants import OFFSET_SEQ
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 SIZES = [int(n) for n in os.environ.get("LUXRELAY_BENCH_OLDER", "1500,1000000,10000000").split(",")]
 DAY_ROWS, LANE_ROWS, FILE_ROWS = 1_000_000, 10_000, 100_000

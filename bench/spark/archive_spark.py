@@ -42,6 +42,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
+from luxrelay._base.limits.fairness import FairnessConfig
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession
 from luxrelay.archive.rows import decode
 from luxrelay.archive.rows.decode import check_batch
@@ -58,7 +60,7 @@ from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.tables.root import Root
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import FairnessConfig, RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 ROWS = int(os.environ.get("LUXRELAY_BENCH_INGEST", "200000"))
 SOURCE_ROWS = int(os.environ.get("LUXRELAY_BENCH_SOURCE", "40000"))

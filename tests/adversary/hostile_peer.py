@@ -51,8 +51,9 @@ from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip.envelope import MessageType, RelayMessage
-from luxrelay.sync import WireMessage, _policy_exchange
+from luxrelay.sync import _policy_exchange
 from luxrelay.sync._policy_exchange import POLICIES
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, REQUESTS, StreamKind
 from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.messages import signing_key

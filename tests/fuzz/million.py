@@ -15,7 +15,8 @@ from pathlib import Path
 
 from luxrelay.bus import Code, MsgHeader
 from luxrelay.errors import HeaderError
-from luxrelay.testing import breakages, message_line, shaped_header
+from luxrelay.testing import message_line
+from luxrelay.testing.messages import breakages, shaped_header
 
 GROWTH_MAX_KIB = 8 * 1024
 """Most that resident memory may grow over the last nine tenths of the run, KiB."""

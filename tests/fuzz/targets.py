@@ -39,14 +39,10 @@ from luxrelay.errors import (
     SegmentError,
     SidecarError,
 )
-from luxrelay.gossip import (
-    BlobAvailabilityHint,
-    BlockAnnouncement,
-    HeaderAnnouncement,
-    RelayMessage,
-    relay_message_id,
-)
+from luxrelay.gossip import HeaderAnnouncement, RelayMessage
 from luxrelay.gossip._batch import HeaderBatch, is_batch, message_count
+from luxrelay.gossip.announcements import BlobAvailabilityHint, BlockAnnouncement
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.sync import _policy_exchange
 from luxrelay.sync.idset import SortedIds
 from luxrelay.sync.negentropy import Initiator, NegentropyResponder

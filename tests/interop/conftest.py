@@ -18,11 +18,13 @@ from typing import Any, Protocol
 import pytest
 import trio
 
-from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost, raw_pubsub_peer
 from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.driver import GossipDriver
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
-    Action,
     Deliver,
     GossipParams,
     GossipRouter,
@@ -36,6 +38,7 @@ from luxrelay.gossip import (
 )
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip._resign import EnvelopeSigner
+from luxrelay.gossip.actions import Action
 from luxrelay.gossip.rpc import decode_rpc
 from luxrelay.testing.messages import signing_key
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,
@@ -19,12 +20,9 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import (
-    PublishItem,
-    PublishReceipt,
-    RelaySyncServer,
-    SyncServerConfig,
-)
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import PublishReceipt
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 CLIENT = ROOT / ".make" / "interop-rpc" / "client.mjs"

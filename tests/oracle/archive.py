@@ -28,7 +28,7 @@ from luxrelay.bus import (
 )
 from luxrelay.bus import constants as c
 from luxrelay.store import NamespaceQuery
-from luxrelay.testing import breakages
+from luxrelay.testing.messages import breakages
 
 BEGIN_MS = 1_785_974_400_000  # 2026-08-06
 STEP_MS = 230_000  # by 1,000 messages: a million take 2.7 days

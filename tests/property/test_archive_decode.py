@@ -40,7 +40,7 @@ from luxrelay.bus.policy import (
     default_policy,
 )
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.testing import breakages
+from luxrelay.testing.messages import breakages
 from luxrelay.testing.strategies import mutated
 
 T0 = 1_704_067_200_000

@@ -20,18 +20,15 @@ from luxrelay._base.proto.rpc_pb2 import (
     Message,
 )
 from luxrelay.errors import EnvelopeError, RpcError, TopicError
-from luxrelay.gossip import (
+from luxrelay.gossip import GossipParams, HeaderAnnouncement, MessageType, RelayMessage
+from luxrelay.gossip._topics import parse_topic
+from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
-    GossipParams,
-    HeaderAnnouncement,
-    MessageType,
-    RelayMessage,
     decode_header_with_blob,
     encode_header_with_blob,
-    parse_topic,
-    relay_message_id,
 )
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.gossip.rpc import Rpc, check_rpc, decode_rpc
 
 PARAMS = GossipParams()

@@ -39,12 +39,8 @@ from luxrelay.bus.semantics import (
     check_context,
 )
 from luxrelay.errors import EnvelopeError
-from luxrelay.gossip import (
-    HeaderAnnouncement,
-    announcements,
-    decode_header_with_blob,
-    encode_header_with_blob,
-)
+from luxrelay.gossip import HeaderAnnouncement, announcements
+from luxrelay.gossip.announcements import decode_header_with_blob, encode_header_with_blob
 
 
 class Poor:

@@ -28,29 +28,26 @@ from luxrelay._base.proto.rpc_pb2 import (
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.errors import GossipArgumentError, RpcError
 from luxrelay.gossip import (
-    PROTOCOLS,
     Deliver,
-    Dial,
     Disconnect,
-    Discover,
     DiversityParams,
     GossipParams,
     GossipRouter,
     HeaderAnnouncement,
     MessageType,
-    NodeRole,
     PeerId,
     RelayMessage,
     ScoreParams,
     Send,
-    TopicKind,
     Validate,
-    global_topic,
-    relay_message_id,
     topic_for_namespace,
 )
 from luxrelay.gossip._message_keys import EnvelopeDigest
-from luxrelay.gossip.rpc import Rpc, decode_rpc
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.actions import Dial, Discover
+from luxrelay.gossip.envelope import relay_message_id
+from luxrelay.gossip.roles import NodeRole
+from luxrelay.gossip.rpc import PROTOCOLS, Rpc, decode_rpc
 
 PARAMS = replace(
     GossipParams.small(),

@@ -12,7 +12,7 @@ from luxrelay.bus import MsgHeader, validate_structure
 from luxrelay.bus.structure import KEY_START, SHAPES, Spans, check_structure, read_fields
 from luxrelay.bus.structure_batch import HASHES, SCHEMA, decode_buffer, decode_columns
 from luxrelay.errors import HeaderError
-from luxrelay.testing import breakages
+from luxrelay.testing.messages import breakages
 from luxrelay.testing.strategies import header_bytes
 
 FIELDS = [name for name in SCHEMA.names if name != "code" and not name.startswith("sidecar")]

@@ -1,72 +1,57 @@
-"""Public names: exactly these, each to be had, none equal to a module of its room."""
+"""A package exports the names that the user pages show, and no others."""
 
 import importlib
 import pkgutil
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-SRC = Path(__file__).resolve().parents[2] / "src" / "luxrelay"
-PROMISED = {
-    "luxrelay": {
-        "AsyncRelayClient", "LaneSigner", "LuxRelayError", "MsgHeader",
-        "NamespaceId", "RelayClient", "SigningKey",
-        "create_reliable_channel", "lane", "connect", "Subscriber",
-        "AsyncSubscriber", "Channel", "AsyncChannel",
-    },
-    "luxrelay.bus": {
-        "MsgHeader", "TFHESidecarRef", "SignatureScheme", "SigningKey", "VerifyKey",
-        "sha3_commitment", "NamespaceId", "namespace_id", "derived_namespace", "lane",
-        "NamespacePolicy", "message_id", "HybridClock", "pack_stamp", "unpack_stamp",
-        "validate_structure", "validate", "Verdict",
-    },
-    "luxrelay.gossip": {
-        "GossipRouter", "GossipParams", "RelayMessage", "HeaderAnnouncement",
-        "BlobAvailabilityHint", "BlockAnnouncement", "topic_for_namespace",
-    },
-    "luxrelay.store": {
-        "RelayStore", "RelayStoreConfig", "NamespaceQuery", "StoredMessage", "CycleStats",
-    },
-    "luxrelay.sync": {"RelaySyncServer", "RelaySyncClient"},
-    "luxrelay.archive": {
-        "ArchiveSession", "register_source", "ingest", "compact", "retain", "audit", "report",
-        "restore",
-    },
-    "luxrelay.channel": {
-        "create_reliable_channel", "ReliableChannel", "SdsConfig", "SegmentationConfig",
-        "RateLimitConfig", "Encryption", "Persistence", "Messaging",
-    },
-    "luxrelay._relay.net": {"RelayHost", "GossipDriver", "NetConfig"},
-    "luxrelay.client": {
-        "RelayClient", "AsyncRelayClient",
-        "LaneSigner", "Message", "Gap", "Live", "Receipt", "Query", "Checks",
-    },
-    "luxrelay.node": {"NodeConfig", "load_config"},
-    "luxrelay.sim": {
-        "ChatMessage", "generate_chat", "read_chat", "Scenario", "SimReport", "load_scenario",
-        "shipped", "simulate",
-    },
-    "luxrelay.testing": {"message_line", "signing_key", "breakages"},
-}  # fmt: skip
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = [
+    ROOT / "README.md",
+    *(page for page in (ROOT / "docs").rglob("*.md") if "development" not in page.parts),
+    *(ROOT / "examples").rglob("*.py"),
+]
+TEXT = "\n".join(page.read_text() for page in PAGES)
+PUBLIC = [
+    "luxrelay",
+    *(f"luxrelay.{name}" for name in ("archive", "bus", "channel", "client")),
+    *(f"luxrelay.{name}" for name in ("gossip", "node", "sim", "sync", "testing")),
+]
 
 
-@pytest.mark.parametrize("room", sorted(PROMISED))
-def test_room_keeps_its_promise(room: str) -> None:
-    """Every promised name stands in ``__all__`` and can be had."""
-    module = importlib.import_module(room)
+@pytest.mark.parametrize("package", PUBLIC)
+def test_every_exported_name_exists_and_is_shown(package):
+    module = importlib.import_module(package)
 
-    assert PROMISED[room] <= set(module.__all__)
     assert len(module.__all__) == len(set(module.__all__))
-    for name in module.__all__:
-        assert getattr(module, name) is not None
+    assert all(getattr(module, name) is not None for name in module.__all__)
+    assert not set(module.__all__) - set(re.findall(r"\w+", TEXT)) - {"__version__"}
 
 
-@pytest.mark.parametrize("room", sorted(PROMISED))
-def test_no_public_name_hides_a_module(room: str) -> None:
-    """A function must not have the name of a module of its room: imports would see one of them."""
-    module = importlib.import_module(room)
+@pytest.mark.parametrize("package", PUBLIC)
+def test_every_name_that_a_page_imports_is_exported(package):
+    lists = re.findall(rf"from {re.escape(package)} import (\([^)]*\)|\w+(?:, \w+)*)", TEXT)
+    module = importlib.import_module(package)
+    modules = {found.name for found in pkgutil.iter_modules(module.__path__)}
+
+    assert not set(re.findall(r"\w+", " ".join(lists))) - set(module.__all__) - modules
+
+
+def test_no_other_package_at_the_top_exports_anything():
+    files = (ROOT / "src" / "luxrelay").glob("*/__init__.py")
+    exporting = {f"luxrelay.{path.parent.name}" for path in files if "__all__" in path.read_text()}
+
+    assert exporting == set(PUBLIC) - {"luxrelay"}
+
+
+@pytest.mark.parametrize("package", PUBLIC)
+def test_no_public_name_hides_a_module(package):
+    """A function must not have the name of a module beside it: imports would see one of them."""
+    module = importlib.import_module(package)
     modules = {found.name for found in pkgutil.iter_modules(module.__path__)}
 
     assert not modules & set(module.__all__)

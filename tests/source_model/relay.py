@@ -9,6 +9,7 @@ import grpc
 from lying_sync_port import LIES, STALLS, Call, LyingSyncPort
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.api.grpc.topic_interceptor import _CHECKS
 from luxrelay._relay.core.access.auth import Caller, Scope
 from luxrelay._relay.core.access.topic_limit import TOPIC_HEADER, TopicLimit, topics_in
@@ -21,9 +22,9 @@ from luxrelay.errors import GatewayError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 from luxrelay.store.messages import PutOutcome
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
 from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.calls import gateway_status
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.faults import CallFault
 
 ALL_LIES = LIES | STALLS

@@ -19,7 +19,7 @@ from luxrelay.archive.rows.schema import MESSAGES, RAW, ROOTS
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
 from luxrelay.bus.inclusion import join, leaf, seal
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000
 

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from ports import held_port
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     MsgHeader,
@@ -18,7 +19,7 @@ from luxrelay.bus import (
 )
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.store.messages import PutOutcome
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x2a" * 32)
 SIGNED_MS = time.time_ns() // 1_000_000

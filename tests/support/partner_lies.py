@@ -30,7 +30,7 @@ from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_nam
 from luxrelay.bus._storage_receipt import NONCE_BYTES
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.policy import default_policy
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 _NUMBERS = count(1_000)
 

@@ -46,7 +46,7 @@ from luxrelay.bus.sidecar import (
 )
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.bus.structure import validate_structure
-from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, VerdictKind
+from luxrelay.bus.verdict import Code, Verdict, VerdictKind
 
 if TYPE_CHECKING:
     from luxrelay.bus._provider import Provider
@@ -82,7 +82,6 @@ _HOMES = {
 }
 
 __all__ = [
-    "ACCEPTED",
     "Access",
     "ChannelTerms",
     "CiphertextType",

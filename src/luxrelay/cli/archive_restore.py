@@ -18,8 +18,8 @@ from luxrelay.cli.output import ProgressDisplay, printable
 from luxrelay.errors import ArchiveError, UsageError
 
 if TYPE_CHECKING:
+    from luxrelay._relay.api.grpc.server import RelaySyncServer
     from luxrelay.archive.query.serving import ArchiveStore
-    from luxrelay.sync import RelaySyncServer
 
 _DAYS: Final = 30
 _MS_PER_DAY: Final = 86_400_000
@@ -194,7 +194,8 @@ def server_of(arguments: argparse.Namespace, store: ArchiveStore) -> RelaySyncSe
 
     """
     from luxrelay._relay.api.grpc.search_service import SearchRpcServer  # noqa: PLC0415  gRPC
-    from luxrelay.sync import ServerTls, SyncServerConfig  # noqa: PLC0415  gRPC
+    from luxrelay.sync.rpc.config import SyncServerConfig  # noqa: PLC0415  gRPC
+    from luxrelay.sync.rpc.tls import ServerTls  # noqa: PLC0415  gRPC
 
     certificate, key = arguments.tls_certificate, arguments.tls_key
     if (certificate is None) != (key is None):

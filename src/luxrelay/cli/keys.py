@@ -141,7 +141,7 @@ def _vouch(arguments: argparse.Namespace) -> int:
         print(_tls_proof(arguments).hex())
         return 0
     from luxrelay._relay.net.addresses import peer_id_from_text  # noqa: PLC0415  loads libp2p
-    from luxrelay.gossip import validator_proof  # noqa: PLC0415  of the extra node
+    from luxrelay.gossip.roles import validator_proof  # noqa: PLC0415  of the extra node
 
     peer = peer_id_from_text(arguments.peer)
     key = open_key(arguments.file, arguments.passphrase_file)

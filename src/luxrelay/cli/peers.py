@@ -17,7 +17,7 @@ from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import InputError
 
 _TERMS: Final = ("score", "credit", "topic_penalty", "application", "colocation", "behaviour")
-"""The columns from `luxrelay.gossip.ScoreTerms`; the score sums the others, less penalties."""
+"""The columns from `ScoreTerms`; the score sums the others, less penalties."""
 _COUNTED: Final = ("accepted", "rejected", "malformed", "promisesBroken", "givenUp")
 
 

@@ -22,7 +22,8 @@ from luxrelay.cli.arguments import (
 )
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import HeaderError, SyncRemoteError
-from luxrelay.sync import RelaySyncClient, SyncStatus, WireMessage
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.messages import SyncStatus, WireMessage
 
 _U64 = 2**64 - 1
 _GAPS_NAMED = 10

@@ -22,7 +22,7 @@ from struct import Struct
 from typing import Final
 
 from luxrelay._base.parsing.wire import ByteReader
-from luxrelay.bus import ACCEPTED, Code, Digest, NamespaceId, SigningKey, Verdict
+from luxrelay.bus import Code, Digest, NamespaceId, SigningKey, Verdict
 from luxrelay.bus.constants import (
     FIXED_BYTES,
     HASH_BYTES,
@@ -32,7 +32,7 @@ from luxrelay.bus.constants import (
     NAMESPACE_BYTES,
     OFFSET_NAMESPACE,
 )
-from luxrelay.bus.verdict import ignore, reject
+from luxrelay.bus.verdict import ACCEPTED, ignore, reject
 from luxrelay.errors import EnvelopeError, GossipArgumentError
 from luxrelay.gossip._peer_ids import PEER_ID_MAX, SIGNATURE_MAX, PeerId, peer_id_of, verify_by_peer
 from luxrelay.gossip._topics import Topic, TopicKind, global_topic

@@ -55,11 +55,12 @@ from luxrelay._relay.mesh.gossip.announce import LoopSpread, Spread
 from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
 from luxrelay._relay.mesh.only_copies.keeper import OnlyCopyKeeper
 from luxrelay._relay.mesh.repair.driver import Repairer
-from luxrelay._relay.net import GossipDriver, RelayHost
 from luxrelay._relay.net.bans import steady_ms
+from luxrelay._relay.net.driver import GossipDriver
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import SigningKey
-from luxrelay.gossip import NodeRole
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._health.assembly import (
     health_parts_of,

@@ -45,7 +45,8 @@ from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._state.recorder import Recorder
 from luxrelay.errors import GatewayError, LuxRelayError, MessagingError
 from luxrelay.store import RelayStore, StoredMessage, layout
-from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import PublishReceipt, QuotaUse
 
 if TYPE_CHECKING:
     from luxrelay.node.assembly import Parts

@@ -30,9 +30,10 @@ from luxrelay.node.config import NodeConfig
 from luxrelay.node.folder import STORE_FOLDER, DataFolder
 from luxrelay.node.policies import CurrentPolicies, hosted_of
 from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, SyncClientConfig, run_catchup
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.postponed import PostponedMessages
 from luxrelay.sync.report import CatchUpProgress, CatchUpReport
+from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.comparing import StoreComparison, compare_with
 from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
 

@@ -18,11 +18,12 @@ from luxrelay._relay.core.commit.verdict_counts import PeerVerdicts
 from luxrelay._relay.core.fitness.assessment import Fitness, Problem
 from luxrelay._relay.core.fitness.rules import NOT_SERVING, RULES
 from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.net import NetStats
+from luxrelay._relay.net._stats import NetStats
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import Code
 from luxrelay.bus._model.fitness import Service
-from luxrelay.gossip import PeerId, PeerStats
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.stats import PeerStats
 from luxrelay.node._lifecycle.modules import DOWN, Modules
 from luxrelay.node._metrics.collector import NodeMetrics, Sources, Standing
 from luxrelay.node._metrics.topics import TopicSources

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from luxrelay.gossip import GossipParams, GossipStats
+from luxrelay.gossip import GossipParams
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.sim.network import Network
 from luxrelay.sim.node import SimNode
 from luxrelay.sim.traffic import TOPIC

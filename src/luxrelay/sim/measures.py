@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from luxrelay.gossip import GossipStats
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.sim._simulation import SimRun
 from luxrelay.sim.node import Life
 

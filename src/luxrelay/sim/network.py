@@ -22,18 +22,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from luxrelay.bus import MessageId, VerdictKind
-from luxrelay.gossip import (
-    PROTOCOLS,
-    Action,
-    Deliver,
-    Dial,
-    Disconnect,
-    Echo,
-    GossipParams,
-    PeerId,
-    Send,
-    Validate,
-)
+from luxrelay.gossip import Deliver, Disconnect, GossipParams, PeerId, Send, Validate
+from luxrelay.gossip.actions import Action, Dial, Echo
+from luxrelay.gossip.rpc import PROTOCOLS
 from luxrelay.sim._event_queue import EventQueue
 from luxrelay.sim._plans import Environment
 from luxrelay.sim.links import FRAME_OVERHEAD, Weather

@@ -8,7 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from luxrelay.gossip import GossipParams, GossipRouter, GossipStats, PeerId, peer_id_of
+from luxrelay.gossip import GossipParams, GossipRouter, PeerId
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.sim._plans import Environment
 from luxrelay.sim._store import LaneStore
 from luxrelay.sim.record import RecordedRouter

@@ -20,7 +20,8 @@ from typing import Any, Final
 
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import GossipArgumentError, LuxRelayError, RecordingError
-from luxrelay.gossip import Action, DiversityParams, GossipParams, GossipRouter, PeerId, ScoreParams
+from luxrelay.gossip import DiversityParams, GossipParams, GossipRouter, PeerId, ScoreParams
+from luxrelay.gossip.actions import Action
 
 FORMAT: Final = 1
 LINE_BYTES_MAX: Final = 4 * 1024 * 1024

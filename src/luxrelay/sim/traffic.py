@@ -20,15 +20,9 @@ from luxrelay._base.settings.field import setting
 from luxrelay.bus import MessageId, MsgHeader, NamespaceId, SignatureScheme, VerdictKind, lane
 from luxrelay.bus import constants as c
 from luxrelay.errors import EnvelopeError, HeaderError
-from luxrelay.gossip import (
-    HeaderAnnouncement,
-    MessageType,
-    RelayMessage,
-    decode_header_with_blob,
-    encode_header_with_blob,
-    relay_message_id,
-    topic_for_namespace,
-)
+from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, topic_for_namespace
+from luxrelay.gossip.announcements import decode_header_with_blob, encode_header_with_blob
+from luxrelay.gossip.envelope import relay_message_id
 
 NETWORK: Final = "sim"
 NAMESPACE: Final = NamespaceId(hashlib.sha3_256(b"luxrelay.sim").digest()[:20])

@@ -41,7 +41,7 @@ from luxrelay import channel, client
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.bus.header import MsgHeader
-from luxrelay.node import read_key_file
+from luxrelay.keyfile import read_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.testing.wire import Wire
 

@@ -28,7 +28,7 @@ from luxrelay.bus import topic_namespace
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.client import Outgoing, Query
 from luxrelay.errors import LuxRelayError
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip._peer_ids import peer_id_of
 
 from .. import periods
 from ..events import Event, Finding

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from ports import held_port  # in tests/support
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
 from luxrelay.archive.tables.folder import open_folder
@@ -19,7 +20,7 @@ from luxrelay.archive.upkeep.completeness import ArchiveGap
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 ingest = partial(ingest_and_derive, derived=False)  # test_archive_whole.py derives
 pytestmark = [pytest.mark.spark, pytest.mark.slow]

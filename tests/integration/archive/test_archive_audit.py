@@ -18,6 +18,7 @@ import pytest
 from bare_relay import bare_relay
 from deltalake import DeltaTable
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive.pipeline import ingest_segments
 from luxrelay.archive.query.reader import ArchiveReader
@@ -34,7 +35,7 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningK
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, RetentionClass
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 A, P = NamespaceId(b"\x0a" * 20), NamespaceId(b"\x0b" * 20)

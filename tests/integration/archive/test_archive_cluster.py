@@ -26,6 +26,7 @@ from object_store import ObjectStore
 from pyarrow import fs
 
 from bench.spark.spark_daemons import Daemon, standalone, starter
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive._spark_home import unzipped_home
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.query.names import add_names
@@ -35,7 +36,7 @@ from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .test_archive_of_releases import folder, serving  # noqa: F401  a fixture
 

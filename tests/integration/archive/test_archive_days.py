@@ -17,6 +17,7 @@ from tests.integration.gateway.conftest import RunningGateway
 from tests.integration.gateway.test_spark_tokens import CONFIG, store
 
 from luxrelay import connect
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ingest
 from luxrelay.archive.rows._days import day_of
 from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY
@@ -31,7 +32,6 @@ from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.node.folder import read_runtime
 from luxrelay.store import RelayStoreConfig
-from luxrelay.sync import RelaySyncServer
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 FOR_DAYS = RelayStoreConfig(cold_store_ttl_ms=3 * MS_PER_DAY, retention_window_ms=3 * MS_PER_DAY)

@@ -15,6 +15,7 @@ from deltalake import DeltaTable, write_deltalake
 from planned_stream import last_offset
 from pyspark.sql.readwriter import DataFrameWriter
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import audit, compact, create_views, erase, ingest
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.source._checkpoint.position import Position
@@ -26,7 +27,7 @@ from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.client import LaneSigner
 from luxrelay.keyfile import read_key_file
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 FIXTURES = Path(__file__).parents[2] / "compat" / "stored" / "fixtures"

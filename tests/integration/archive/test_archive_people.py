@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 import pytest
 from object_store import ObjectStore
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit, ingest
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.query.serving import ArchiveStore
@@ -29,7 +30,8 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/ask-the-archive.md").read_text()

@@ -21,7 +21,7 @@ from luxrelay.archive.rows.schema import TABLES
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 ROOM = "/chat/1/room"

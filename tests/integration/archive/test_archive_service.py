@@ -19,6 +19,7 @@ from archives import derived_differences
 from object_store import ObjectStore
 from ports import held_port
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, erase, ingest
 from luxrelay.archive._inputs import Input, RelayInput, SegmentInput
 from luxrelay.archive._service import IngestService, ServiceConfig
@@ -33,7 +34,8 @@ from luxrelay.archive.upkeep import _small_files
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 KEY, A, B = SigningKey.generate(), NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
 from luxrelay.archive.query.reader import ArchiveReader
@@ -27,7 +28,8 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 NS = NamespaceId(b"\x0a" * 20)

@@ -21,6 +21,7 @@ from object_store import ObjectStore
 from pyspark.sql.readwriter import DataFrameWriter
 from shared_session import check_isolation
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, compact, ingest, retain
 from luxrelay.archive.pipeline import IngestReport, derive
 from luxrelay.archive.query.reader import ArchiveReader
@@ -35,7 +36,7 @@ from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sender_address, sha3_commitment
 from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.regression]
 NOW = 1_798_156_800_000

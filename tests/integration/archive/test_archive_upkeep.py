@@ -21,6 +21,7 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit, compact, ingest, retain
 from luxrelay.archive.pipeline import ingest_segments
 from luxrelay.archive.query.reader import ArchiveReader
@@ -33,7 +34,7 @@ from luxrelay.archive.upkeep.maintenance import erase
 from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 NOW = 1_785_974_400_000

@@ -25,6 +25,7 @@ import duckdb
 import pytest
 from archives import day_root
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.archive.rows.schema import (
@@ -42,8 +43,8 @@ from luxrelay.archive.rows.schema import (
 )
 from luxrelay.archive.tables.delta import open_table, version_of
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
-from luxrelay.sim import generate_chat
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay.sim.workload import generate_chat
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 COUNT = int(os.environ.get("LUXRELAY_ARCHIVE_MESSAGES", "20000"))

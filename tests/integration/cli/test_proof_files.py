@@ -23,7 +23,7 @@ from luxrelay.bus.inclusion import MessageProof
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ProofError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 ROOT = Path(__file__).resolve().parents[3]
 SAMPLE = ROOT / "examples" / "proof.json"

@@ -31,9 +31,9 @@ from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.errors import ClientRefusedError, LuxRelayError, SyncUnreachableError
 from luxrelay.node.config import SyncLimits
 from luxrelay.node.folder import RuntimeInfo
-from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient, SyncClientConfig
+from luxrelay.sync import PublishItem, RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import FollowedLive, SubscribeWanted
-from luxrelay.sync.messages import Watermark, WireMessage
+from luxrelay.sync.messages import PublishReceipt, Watermark, WireMessage
 from luxrelay.sync.rpc.config import WITHOUT_MAX
 from luxrelay.sync.rpc.reconcile_driver import ROUND_IDS
 

@@ -18,8 +18,8 @@ from luxrelay.bus._seals.collect import SealRequest, seal_parts
 from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.errors import SyncRemoteError
 from luxrelay.node.folder import read_runtime
-from luxrelay.sync.rpc import RelaySyncClient
 from luxrelay.sync.rpc._seal_calls import ask_seal
+from luxrelay.sync.rpc.client import RelaySyncClient
 
 pytestmark = pytest.mark.slow
 ORDERS, PRIVATE = "/freight/1/orders", "/shipper/1/own"

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from tests.support.ingest import IngestPaths, plain_validator
 
+from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay._base.limits.metering import SharedMeter
 from luxrelay._base.limits.peer_meter import PeerMeter
 from luxrelay._relay.api.grpc.subscriptions import GrpcSubscriptions
@@ -53,21 +54,22 @@ from luxrelay._relay.core.subscriptions.subscriber import SubscriptionContext, S
 from luxrelay._relay.core.subscriptions.topic import TopicSubscriptions
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay._relay.core.topics.hosted import HostedNamespace, HostedNamespaces
-from luxrelay._relay.net import NetConfig, NetStats, RelayHost
 from luxrelay._relay.net._libp2p.swarm import SwarmCounters
 from luxrelay._relay.net._libp2p.yamux import MuxCounters
-from luxrelay._relay.net._stats import DriverCounters
+from luxrelay._relay.net._stats import DriverCounters, NetStats
 from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
 from luxrelay._relay.net.bans import BanList
-from luxrelay._relay.net.host import HostStats
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.host import HostStats, RelayHost
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner, Outgoing, RelayClient
 from luxrelay.errors import AddressError
-from luxrelay.gossip import GossipStats
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.node.node import first_error
 from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.sync import FairnessConfig, PublishItem, SyncClientConfig, SyncServerConfig
+from luxrelay.sync import PublishItem, SyncClientConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.stats import SyncCounters
 
 TOPIC = "/chat/1/room"

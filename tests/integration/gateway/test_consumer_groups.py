@@ -39,7 +39,7 @@ from luxrelay.errors import (
     NodeError,
 )
 from luxrelay.store import RelayStoreConfig
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer

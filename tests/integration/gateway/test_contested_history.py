@@ -14,7 +14,7 @@ from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, calls
 from luxrelay.store.displaced import limits
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, now_ms
 from .test_contested_slots import Slot

@@ -9,7 +9,7 @@ import pytest
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import Client, Gap, LaneSigner
 from luxrelay.store.displaced import limits
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, now_ms
 from .test_displaced_event import grpc, is_live, payload, until, websocket

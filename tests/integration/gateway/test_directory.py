@@ -6,13 +6,15 @@ from urllib.parse import quote
 
 import pytest
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay._relay.core.topics.listing import SEARCHED_MAX
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError
 from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .conftest import GENEROUS, TOPIC, TTL_MS, RunningGateway, now_ms
 

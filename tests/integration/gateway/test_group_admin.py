@@ -24,7 +24,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.node._health.groups import UNATTENDED_MS, group_problems
 from luxrelay.node._metrics.gateway import gateway_metrics
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, now_ms
 from .test_consumer_groups import (  # noqa: F401

@@ -25,7 +25,7 @@ from luxrelay.client import Gap, LaneSigner, Outgoing
 from luxrelay.store import RelayStoreConfig
 from luxrelay.store._queues import Releasable
 from luxrelay.store.slices import Slices
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, TTL_MS, now_ms
 from .end_users import BrowserSocket

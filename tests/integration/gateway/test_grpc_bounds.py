@@ -20,11 +20,13 @@ from luxrelay._base.proto import relay_sync_pb2 as sync_pb
 from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
 from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.access.tokens import RELOAD_S
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .conftest import PARENT, TTL_MS, RunningGateway, now_ms
 from .test_gateway_grpc import WAIT, refused, shown

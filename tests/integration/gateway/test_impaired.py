@@ -10,7 +10,8 @@ from luxrelay.bus import Code
 from luxrelay.bus._model.fitness import Service
 from luxrelay.client import Client, connect
 from luxrelay.store.rocks import Database
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC
 from .end_users import BrowserSocket

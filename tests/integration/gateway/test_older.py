@@ -19,6 +19,7 @@ from plain_stream import Subscribe, subscribe
 from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
 from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
 from luxrelay._relay.api.grpc.search_service import SearchRpcServer
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import (
     MsgHeader,
@@ -40,8 +41,10 @@ from luxrelay.client import (
 )
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
 from luxrelay.store import NamespaceQuery
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig, WireMessage
+from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedLive, SubscribeWanted
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 

@@ -5,7 +5,7 @@ import pytest
 from luxrelay import Client, connect
 from luxrelay.bus import Code, sender_address
 from luxrelay.client import Refused, SubscriberConfig
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT
 from .test_ordered_view import Writer, bring

@@ -13,13 +13,13 @@ from plain_stream import Subscribe, subscribe
 from luxrelay.bus import Code, NamespaceId, SigningKey
 from luxrelay.cli.main import main
 from luxrelay.client import Gap, LaneSigner, Message, Outgoing, Refused, Waiting
-from luxrelay.sync import WireMessage
 from luxrelay.sync.following import (
     Followed,
     FollowedRefused,
     FollowedWaiting,
     SubscribeWanted,
 )
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import served

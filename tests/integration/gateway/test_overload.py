@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from luxrelay._relay.core.commit.scheduler import LARGE_AT_ONCE, LARGE_BYTES
-from luxrelay._relay.net import NetConfig, RelayHost
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import SigningKey
 from luxrelay.bus._storage_receipt import TIMEOUT_MAX_MS
 from luxrelay.errors import ClientRefusedError, GatewayError

@@ -21,7 +21,8 @@ from luxrelay.bus._model.requests import SubscribeRequest
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import GENEROUS, TTL_MS, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer

@@ -11,7 +11,7 @@ from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
 from luxrelay._relay.core.groups.replication import Replication
 from luxrelay._relay.core.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, now_ms
 from .test_consumer_groups import WAIT_S, payloads_of

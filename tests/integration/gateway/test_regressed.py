@@ -8,16 +8,13 @@ from typing import Any
 import pytest
 from plain_stream import Subscribe, subscribe
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
 from luxrelay.client import LaneSigner, Message, Outgoing, Query
-from luxrelay.sync import (
-    PublishItem,
-    RelaySyncClient,
-    RelaySyncServer,
-    SyncServerConfig,
-    WireMessage,
-)
+from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import ALL, served

@@ -12,12 +12,13 @@ import pytest
 
 from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay._relay.api.grpc import subscriptions as subscribers
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.subscriptions import gaps as reported_gaps
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, verify_header
 from luxrelay.bus.seq_ranges import ToldGaps
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncArgumentError, SyncRemoteError, SyncUnreachableError
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
+from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import (
     Followed,
     FollowedDropped,
@@ -26,6 +27,7 @@ from luxrelay.sync.following import (
     FollowEvent,
     SubscribeWanted,
 )
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.subscription_frames import from_wanted
 
 from .conftest import PARENT, RunningGateway, now_ms

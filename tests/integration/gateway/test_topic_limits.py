@@ -34,7 +34,7 @@ from luxrelay.bus import (
 from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.client import LaneSigner, Outgoing, RelayClient, Search
 from luxrelay.errors import ClientRefusedError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer

@@ -15,8 +15,8 @@ from luxrelay.bus import MsgHeader, SigningKey, sender_address
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, Message, Outgoing
 from luxrelay.errors import ClientRefusedError, SyncArgumentError, SyncRemoteError
-from luxrelay.sync import WireMessage
 from luxrelay.sync.following import Followed, SubscribeWanted
+from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, RunningGateway, now_ms
 from .test_subscribe_grpc import served

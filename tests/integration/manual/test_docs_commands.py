@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     MsgHeader,
@@ -37,8 +38,8 @@ from luxrelay.errors import SyncUnreachableError
 from luxrelay.keyfile import read_or_create, read_shared_key
 from luxrelay.node.folder import peer_id_of, read_runtime
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
 from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.testing import signing_key
 
 from .output import ROOT, ShownOutput

@@ -23,10 +23,14 @@ from libp2p.peer.id import ID
 from libp2p.security.noise.transport import Transport as NoiseTransport
 from unloaded_clock import UnloadedClock
 
-from luxrelay._relay.net import GossipDriver, NetConfig, RelayHost, Validator, raw_pubsub_peer
 from luxrelay._relay.net._libp2p.negotiation import NoiseYamuxUpgrader
 from luxrelay._relay.net._libp2p.transport import RelayTcpStream, SocketRegistry
+from luxrelay._relay.net._verdicts import Validator
 from luxrelay._relay.net.bans import BanList, steady_ms
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.driver import GossipDriver
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     DiversityParams,

@@ -16,10 +16,11 @@ from libp2p.network.exceptions import SwarmException
 from libp2p.peer.id import ID
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.net import RelayHost, RelayStream
 from luxrelay._relay.net.addresses import parse_peer_address
 from luxrelay._relay.net.config import MESHSUB
 from luxrelay._relay.net.hello import HELLO
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.streams import RelayStream
 from luxrelay.errors import AddressError, NetError
 
 pytestmark = pytest.mark.regression

@@ -11,7 +11,8 @@ import trio
 from ports import held_port  # in tests/support
 
 from luxrelay._base.proto.rpc_pb2 import RPC, Message
-from luxrelay._relay.net import RelayHost, raw_pubsub_peer
+from luxrelay._relay.net.host import RelayHost
+from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay._relay.net.streams import encode_frame
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.errors import AddressError, NetError, TopicError

@@ -14,7 +14,8 @@ from luxrelay._relay.core.clock import wall_ms
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
-from luxrelay.gossip import RelayMessage, relay_message_id, topic_for_namespace
+from luxrelay.gossip import RelayMessage, topic_for_namespace
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 

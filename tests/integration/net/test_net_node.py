@@ -25,20 +25,12 @@ from luxrelay._relay.net.guarded import Faults
 from luxrelay.bus import SignatureScheme, SigningKey, _ed25519, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
-from luxrelay.gossip import (
-    BlobAvailabilityHint,
-    BlockAnnouncement,
-    MessageType,
-    PeerId,
-    RelayMessage,
-    TopicKind,
-    global_topic,
-    peer_id_of,
-    topic_for_namespace,
-    validator_proof,
-)
-from luxrelay.gossip.announcements import ANNOUNCE_TAG
+from luxrelay.gossip import MessageType, PeerId, RelayMessage, topic_for_namespace
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import ANNOUNCE_TAG, BlobAvailabilityHint, BlockAnnouncement
 from luxrelay.gossip.envelope import SIGNATURE_TAG
+from luxrelay.gossip.roles import validator_proof
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.assembly import Parts, assemble
 from luxrelay.node.config import NodeConfig, parse_config

@@ -9,7 +9,8 @@ from luxrelay._base.limits.peer_meter import PeerMeter
 from luxrelay._base.parsing.wire import varint
 from luxrelay._relay.cluster.policies import PEER_STREAMS_MAX, PolicyStreams
 from luxrelay._relay.core.topics.policy_store import PolicyStore
-from luxrelay._relay.net import NetConfig, RelayHost
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.streams import encode_frame, read_frame
 from luxrelay.errors import FrameError, NetError
 from luxrelay.sync._policy_exchange import FRAME_BYTES_MAX, POLICIES, encode

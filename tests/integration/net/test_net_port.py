@@ -23,7 +23,8 @@ from luxrelay.errors import NetError
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from luxrelay._relay.net import RelayHost, RelayStream
+    from luxrelay._relay.net.host import RelayHost
+    from luxrelay._relay.net.streams import RelayStream
 
 pytestmark = [pytest.mark.regression, pytest.mark.slow]
 MULTISTREAM, NOISE, NA = b"\x13/multistream/1.0.0\n", b"\x07/noise\n", b"\x03na\n"

@@ -37,7 +37,6 @@ from luxrelay._relay.core.fitness.monitor import FitnessMonitor
 from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.streams import RelayStream, encode_frame
 from luxrelay.bus import (
-    ACCEPTED,
     CiphertextType,
     MsgHeader,
     SignatureScheme,
@@ -47,11 +46,12 @@ from luxrelay.bus import (
     attach_sidecar,
 )
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
-from luxrelay.bus.verdict import Receipt
+from luxrelay.bus.verdict import ACCEPTED, Receipt
 from luxrelay.errors import GatewayError, NetError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.store.config import Durability
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.messages import NAMESPACE, message_line
 
 NONCE = bytes(range(16))

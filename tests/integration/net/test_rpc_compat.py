@@ -18,9 +18,9 @@ from luxrelay.gossip import (
     RelayMessage,
     Send,
     Validate,
-    relay_message_id,
     topic_for_namespace,
 )
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.gossip.rpc import (
     RpcPacker,
     decode_rpc,

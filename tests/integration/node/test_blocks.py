@@ -30,7 +30,7 @@ from luxrelay.client import (
 )
 from luxrelay.client.calls import Call
 from luxrelay.errors import ClientRefusedError
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.gossip.roles import validator_proof
 from luxrelay.node.folder import DataFolder
 

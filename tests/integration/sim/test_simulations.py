@@ -9,8 +9,9 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay.sim import Scenario, load_scenario, shipped, simulate
+from luxrelay.sim import load_scenario, simulate
 from luxrelay.sim.faults import Eclipse, Flood
+from luxrelay.sim.scenario import Scenario, shipped
 
 pytestmark = pytest.mark.slow
 NODES = int(os.environ.get("LUXRELAY_SIM_NODES", "20"))

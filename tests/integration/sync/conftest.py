@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -20,19 +21,12 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
-from luxrelay.sync import (
-    AcceptResult,
-    Outcome,
-    PeerHead,
-    PublishDoor,
-    RelaySyncClient,
-    RelaySyncServer,
-    SyncClientConfig,
-    SyncServerConfig,
-    SyncStore,
-    WireMessage,
-)
-from luxrelay.sync.rpc.backing import Handoff
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.report import AcceptResult, Outcome
+from luxrelay.sync.rpc.backing import Handoff, PublishDoor, SyncStore
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 PARENT = topic_namespace("/test/1/chat/proto")
 BASE_MS = 1_800_000_000_000

@@ -24,7 +24,7 @@ from luxrelay._base.limits.metering import SharedMeter
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay.sync import SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 

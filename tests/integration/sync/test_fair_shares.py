@@ -18,7 +18,8 @@ from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 if TYPE_CHECKING:
     from tests.integration.sync.conftest import SyncHarness

@@ -27,7 +27,9 @@ from luxrelay.errors import LuxRelayError, SyncUnreachableError
 from luxrelay.node.config import load_config
 from luxrelay.node.offline import OfflineNode, offline_node
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import SyncClientConfig, SyncServerConfig, run_catchup
+from luxrelay.sync import SyncClientConfig
+from luxrelay.sync.rpc.catchup_driver import run_catchup
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.stream_answers import AnsweringStream
 from luxrelay.sync.rpc.stream_calls import CarrierError, StreamClient
 from luxrelay.sync.rpc.stream_kinds import END, PART, StreamKind

@@ -4,7 +4,8 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
+from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 
 @pytest.mark.slow

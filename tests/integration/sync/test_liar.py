@@ -8,19 +8,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay.store import IncomingMessage, NamespaceQuery, QueryPage, RelayStore, StoredMessage
-from luxrelay.sync import (
-    CatchUpConfig,
-    CatchUpReport,
-    FairnessConfig,
-    Outcome,
-    RelaySyncClient,
-    SyncClientConfig,
-    SyncServerConfig,
-    run_catchup,
-)
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.messages import WireMessage
-from luxrelay.sync.report import AcceptResult
+from luxrelay.sync.params import CatchUpConfig
+from luxrelay.sync.report import AcceptResult, CatchUpReport, Outcome
+from luxrelay.sync.rpc.catchup_driver import run_catchup
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 if TYPE_CHECKING:
     from tests.integration.sync.conftest import Sink, SyncHarness

@@ -12,11 +12,11 @@ import pytest
 
 from luxrelay._relay.core.blobs.missing import WantedBlobs
 from luxrelay._relay.mesh.blobs.fetching import CALLERS_MAX, MissingBlobs
-from luxrelay.bus import ACCEPTED, Code, NamespaceId, Verdict, sha3_commitment
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus import Code, NamespaceId, Verdict, sha3_commitment
+from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.report import Outcome
 
 if TYPE_CHECKING:

@@ -34,10 +34,12 @@ from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane, sha3_commitme
 from luxrelay.bus.policy import default_policy
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
 from luxrelay.store._queues import Releasable
-from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, SyncStore
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.handover import GossipHandover
 from luxrelay.sync.postponed import PostponedMessages
 from luxrelay.sync.report import PeerReport
+from luxrelay.sync.rpc.backing import SyncStore
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.reconcile_driver import ContentTurns, ReconcilePlan
 from luxrelay.sync.rpc.stream_calls import StreamClient
 from luxrelay.sync.rpc.stream_kinds import END, PART, refusal

@@ -15,10 +15,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from mixed_traffic import SIZES, Pack, busy_senders, signed
 
+from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import message_id
-from luxrelay.sync import FairnessConfig, LaneRange, SyncClientConfig, SyncServerConfig
-from luxrelay.sync.messages import PageFlow
+from luxrelay.sync import SyncClientConfig
+from luxrelay.sync.messages import LaneRange, PageFlow
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .conftest import BASE_MS, PARENT, SyncHarness
 

@@ -14,12 +14,13 @@ import trio
 from unloaded_clock import UnloadedClock
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.net import NetConfig, RelayHost, RelayStream
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.reconcile import RECONCILE, ReconcileStreamConfig, ReconcileStreams
-from luxrelay._relay.net.streams import FrameDecoder, encode_frame
+from luxrelay._relay.net.streams import FrameDecoder, RelayStream, encode_frame
 from luxrelay.errors import NetError, SyncRemoteError, SyncUnreachableError
 from luxrelay.store import RelayStore
-from luxrelay.sync import run_catchup
+from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.reconcile_driver import ReconcileReport, reconcile_with
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, StreamKind
 

@@ -10,9 +10,11 @@ import pytest
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, run_catchup
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.negentropy import Initiator
 from luxrelay.sync.reconcile import TreeInitiator
+from luxrelay.sync.rpc.catchup_driver import run_catchup
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.reconcile_driver import (
     ContentPart,
     ContentTurns,

@@ -24,6 +24,7 @@ from luxrelay._base.proto import relay_node_pb2 as node_pb
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import message_id
 from luxrelay.errors import (
     StoreError,
@@ -31,16 +32,9 @@ from luxrelay.errors import (
     SyncRemoteError,
     SyncUnreachableError,
 )
-from luxrelay.sync import (
-    PublishItem,
-    PublishReceipt,
-    RelaySyncClient,
-    RelaySyncServer,
-    SeqRange,
-    SyncClientConfig,
-    SyncPage,
-    SyncServerConfig,
-)
+from luxrelay.sync import PublishItem, RelaySyncClient, SeqRange, SyncClientConfig
+from luxrelay.sync.messages import PublishReceipt, SyncPage
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 PLAIN = SyncClientConfig(frame_messages=1)
 

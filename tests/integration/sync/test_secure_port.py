@@ -14,16 +14,12 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 )
 
 from luxrelay._base.limits.callers import key_fingerprint
+from luxrelay._base.limits.fairness import FairnessConfig
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.sync import (
-    ClientTls,
-    FairnessConfig,
-    RelaySyncClient,
-    RelaySyncServer,
-    ServerTls,
-    SyncClientConfig,
-    SyncServerConfig,
-)
+from luxrelay.sync import ClientTls, RelaySyncClient, SyncClientConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
+from luxrelay.sync.rpc.tls import ServerTls
 from luxrelay.testing.certificates import TestAuthority
 
 if TYPE_CHECKING:

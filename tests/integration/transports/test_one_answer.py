@@ -54,8 +54,10 @@ from luxrelay.client.calls import described
 from luxrelay.errors import SyncRemoteError
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
-from luxrelay.sync import PublishItem, RelaySyncClient, SyncServerConfig, WireMessage
+from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedGap, FollowedLive, SubscribeWanted
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = pytest.mark.regression
 PARENT = topic_namespace("/chat/1/room")

@@ -15,7 +15,8 @@ from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, lane, topic_n
 from luxrelay.bus.header import sha3_commitment
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main
-from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient
+from luxrelay.sync import PublishItem, RelaySyncClient
+from luxrelay.sync.messages import PublishReceipt
 
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess

@@ -32,7 +32,8 @@ from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.errors import PublishError
 from luxrelay.node.folder import RuntimeInfo
-from luxrelay.sync import PublishItem, RelaySyncClient, WireMessage
+from luxrelay.sync import PublishItem, RelaySyncClient
+from luxrelay.sync.messages import WireMessage
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC, OTHER = "/chat/1/room", "/chat/1/other"

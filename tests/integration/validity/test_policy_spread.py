@@ -30,8 +30,9 @@ from luxrelay.bus.policy import WritersMode
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner, RelayClient
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
-from luxrelay.sync import PublishItem, RelaySyncClient, WireMessage
+from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync._policy_exchange import encode
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.messages import NAMESPACE, signing_key
 

@@ -21,7 +21,7 @@ from publishing import gateway_of, with_gateway
 
 from luxrelay._base.proto.rpc_pb2 import RPC, Message
 from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.net import raw_pubsub_peer
+from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay.bus import (
     CiphertextType,
     Code,
@@ -40,13 +40,8 @@ from luxrelay.cli.main import main
 from luxrelay.client import NO_RETRY, Checks, LaneSigner, Outgoing, Query, RelayClient
 from luxrelay.client import Message as ClientMessage
 from luxrelay.errors import LuxRelayError
-from luxrelay.gossip import (
-    HeaderAnnouncement,
-    MessageType,
-    RelayMessage,
-    encode_header_with_blob,
-    topic_for_namespace,
-)
+from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, topic_for_namespace
+from luxrelay.gossip.announcements import encode_header_with_blob
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 

@@ -26,7 +26,7 @@ from luxrelay.keyfile import create_key_file
 from luxrelay.node._deployment.can_stop import can_stop
 from luxrelay.node.config import load_config
 from luxrelay.node.folder import PEERS_FILE
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.cases._validity import LEAVES, OUTSIDER, STAYS, header, listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
 

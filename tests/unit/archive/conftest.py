@@ -19,8 +19,9 @@ from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus import constants as c
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
-from luxrelay.sync import PeerHead, SyncClientConfig, SyncPage, SyncStatus, WireMessage
-from luxrelay.sync.messages import LanePage, LaneRange
+from luxrelay.sync import SyncClientConfig
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import LanePage, LaneRange, SyncPage, SyncStatus, WireMessage
 
 T0 = 1_704_067_200_000
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x07" * 32)

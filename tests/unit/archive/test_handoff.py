@@ -13,7 +13,7 @@ from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.tables.folder import committed_offsets
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError
-from luxrelay.sync import PeerHead
+from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import Watermark
 
 A, B, PARENT = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20), NamespaceId(b"p" * 20)

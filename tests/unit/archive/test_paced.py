@@ -9,7 +9,7 @@ from luxrelay.archive._paced import OnceReader, PacedReader
 from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20
 

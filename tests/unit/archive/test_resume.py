@@ -21,7 +21,7 @@ from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables._checkpoint import GENERATION, clear_if_damaged
 from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20
 OPTIONS = SourceOptions(relays=("a:1",))

@@ -4,7 +4,8 @@ import numpy as np
 
 from luxrelay.bus.structure import FIXED_RULES, SPAN_RULES
 from luxrelay.bus.structure_batch import TWINS, first_broken_rules, read_block, window
-from luxrelay.testing import breakages, message_line
+from luxrelay.testing import message_line
+from luxrelay.testing.messages import breakages
 
 
 def test_twins_stand_in_the_order_of_the_tables() -> None:

@@ -1,7 +1,7 @@
 """Verdicts and their codes."""
 
-from luxrelay.bus import ACCEPTED, Code, VerdictKind
-from luxrelay.bus.verdict import ignore, reject
+from luxrelay.bus import Code, VerdictKind
+from luxrelay.bus.verdict import ACCEPTED, ignore, reject
 
 
 def test_lp_6400_codes_keep_their_numbers() -> None:

@@ -19,7 +19,7 @@ from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.cli.main import main
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 
 def _load(name: str) -> ModuleType:

@@ -9,7 +9,7 @@ from archives import archive_of
 
 from luxrelay.archive.rows.schema import TABLES
 from luxrelay.cli.main import main
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing import message_line
 
 

@@ -12,12 +12,13 @@ from types import ModuleType
 import pytest
 from archives import archive_of
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.archive_restore import keep_fresh, server_of
 from luxrelay.cli.main import build_parser
 from luxrelay.errors import ArchiveError, SyncArgumentError, SyncUnreachableError, UsageError
-from luxrelay.sync import ClientTls, RelaySyncClient, RelaySyncServer, SyncClientConfig
+from luxrelay.sync import ClientTls, RelaySyncClient, SyncClientConfig
 from luxrelay.testing.certificates import TestAuthority
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay.cli.main import main
-from luxrelay.sim import shipped
+from luxrelay.sim.scenario import shipped
 
 TINY = """
 name = "tiny"

@@ -15,7 +15,7 @@ from luxrelay.client._core.ports import LaneStatus, Limits
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client._state.recorder import Recorder
-from luxrelay.sync import PublishReceipt
+from luxrelay.sync.messages import PublishReceipt
 
 NOW_MS = 1_764_000_000_000
 STORED = PublishReceipt(verdict=VerdictKind.ACCEPT, code=Code.OK, stored=True)

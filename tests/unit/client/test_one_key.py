@@ -24,7 +24,7 @@ from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._sender import make_sender
 from luxrelay.errors import ClientUnreachableError
 from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 from .virtual import EPOCH_MS, MemoryRelay, VirtualRuntime, in_virtual_time, true_ms
 

@@ -23,26 +23,24 @@ from luxrelay._base.proto.rpc_pb2 import (
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     Deliver,
-    Dial,
     Disconnect,
-    Discover,
     DiversityParams,
-    Echo,
     GossipParams,
     GossipRouter,
     HeaderAnnouncement,
     MessageType,
     PeerId,
-    PlaceResolver,
     RelayMessage,
     ScoreParams,
     Send,
     Validate,
-    encode_header_with_blob,
-    relay_message_id,
     topic_for_namespace,
 )
 from luxrelay.gossip._resign import EnvelopeSigner
+from luxrelay.gossip.actions import Dial, Discover, Echo
+from luxrelay.gossip.announcements import encode_header_with_blob
+from luxrelay.gossip.envelope import relay_message_id
+from luxrelay.gossip.location import PlaceResolver
 from luxrelay.gossip.rpc import Rpc, decode_rpc
 
 PROTOCOL = "/meshsub/1.1.0"

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, get_args
 
 from luxrelay.bus import VerdictKind
-from luxrelay.gossip import Action, Deliver, Dial, Disconnect, Discover, Echo, Send, Validate
+from luxrelay.gossip import Deliver, Disconnect, Send, Validate
+from luxrelay.gossip.actions import Action, Dial, Discover, Echo
 
 Kit = Any
 

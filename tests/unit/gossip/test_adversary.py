@@ -14,18 +14,16 @@ import pytest
 
 from luxrelay.bus import SignatureScheme, SigningKey, VerdictKind
 from luxrelay.gossip import (
-    BlobAvailabilityHint,
     DiversityParams,
     GossipParams,
     MessageType,
     PeerId,
     RelayMessage,
-    TopicKind,
     Validate,
-    global_topic,
-    judge_hint,
-    peer_id_of,
 )
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import BlobAvailabilityHint, judge_hint
 
 Kit = Any
 

@@ -9,15 +9,15 @@ import pytest
 
 from luxrelay.bus import Digest, SignatureScheme, SigningKey
 from luxrelay.errors import EnvelopeError, GossipArgumentError
-from luxrelay.gossip import (
+from luxrelay.gossip import HeaderAnnouncement
+from luxrelay.gossip.announcements import (
     INLINE_BLOB_MAX,
+    PROVIDERS_MAX,
     BlobAvailabilityHint,
     BlockAnnouncement,
-    HeaderAnnouncement,
     decode_header_with_blob,
     encode_header_with_blob,
 )
-from luxrelay.gossip.announcements import PROVIDERS_MAX
 
 HEADER = bytes(range(112))
 ANNOUNCEMENT = HeaderAnnouncement(

@@ -8,18 +8,15 @@ import pytest
 
 from luxrelay.bus import Code, SignatureScheme, SigningKey, VerdictKind
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import (
+from luxrelay.gossip import MessageType, PeerId, RelayMessage
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
     ClaimParams,
-    MessageType,
-    PeerId,
-    RelayMessage,
-    TopicKind,
-    global_topic,
     judge_block,
     judge_hint,
-    peer_id_of,
 )
 
 NOW = 1_700_000_000_000

@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import DiversityParams, GossipParams, PeerId, PeerLocation, PlaceTable
+from luxrelay.gossip import DiversityParams, GossipParams, PeerId
 from luxrelay.gossip.diversity import Diversity
+from luxrelay.gossip.location import PeerLocation, PlaceTable
 
 Kit = Any
 

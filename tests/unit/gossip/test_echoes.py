@@ -9,7 +9,8 @@ import pytest
 
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import Echo, GossipParams
+from luxrelay.gossip import GossipParams
+from luxrelay.gossip.actions import Echo
 
 Kit = Any
 

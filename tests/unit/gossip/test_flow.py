@@ -9,14 +9,9 @@ import pytest
 
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import (
-    BlobAvailabilityHint,
-    GossipParams,
-    MessageType,
-    RelayMessage,
-    TopicKind,
-    global_topic,
-)
+from luxrelay.gossip import GossipParams, MessageType, RelayMessage
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import BlobAvailabilityHint
 
 Kit = Any
 GLOBAL = global_topic("testnet", TopicKind.HEADERS_GLOBAL)

@@ -8,15 +8,10 @@ from typing import Any
 import pytest
 
 from luxrelay.bus import MessageId, VerdictKind
-from luxrelay.gossip import (
-    BlobAvailabilityHint,
-    GossipParams,
-    MessageType,
-    RelayMessage,
-    TopicKind,
-    global_topic,
-)
+from luxrelay.gossip import GossipParams, MessageType, RelayMessage
 from luxrelay.gossip._message_keys import EnvelopeDigest, Slot
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import BlobAvailabilityHint
 from luxrelay.gossip.seen import HintSet
 
 Kit = Any

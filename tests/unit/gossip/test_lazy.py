@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from luxrelay.bus import VerdictKind
-from luxrelay.gossip import GossipParams, RelayMessage, relay_message_id
+from luxrelay.gossip import GossipParams, RelayMessage
+from luxrelay.gossip.envelope import relay_message_id
 
 Kit = Any
 

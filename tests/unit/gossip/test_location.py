@@ -7,9 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import PeerLocation, PlaceTable
 from luxrelay.gossip import location as places
-from luxrelay.gossip.location import Location, locate
+from luxrelay.gossip.location import Location, PeerLocation, PlaceTable, locate
 
 
 def location(address: str, host: str, group: str, *, ours: bool = False) -> Location:

@@ -7,9 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from luxrelay.bus import MessageId
-from luxrelay.gossip import GossipParams, GossipStats, PeerId
+from luxrelay.gossip import GossipParams, PeerId
 from luxrelay.gossip.peers import PeerOutbox
 from luxrelay.gossip.rpc import Rpc, decode_rpc, encode_ihave, encode_message
+from luxrelay.gossip.stats import GossipStats
 
 PARAMS = GossipParams(message_max=10_000, queue_bytes_max=12_000, rpc_max=4_096)
 IDS = [MessageId(bytes([n]) * 32) for n in range(100)]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from luxrelay.gossip import GossipParams, GossipStats, PeerId
+from luxrelay.gossip import GossipParams, PeerId
 from luxrelay.gossip.peers import PeerState, PeerTable
 from luxrelay.gossip.score import PeerLedger
+from luxrelay.gossip.stats import GossipStats
 
 NAME = "/lux/n/relay/namespace/" + "ab" * 20
 ALIAS = "/lux/n/relay/namespace/0x" + "ab" * 20

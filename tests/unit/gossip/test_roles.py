@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.vouching import PROOF_MAX
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import NodeRole, PeerId, role_topics, topic_for_namespace, validator_proof
-from luxrelay.gossip.roles import proves_validator
+from luxrelay.gossip import PeerId, topic_for_namespace
+from luxrelay.gossip.roles import NodeRole, proves_validator, role_topics, validator_proof
 
 Kit = Any
 

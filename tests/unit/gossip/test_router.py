@@ -10,7 +10,8 @@ import pytest
 
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import TopicError
-from luxrelay.gossip import PROTOCOLS, GossipParams, GossipRouter, PeerId, Send
+from luxrelay.gossip import GossipParams, GossipRouter, PeerId, Send
+from luxrelay.gossip.rpc import PROTOCOLS
 
 Kit = Any
 

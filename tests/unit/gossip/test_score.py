@@ -11,14 +11,9 @@ from hypothesis import strategies as st
 
 from luxrelay._base.proto.rpc_pb2 import RPC, Message
 from luxrelay.bus import NamespaceId, VerdictKind
-from luxrelay.gossip import (
-    PeerId,
-    ScoreParams,
-    TopicKind,
-    global_topic,
-    topic_for_namespace,
-)
+from luxrelay.gossip import PeerId, ScoreParams, topic_for_namespace
 from luxrelay.gossip._message_keys import EnvelopeDigest
+from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.score import UNREADABLE, PeerLedger, Scores
 
 Kit = Any

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip import ScoreParams, TopicKind, TopicScoreParams
+from luxrelay.gossip import ScoreParams, TopicScoreParams
+from luxrelay.gossip._topics import TopicKind
 
 
 def test_the_defaults_are_those_of_the_decisions() -> None:

@@ -9,14 +9,8 @@ import pytest
 from tests.unit.gossip.conftest import READER, Desk, World, envelope, frame, peer_id, topic_of
 
 from luxrelay.bus import NamespaceId
-from luxrelay.gossip import (
-    MessageType,
-    RelayMessage,
-    ScoreParams,
-    TopicKind,
-    global_topic,
-    parse_topic,
-)
+from luxrelay.gossip import MessageType, RelayMessage, ScoreParams
+from luxrelay.gossip._topics import TopicKind, global_topic, parse_topic
 from luxrelay.gossip.announcements import for_headers_global, parent_named
 from luxrelay.gossip.rpc import decode_rpc
 

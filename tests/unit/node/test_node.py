@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from luxrelay._relay.net import NetConfig
+from luxrelay._relay.net.config import NetConfig
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.node._parts.peering import diversity_of, gossip_params_of, net_config_of
 from luxrelay.node.config import parse_config

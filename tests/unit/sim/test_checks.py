@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from luxrelay.gossip import GossipParams, GossipStats
+from luxrelay.gossip import GossipParams
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.sim.checks import broken_bounds, check_node, look_at_mesh
 from luxrelay.sim.network import Network
 

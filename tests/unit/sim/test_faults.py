@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from dataclasses import replace
 
-from luxrelay.sim import Scenario, simulate
+from luxrelay.sim import simulate
 from luxrelay.sim._plans import NetworkPlan
 from luxrelay.sim._simulation import SimRun
 from luxrelay.sim.faults import KINDS, Censorship, Churn, Crash, Eclipse, Flood, Partition, Sybil
+from luxrelay.sim.scenario import Scenario
 
 Small = Callable[..., Scenario]
 

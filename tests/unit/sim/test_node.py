@@ -1,6 +1,6 @@
 """One simulated node."""
 
-from luxrelay.gossip import PROTOCOLS
+from luxrelay.gossip.rpc import PROTOCOLS
 from luxrelay.sim.network import Network
 from luxrelay.sim.node import Role, SimNode, peer_of
 

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from luxrelay.errors import SimulationError
-from luxrelay.sim import Scenario, simulate
+from luxrelay.sim import simulate
 from luxrelay.sim.plots import write_plots
+from luxrelay.sim.scenario import Scenario
 
 Small = Callable[..., Scenario]
 

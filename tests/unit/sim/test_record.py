@@ -8,9 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.errors import RecordingError
-from luxrelay.sim import Scenario, simulate
+from luxrelay.sim import simulate
 from luxrelay.sim.faults import Flood
 from luxrelay.sim.record import LINE_BYTES_MAX, replay
+from luxrelay.sim.scenario import Scenario
 
 Small = Callable[..., Scenario]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from luxrelay.errors import ScenarioError, SimulationError
-from luxrelay.sim import Scenario, SimReport, simulate
+from luxrelay.sim import simulate
 from luxrelay.sim.network import Violation
-from luxrelay.sim.report import write_report
-from luxrelay.sim.scenario import Expectation
+from luxrelay.sim.report import SimReport, write_report
+from luxrelay.sim.scenario import Expectation, Scenario
 
 Small = Callable[..., Scenario]
 

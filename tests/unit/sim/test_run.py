@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from luxrelay.errors import ScenarioError
-from luxrelay.sim import Scenario, simulate
+from luxrelay.sim import simulate
 from luxrelay.sim._simulation import SimRun
 from luxrelay.sim.faults import Churn, Eclipse, Sybil
 from luxrelay.sim.node import Role
+from luxrelay.sim.scenario import Scenario
 
 Small = Callable[..., Scenario]
 

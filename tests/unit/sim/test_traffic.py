@@ -5,7 +5,9 @@ import random
 import pytest
 
 from luxrelay.bus import MsgHeader, VerdictKind
-from luxrelay.gossip import RelayMessage, decode_header_with_blob, relay_message_id
+from luxrelay.gossip import RelayMessage
+from luxrelay.gossip.announcements import decode_header_with_blob
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.sim.traffic import NAMESPACE, TOPIC, Author, Forger, TrafficJudge, twisted
 
 ACCEPT, REJECT = VerdictKind.ACCEPT, VerdictKind.REJECT

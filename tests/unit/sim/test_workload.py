@@ -12,8 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.errors import InputError, UsageError
-from luxrelay.sim import ChatMessage, generate_chat, read_chat
-from luxrelay.sim.workload import LINE_BYTES_MAX, NAME_MAX, parse_line
+from luxrelay.sim.workload import (
+    LINE_BYTES_MAX,
+    NAME_MAX,
+    ChatMessage,
+    generate_chat,
+    parse_line,
+    read_chat,
+)
 
 LINE = '{"channel": "#a", "sender": "user-1", "sent_ms": 1100521080000, "text": "héllo"}\n'
 

@@ -6,7 +6,8 @@ import pytest
 
 from luxrelay.bus import Code, SignatureScheme, check_blob, validate_structure, verify_header
 from luxrelay.bus.structure import REASONS
-from luxrelay.testing import breakages, message_line, shaped_header, signing_key
+from luxrelay.testing import message_line, signing_key
+from luxrelay.testing.messages import breakages, shaped_header
 
 
 def test_a_line_is_valid() -> None:

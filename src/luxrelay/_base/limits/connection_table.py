@@ -37,7 +37,7 @@ from typing import Final
 
 from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.errors import SyncArgumentError
-from luxrelay.gossip import locate
+from luxrelay.gossip.location import locate
 
 SHARE: Final = 4
 """One network may use 1 / SHARE of the slots."""

@@ -24,7 +24,7 @@ from typing import Final
 from luxrelay._base.limits.cost import BudgetShare, CostConfig, Payer
 from luxrelay._base.limits.metering import SharedMeter
 from luxrelay.bus._token_bucket import TokenBucket
-from luxrelay.gossip import locate
+from luxrelay.gossip.location import locate
 
 _PEER: Final = BudgetShare(rate=0.25, copies=1.0)
 """A quarter, because a public network has four peers at most by default."""

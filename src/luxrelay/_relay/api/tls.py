@@ -22,7 +22,7 @@ from luxrelay._base.os.files import read_bounded
 from luxrelay._base.parsing.textfile import to_utf8
 from luxrelay._relay.core.config import GatewayConfig
 from luxrelay.errors import NodeError, SyncArgumentError
-from luxrelay.sync import ServerTls
+from luxrelay.sync.rpc.tls import ServerTls
 
 SUITES: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Suites of TLS 1.2, in OpenSSL's notation; those of 1.3 are all of this kind."""

@@ -27,9 +27,9 @@ import trio
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.cluster.retention import Retention, difference, retention_in
 from luxrelay._relay.core.fitness.assessment import Offers, Problem
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay._relay.net.hello import Hello
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_clocks import PeerClocks
 from luxrelay._relay.net.peer_streams import BROKEN, InboundStreams, Obstacle, OutboundStream
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame

@@ -26,8 +26,8 @@ from luxrelay._relay.core.log import field_log
 from luxrelay._relay.core.membership import PeerMembership
 from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay._relay.core.wakeup import LoopWakeup
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import OutboundStream
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.bus import NamespaceId

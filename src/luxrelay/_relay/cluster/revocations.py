@@ -31,8 +31,8 @@ from luxrelay._relay.core.access.revocations import (
     revoked_users_of,
 )
 from luxrelay._relay.core.log import field_log
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.errors import FrameError, TokenFileError

@@ -22,7 +22,7 @@ from luxrelay._relay.core.limits.work import WorkerPool
 from luxrelay._relay.core.membership import PeerMembership
 from luxrelay._relay.core.seals.service import no_seal
 from luxrelay._relay.core.seals.signer import SealSigner
-from luxrelay._relay.net import RelayHost
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import BROKEN, InboundStreams, refuse
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.bus._patterns import NAME_BYTES_MAX
@@ -30,7 +30,8 @@ from luxrelay.bus._seals.collect import FETCH_S, SealRequest
 from luxrelay.bus._seals.seal import CURSOR_BYTES_MAX, NOTE_BYTES_MAX, SealPeriod
 from luxrelay.bus._storage_receipt import peer_key
 from luxrelay.errors import FrameError
-from luxrelay.gossip import PeerId, peer_id_of
+from luxrelay.gossip import PeerId
+from luxrelay.gossip._peer_ids import peer_id_of
 
 SEALS: Final = "/lux/relay/seals/1.0.0"
 _IDLE_S: Final = 60.0

@@ -27,7 +27,8 @@ from luxrelay._relay.core.subscriptions.values import InOrder
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay._relay.core.topics.policy_store import PolicyStore
-from luxrelay._relay.net import NetStats, RelayHost
+from luxrelay._relay.net._stats import NetStats
+from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import SigningKey
 from luxrelay.gossip import PeerId
 from luxrelay.store import RelayStore

@@ -53,8 +53,8 @@ from luxrelay.store import (
     TopicQuery,
 )
 from luxrelay.store.displaced.rows import Displacement
-from luxrelay.sync import PublishReceipt, QuotaUse
 from luxrelay.sync.cursors import CursorSeal
+from luxrelay.sync.messages import PublishReceipt, QuotaUse
 
 LIMIT_DEFAULT: Final = 100
 """Entries of a page whose request names no limit, or 0."""

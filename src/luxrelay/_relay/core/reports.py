@@ -11,7 +11,7 @@ from luxrelay._relay.core.commit import repeats
 from luxrelay._relay.core.config import GatewayConfig
 from luxrelay._relay.core.limits.capacity import Capacity
 from luxrelay._relay.core.membership import PeerMembership
-from luxrelay._relay.net import NetStats
+from luxrelay._relay.net._stats import NetStats
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import PATTERNS_MAX, TopicPattern

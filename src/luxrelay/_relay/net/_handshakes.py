@@ -22,7 +22,7 @@ from typing import Final
 
 from luxrelay._relay.net.config import NetConfig
 from luxrelay.bus._token_bucket import TokenBucket
-from luxrelay.gossip import Location, locate
+from luxrelay.gossip.location import Location, locate
 
 SHARE: Final = 4
 """One network may use 1 / SHARE of the handshake slots."""

@@ -11,7 +11,8 @@ from luxrelay._relay.net.exchange import ExchangeCounters
 from luxrelay._relay.net.greeting import GreetingCounters
 from luxrelay._relay.net.host import HostStats
 from luxrelay._relay.net.peer_clocks import ClockOffset
-from luxrelay.gossip import GossipStats, PeerId
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.stats import GossipStats
 
 
 @dataclass(slots=True, kw_only=True)

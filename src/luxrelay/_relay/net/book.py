@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from luxrelay._base.pause import doubled, jittered
 from luxrelay._relay.net.config import NetConfig
-from luxrelay.gossip import PeerId, locate
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.location import locate
 
 if TYPE_CHECKING:
     from random import Random

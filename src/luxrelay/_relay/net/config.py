@@ -9,7 +9,8 @@ from luxrelay._base.settings.field import SECONDS, setting, setting_of
 from luxrelay._base.settings.units import DAY_MS, HOUR_MS, KIB, MIB, MINUTE_MS
 from luxrelay.bus import constants as c
 from luxrelay.errors import ConfigError
-from luxrelay.gossip import PROTOCOLS, DiversityParams
+from luxrelay.gossip import DiversityParams
+from luxrelay.gossip.rpc import PROTOCOLS
 
 DEFAULT_PORT: Final = 9640
 """TCP port of the gossip host, apart from any other Lux network (G29, 20-56)."""

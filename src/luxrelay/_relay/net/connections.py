@@ -13,7 +13,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from luxrelay._relay.net.config import NetConfig
-from luxrelay.gossip import Location, locate
+from luxrelay.gossip.location import Location, locate
 
 _V4_SUBNET: Final = 24
 _V6_SUBNET: Final = 56

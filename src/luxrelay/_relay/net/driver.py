@@ -69,20 +69,10 @@ from luxrelay._relay.net.streams import (
 )
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import FrameError, NetError
-from luxrelay.gossip import (
-    Action,
-    Deliver,
-    Dial,
-    Disconnect,
-    Discover,
-    Echo,
-    GossipRouter,
-    PeerId,
-    ScoreTerms,
-    Send,
-    Validate,
-)
+from luxrelay.gossip import Deliver, Disconnect, GossipRouter, PeerId, Send, Validate
 from luxrelay.gossip._batch import is_batch, message_count
+from luxrelay.gossip.actions import Action, Dial, Discover, Echo
+from luxrelay.gossip.score import ScoreTerms
 
 _RETRY_S: Final = 0.05
 """The first delay before the gossip stream is reopened, in seconds; it doubles each time."""

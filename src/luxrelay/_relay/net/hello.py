@@ -24,7 +24,7 @@ from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.net.records import RECORD_MAX
 from luxrelay.bus.vouching import PROOF_MAX
 from luxrelay.errors import HelloError
-from luxrelay.gossip import NodeRole
+from luxrelay.gossip.roles import NodeRole
 
 HELLO: Final = "/lux/relay/hello/1.0.0"
 VERSION: Final = 1

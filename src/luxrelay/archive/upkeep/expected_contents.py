@@ -60,7 +60,7 @@ class HeldRow:
 
 
 class HeldTree:
-    """The Merkle tree over some content ids, as `luxrelay.sync.TreeInitiator` reads it.
+    """The Merkle tree over some content ids, as `TreeInitiator` reads it.
 
     Args:
         ids: n rows of 32 bytes, each id once.

@@ -24,7 +24,7 @@ from luxrelay.cli.demo.traffic import DemoMessage, generate
 from luxrelay.cli.output import ProgressDisplay, print_json, printable, table
 from luxrelay.errors import DemoError, InputError
 from luxrelay.node.config import NAMESPACES_MAX
-from luxrelay.sim import read_chat
+from luxrelay.sim.workload import read_chat
 
 MESSAGES: Final = 2000
 MESSAGES_MIN: Final = 3

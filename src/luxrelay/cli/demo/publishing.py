@@ -22,7 +22,8 @@ from luxrelay.bus import (
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.demo.traffic import DemoMessage
 from luxrelay.errors import DemoError
-from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient
+from luxrelay.sync import PublishItem, RelaySyncClient
+from luxrelay.sync.messages import PublishReceipt
 
 BATCH: Final = 32
 """Messages handed over at once: about what one heartbeat of a busy network brings."""

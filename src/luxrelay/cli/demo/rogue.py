@@ -22,13 +22,8 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.bus.policy import default_policy
-from luxrelay.gossip import (
-    HeaderAnnouncement,
-    MessageType,
-    RelayMessage,
-    encode_header_with_blob,
-    topic_for_namespace,
-)
+from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, topic_for_namespace
+from luxrelay.gossip.announcements import encode_header_with_blob
 
 NETWORK: Final = "demo"
 OVERSIZE_BYTES: Final = 60 * 1024

@@ -8,7 +8,7 @@ from typing import Final
 
 from luxrelay.bus._pack import pack
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.sim import ChatMessage, generate_chat
+from luxrelay.sim.workload import ChatMessage, generate_chat
 
 MIXED_MIN: Final = 1_000
 """A smaller demonstration has only chat."""

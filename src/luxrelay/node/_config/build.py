@@ -17,7 +17,7 @@ from luxrelay._relay.net.config import NetConfig
 from luxrelay.bus import VerifyKey
 from luxrelay.channel.params import RateLimitConfig, SdsConfig, SegmentationConfig
 from luxrelay.errors import ConfigError, GossipArgumentError, KeyFormatError
-from luxrelay.gossip import TopicKind, global_topic
+from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.node._config.channel import ChannelSection
 from luxrelay.node._config.consortium import ConsortiumSection, check_consortium
 from luxrelay.node._config.gossip import Following, Peering, Tuning

@@ -15,7 +15,7 @@ from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.fitness.monitor import FitnessMonitor
 from luxrelay._relay.core.groups.file import GROUPS_FOLDER
 from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.net import GossipDriver
+from luxrelay._relay.net.driver import GossipDriver
 from luxrelay.node._health.damage import damage_problems
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.network import NetworkHealth, NetworkSources

@@ -10,7 +10,7 @@ from luxrelay._relay.core.blobs.missing import Lack, WantedBlobs
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.mesh.only_copies.table import SHOWN_MS
 from luxrelay._relay.net._gossip_state import GossipState
-from luxrelay.gossip import NodeRole
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node.config import NodeConfig
 
 OVERDUE_S: Final = 30.0

@@ -25,7 +25,8 @@ from luxrelay._relay.mesh.blobs.hint_renewal import BLOBS_MAX, ROWS_MAX, renew_h
 from luxrelay._relay.mesh.blobs.providers import ProviderFetcher
 from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
 from luxrelay._relay.net.scopes import ReadyReport
-from luxrelay.gossip import PeerId, TopicKind, global_topic
+from luxrelay.gossip import PeerId
+from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.node._lifecycle.first_catch_up import configured_peers
 from luxrelay.node._lifecycle.process import trim_heap
 from luxrelay.node.assembly import Parts

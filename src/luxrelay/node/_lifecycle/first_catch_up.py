@@ -24,9 +24,9 @@ from luxrelay._relay.mesh.catch_up.peer_heads import PeerHeads
 from luxrelay._relay.mesh.catch_up.reconciler import RECONCILE_TRIES
 from luxrelay._relay.mesh.catch_up.state import CatchUpState
 from luxrelay._relay.mesh.catch_up.sync_peers import SyncPeers
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay._relay.net.book import AddressBook
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError

@@ -24,7 +24,7 @@ from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.core.latency import LatencyHistogram
 from luxrelay._relay.core.provider.checks import ProviderChecks
 from luxrelay._relay.mesh.catch_up.state import CatchUpTotals
-from luxrelay._relay.net import NetStats
+from luxrelay._relay.net._stats import NetStats
 from luxrelay._relay.net.reconcile import ReconcileStreamCounters
 from luxrelay.bus import Code, NamespaceId, VerdictKind
 from luxrelay.node._certificates.in_use import CertificateStats

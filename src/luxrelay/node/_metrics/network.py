@@ -9,10 +9,9 @@ from prometheus_client.core import (
     GaugeHistogramMetricFamily,
 )
 
-from luxrelay._relay.net import NetStats
+from luxrelay._relay.net._stats import NetStats
 from luxrelay._relay.net.clashes import ClashKind
-from luxrelay.gossip import GossipStats
-from luxrelay.gossip.stats import Histogram, TopicStats
+from luxrelay.gossip.stats import GossipStats, Histogram, TopicStats
 from luxrelay.node._health.network import MostRefused
 from luxrelay.node._metrics.families import (
     Buckets,

@@ -25,7 +25,7 @@ from luxrelay._relay.net.addresses import peer_id_from_text
 from luxrelay._relay.net.blobs import BlobExchange
 from luxrelay._relay.net.config import BlobConfig
 from luxrelay.bus._token_bucket import TokenBucket
-from luxrelay.gossip import NodeRole
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.proposers import Proposers
 from luxrelay.node._parts.subscription_config import announced_topics_of, headers_only_of

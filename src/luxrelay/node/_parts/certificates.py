@@ -13,7 +13,8 @@ from luxrelay._relay.core.config import GatewayConfig
 from luxrelay.errors import ConfigError, LuxRelayError
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._config.sync import SyncLimits
-from luxrelay.sync import ClientTls, ServerTls
+from luxrelay.sync import ClientTls
+from luxrelay.sync.rpc.tls import ServerTls
 
 
 def server_tls_of(limits: SyncLimits) -> ServerTls | None:

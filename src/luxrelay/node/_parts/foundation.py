@@ -24,12 +24,14 @@ from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay._relay.core.topics.name_table import NameTable
 from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.mesh.repair.state import RepairState
-from luxrelay._relay.net import NetConfig, RelayHost
 from luxrelay._relay.net._gossip_state import GossipState
 from luxrelay._relay.net.bans import BanList, steady_ms
+from luxrelay._relay.net.config import NetConfig
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_clocks import PeerClocks
 from luxrelay.bus import NamespaceId, SigningKey
-from luxrelay.gossip import GossipRouter, PeerId, peer_id_of, topic_for_namespace
+from luxrelay.gossip import GossipRouter, PeerId, topic_for_namespace
+from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._lifecycle.former_store import has_run_before

@@ -14,7 +14,7 @@ from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.mesh.catch_up.state import CatchUpState
 from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
 from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
-from luxrelay._relay.net import GossipDriver
+from luxrelay._relay.net.driver import GossipDriver
 from luxrelay.node._parts.catch_up import may_replace_gossip
 from luxrelay.node._parts.foundation import BaseParts
 

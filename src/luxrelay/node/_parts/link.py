@@ -19,10 +19,11 @@ from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.commit.receipts import ReceiptIssuer
 from luxrelay._relay.core.commit.startup import StartupBarrier
 from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
-from luxrelay._relay.net import GossipDriver
+from luxrelay._relay.net.driver import GossipDriver
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
-from luxrelay.gossip import NodeRole, PeerId
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._lifecycle.repair import names_peers
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of

@@ -12,10 +12,11 @@ from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.mesh.only_copies.confirmations import PeerConfirmations
 from luxrelay._relay.mesh.only_copies.keeper import NodeStanding, OnlyCopyKeeper
 from luxrelay._relay.mesh.only_copies.peers import Confirmers
-from luxrelay._relay.net import GossipDriver
 from luxrelay._relay.net.addresses import parse_peer_address
+from luxrelay._relay.net.driver import GossipDriver
 from luxrelay.bus import NamespaceId
-from luxrelay.gossip import NodeRole, PeerId, topic_for_namespace
+from luxrelay.gossip import PeerId, topic_for_namespace
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._health.network import ALONE_S
 from luxrelay.node._parts.foundation import BaseParts
 

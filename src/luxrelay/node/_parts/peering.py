@@ -5,9 +5,11 @@ from __future__ import annotations
 from luxrelay import __version__
 from luxrelay._base.settings.field import arguments_for, values_in
 from luxrelay._relay.cluster.consortium.roster import ADDRESSES_MAX
-from luxrelay._relay.net import NetConfig
+from luxrelay._relay.net.config import NetConfig
 from luxrelay.bus import kzg_available
-from luxrelay.gossip import INLINE_BLOB_MAX, DiversityParams, GossipParams, NodeRole, ScoreParams
+from luxrelay.gossip import DiversityParams, GossipParams, ScoreParams
+from luxrelay.gossip.announcements import INLINE_BLOB_MAX
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._parts.tuning import tuned_mesh, tuned_scores
 

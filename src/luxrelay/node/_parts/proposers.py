@@ -9,7 +9,8 @@ from typing import Final
 from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.net.addresses import peer_id_from_text
 from luxrelay._relay.net.hello import Hello
-from luxrelay.gossip import PeerId, peer_id_of
+from luxrelay.gossip import PeerId
+from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.gossip.roles import proves_validator
 from luxrelay.node.config import NodeConfig
 

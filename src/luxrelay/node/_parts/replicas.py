@@ -14,7 +14,9 @@ from luxrelay._relay.net.addresses import parse_peer_address
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.errors import GatewayError
-from luxrelay.gossip import NodeRole, PeerId, peer_id_of
+from luxrelay.gossip import PeerId
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of
 

@@ -9,8 +9,8 @@ from luxrelay._relay.core.resolved.service import ResolvedTime
 from luxrelay._relay.core.resolved.values import ANY, TopicCover
 from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay._relay.core.topics.hosted import HostedNamespaces
-from luxrelay._relay.net import RelayHost
-from luxrelay.gossip import NodeRole
+from luxrelay._relay.net.host import RelayHost
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._parts.subscription_config import headers_only_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.store import RelayStore

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from luxrelay._base.limits.cost import CostConfig
+from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay._base.limits.metering import SharedMeter, pace_here
 from luxrelay._base.limits.peer_meter import PeerMeter
 from luxrelay._base.settings.field import arguments_for, values_in
@@ -16,7 +17,7 @@ from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.observe import ObserverConfig
 from luxrelay.store import RelayStoreConfig
-from luxrelay.sync import FairnessConfig, SyncServerConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 _SHORT: Final = 12
 """Threads for calls that are short, beside one for each stream."""

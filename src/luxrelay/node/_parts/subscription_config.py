@@ -6,13 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from luxrelay.bus import NamespaceId
-from luxrelay.gossip import (
-    NodeRole,
-    TopicKind,
-    global_topic,
-    role_topics,
-    topic_for_namespace,
-)
+from luxrelay.gossip import topic_for_namespace
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.roles import NodeRole, role_topics
 from luxrelay.node._config.node import NodeConfig
 
 ROLE: Final = "role"

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from luxrelay._base.parsing.textfile import read_text
 from luxrelay.errors import ConfigError, GossipArgumentError
-from luxrelay.gossip import GossipParams, PeerLocation, PlaceTable, ScoreParams
+from luxrelay.gossip import GossipParams, ScoreParams
+from luxrelay.gossip.location import PeerLocation, PlaceTable
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

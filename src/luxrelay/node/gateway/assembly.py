@@ -25,12 +25,13 @@ from luxrelay._relay.core.relay import Relay
 from luxrelay._relay.core.resolved.outlook import PartnerOutlook
 from luxrelay._relay.core.topics.hosted import HostedNamespace
 from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.net import GossipDriver
 from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
+from luxrelay._relay.net.driver import GossipDriver
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Erasures
 from luxrelay.errors import AddressError
-from luxrelay.gossip import NodeRole, PeerId
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._health.groups import group_problems
 from luxrelay.node._health.problems import Problem

@@ -176,7 +176,7 @@ class ContentTurns:
 
 
 class ReconcileSink(Protocol):
-    """Judges and stores what comes (`luxrelay.sync.CatchUpSink` fits)."""
+    """Judges and stores what comes (`CatchUpSink` fits)."""
 
     def accept(
         self, peer: str, parent: NamespaceId, messages: Sequence[WireMessage]

@@ -11,8 +11,9 @@ from typing import Final
 
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay.errors import EnvelopeError
-from luxrelay.gossip import MessageType, RelayMessage, TopicKind, global_topic, topic_for_namespace
+from luxrelay.gossip import MessageType, RelayMessage, topic_for_namespace
 from luxrelay.gossip._batch import ENTRIES_MAX, Entry, HeaderBatch, sign_batch
+from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.envelope import header_message_id
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import BEGIN_MS, NAMESPACE, message_line, signing_key

@@ -18,7 +18,7 @@ from luxrelay.bus._storage_receipt import (
     tally,
 )
 from luxrelay.errors import FrameError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import NAMESPACE, message_line, signing_key
 

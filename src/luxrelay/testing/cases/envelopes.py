@@ -11,18 +11,15 @@ from typing import Final
 from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader
 from luxrelay.errors import EnvelopeError, HeaderError
-from luxrelay.gossip import (
+from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, topic_for_namespace
+from luxrelay.gossip._peer_ids import PeerId, peer_id_of
+from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
-    HeaderAnnouncement,
-    MessageType,
-    RelayMessage,
     decode_header_with_blob,
     encode_header_with_blob,
-    relay_message_id,
-    topic_for_namespace,
 )
-from luxrelay.gossip._peer_ids import PeerId, peer_id_of
+from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.testing.cases import _batches as batches
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import BEGIN_MS, NAMESPACE, SampleMessage, message_line, signing_key

@@ -20,7 +20,7 @@ from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport, Behind
 from luxrelay.bus import SigningKey, lane, sender_address, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000
 DAY = 86_400_000

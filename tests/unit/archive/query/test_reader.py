@@ -17,7 +17,7 @@ from luxrelay.archive.rows import proofs
 from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 Forge = Callable[..., WireMessage]
 A, B = b"a" * 20, b"b" * 20

@@ -9,11 +9,14 @@ from typing import Any
 import pytest
 
 from luxrelay._relay.api.grpc.search_service import SearchRpcServer
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.serving import SEARCH_BYTES_MAX, SEARCH_MAX, ArchiveStore
 from luxrelay.bus import MsgHeader, NamespaceId, message_id, sender_address, sha3_commitment
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import IndexPage, NamespaceQuery, SenderQuery, TimeQuery
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig, WireMessage
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 A, B, LANE = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20), NamespaceId(b"l" * 20)
 NOW = 1_704_067_260_000

@@ -10,7 +10,7 @@ import pytest
 from luxrelay.archive.query._sql import answer
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
 from luxrelay.errors import ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from luxrelay.archive.query.store_query import StoreQueryServer, StoreQueryServi
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)
 T0 = 1_704_067_200_000

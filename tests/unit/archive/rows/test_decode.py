@@ -35,7 +35,7 @@ from luxrelay.bus.policy import (
     default_policy,
 )
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20
 OWNER = SigningKey.from_seed(SignatureScheme.ED25519, b"\x08" * 32)

@@ -40,7 +40,7 @@ from luxrelay.bus._seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncRemoteError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 pytestmark = pytest.mark.slow
 TOPIC, PRIVATE = "/freight/1/orders", "/firm/1/wages"

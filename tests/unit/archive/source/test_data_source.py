@@ -25,7 +25,7 @@ from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.archive.source.task_source import TASKS_DDL, read_tasks
 from luxrelay.bus import MsgHeader, NamespaceId, lane
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NS, HOT = b"n" * 20, b"o" * 20
 Forge = Callable[..., WireMessage]

@@ -14,7 +14,7 @@ from luxrelay.archive.source._tasks import raw_rows
 from luxrelay.archive.source._tasks.reading import read_spans
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 LANES = [bytes([number]) * 20 for number in (1, 2, 3)]
 RELAYS = ["c:1", "a:1", "b:1"]

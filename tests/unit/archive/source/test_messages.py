@@ -17,7 +17,7 @@ from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000
 KEY = SigningKey.generate()

@@ -16,7 +16,7 @@ from luxrelay.archive.source import _outage
 from luxrelay.archive.source._relays import pacing
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20
 START = {NS.hex(): 0, "version": 1}

@@ -35,7 +35,9 @@ from luxrelay.bus import (
 )
 from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import ArchiveError, SyncUnreachableError
-from luxrelay.sync import PeerHead, SyncClientConfig, SyncPage, SyncStatus, WireMessage
+from luxrelay.sync import SyncClientConfig
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import SyncPage, SyncStatus, WireMessage
 from luxrelay.sync.rpc._changed_heads_calls import ChangedHeads
 
 NS, OTHER = b"n" * 20, b"o" * 20

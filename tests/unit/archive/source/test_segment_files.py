@@ -17,7 +17,7 @@ from luxrelay.archive.source.segment_files import (
     write_segments,
 )
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 
 def _batch(forge: Callable[..., WireMessage], first: int, count: int) -> pa.RecordBatch:

@@ -16,7 +16,7 @@ from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.archive.source.segments import SegmentOptions, SegmentSource, SegmentStreamReader
 from luxrelay.archive.source.task_source import TASKS_DDL, read_tasks
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 
 @pytest.fixture

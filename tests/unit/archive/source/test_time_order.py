@@ -13,7 +13,7 @@ from pyspark.sql.types import StructType
 
 from luxrelay.archive.source._planning.time_order import advance_in_time
 from luxrelay.archive.source.data_source import LuxRelaySource
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 BUSY, QUIET, LATE = b"b" * 20, b"q" * 20, b"a" * 20
 

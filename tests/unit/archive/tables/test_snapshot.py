@@ -17,7 +17,7 @@ from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError
 from luxrelay.store import NamespaceQuery
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.archive.rows.rules import ArchiveRules
@@ -19,8 +20,10 @@ from luxrelay.archive.upkeep import expected_contents as holdings
 from luxrelay.archive.upkeep.comparison import Archived, RelayComparison, compare
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig, WireMessage
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.backing import SyncStore
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)
 NOW = 1_704_067_260_000

@@ -27,7 +27,7 @@ from luxrelay.archive.upkeep.completeness import (
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, RetentionClass
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.sync import PeerHead
+from luxrelay.sync.heads import PeerHead
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)
 

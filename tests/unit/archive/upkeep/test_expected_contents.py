@@ -21,8 +21,8 @@ from luxrelay.archive.upkeep.expected_contents import (
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._merkle import MerkleTree, bucket_of
 from luxrelay.bus.finality import FinalityState
-from luxrelay.sync import WireMessage
 from luxrelay.sync.heads import SeqRange
+from luxrelay.sync.messages import WireMessage
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)
 Forge = Callable[..., WireMessage]

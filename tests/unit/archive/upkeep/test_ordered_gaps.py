@@ -13,7 +13,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep._ordered_gaps import ordered
 from luxrelay.bus import sender_address, topic_namespace
 from luxrelay.bus.header import message_id
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000
 LANE, TOPIC, OTHER = lane_of("/a"), topic_namespace("/a"), b"o" * 20

@@ -22,7 +22,7 @@ from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.cli.main import main
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NOW = 1_704_067_260_000
 A = NamespaceId(b"\x0a" * 20)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source.offsets import Span
@@ -18,7 +19,8 @@ from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncServer, SyncServerConfig, WireMessage
+from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 A = NamespaceId(b"a" * 20)
 NOW = 1_704_067_260_000

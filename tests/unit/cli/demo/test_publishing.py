@@ -4,7 +4,7 @@ import json
 
 from luxrelay.bus import MsgHeader, lane, topic_namespace, verify_header
 from luxrelay.cli.demo.publishing import ChatSigner, content_topic
-from luxrelay.sim import ChatMessage
+from luxrelay.sim.workload import ChatMessage
 
 NOW = 1_704_067_200_000
 

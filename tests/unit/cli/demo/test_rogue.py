@@ -5,7 +5,8 @@ import pytest
 from luxrelay.bus import MsgHeader, topic_namespace, verify_header
 from luxrelay.cli.demo.rogue import CODES, OVERSIZE_BYTES, Corrupt, Rogue
 from luxrelay.errors import EnvelopeError, HeaderError
-from luxrelay.gossip import RelayMessage, decode_header_with_blob
+from luxrelay.gossip import RelayMessage
+from luxrelay.gossip.announcements import decode_header_with_blob
 
 PARENT = topic_namespace("/demo/1/#a")
 NOW = 1_704_067_200_000

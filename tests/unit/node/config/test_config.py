@@ -17,7 +17,7 @@ from luxrelay.node.config import (
     parse_config,
 )
 from luxrelay.node.settings import KEYS
-from luxrelay.sync import CatchUpConfig
+from luxrelay.sync.params import CatchUpConfig
 
 MINIMAL = '[node]\ndata_dir = "data"\n'
 PEER = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"

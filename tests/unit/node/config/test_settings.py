@@ -12,11 +12,11 @@ from luxrelay._base.settings.field import settings_of
 from luxrelay._base.settings.load import REPEATED
 from luxrelay._base.settings.template import toml_value
 from luxrelay.errors import ConfigError
-from luxrelay.node import parse_config
 from luxrelay.node._lifecycle.reload import changes_between
 from luxrelay.node._parts.peering import diversity_of, gossip_params_of, net_config_of
 from luxrelay.node._parts.serving import pages_of, serving_of
 from luxrelay.node._parts.store import store_config_of
+from luxrelay.node.config import parse_config
 from luxrelay.node.settings import KEYS
 
 COMPONENTS = {

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from luxrelay._relay.net.links import GossipLink
-from luxrelay.gossip import NodeRole
+from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._health.roles import dialling_problems
 
 PUBLIC, PRIVATE = 0, 1

@@ -7,7 +7,7 @@ import pytest
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay._relay.net.book import SavedPeer
 from luxrelay.bus import SigningKey
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 
 ONE, OTHER = (peer_id_of(SigningKey.generate().public_field[1:]) for _ in range(2))

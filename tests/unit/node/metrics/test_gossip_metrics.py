@@ -14,7 +14,6 @@ from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     GossipParams,
     GossipRouter,
-    GossipStats,
     HeaderAnnouncement,
     MessageType,
     PeerId,
@@ -23,6 +22,7 @@ from luxrelay.gossip import (
     topic_for_namespace,
 )
 from luxrelay.gossip.rpc import encode_message, encode_subscription
+from luxrelay.gossip.stats import GossipStats
 from luxrelay.node._metrics.network import router_metrics
 
 TOPIC = topic_for_namespace("net", NamespaceId(b"\x21" * 20))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay._base.settings.field import settings_of
-from luxrelay._relay.net import NetConfig
+from luxrelay._relay.net.config import NetConfig
 from luxrelay.errors import ConfigError
 from luxrelay.node._parts.peering import (
     diversity_of,

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from luxrelay.errors import ConfigError, GossipArgumentError
-from luxrelay.gossip import GossipParams, PeerLocation, ScoreParams
+from luxrelay.gossip import GossipParams, ScoreParams
+from luxrelay.gossip.location import PeerLocation
 from luxrelay.node._parts import tuning
 from luxrelay.node._parts.tuning import read_places, tuned_mesh, tuned_scores
 

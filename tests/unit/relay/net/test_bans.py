@@ -12,7 +12,8 @@ from luxrelay._relay.net.addresses import peer_text
 from luxrelay._relay.net.bans import OLD_BAN_MAX_MS, BanList
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import NetError
-from luxrelay.gossip import PeerId, peer_id_of
+from luxrelay.gossip import PeerId
+from luxrelay.gossip._peer_ids import peer_id_of
 
 
 def peer(number: int) -> PeerId:

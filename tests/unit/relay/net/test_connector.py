@@ -9,7 +9,8 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from luxrelay._relay.net import DriverCounters, NetConfig
+from luxrelay._relay.net._stats import DriverCounters
+from luxrelay._relay.net.config import NetConfig
 from luxrelay._relay.net.connector import Connector
 from luxrelay._relay.net.guarded import Faults
 from luxrelay._relay.net.records import check, seal

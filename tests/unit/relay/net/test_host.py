@@ -7,7 +7,7 @@ import pytest
 from luxrelay._relay.net.config import NetConfig
 from luxrelay._relay.net.host import RelayHost
 from luxrelay.errors import AddressError, ConfigError
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip._peer_ids import peer_id_of
 
 
 @pytest.mark.parametrize("seed", [b"", bytes(31), bytes(33)])

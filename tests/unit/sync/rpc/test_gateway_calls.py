@@ -8,10 +8,9 @@ from google.protobuf.json_format import ParseDict
 
 from luxrelay._base.proto import relay_gateway_pb2 as pb
 from luxrelay._relay.core.reports import peer_rows
-from luxrelay._relay.net import NetStats
 from luxrelay._relay.net._libp2p.swarm import SwarmCounters
 from luxrelay._relay.net._libp2p.yamux import MuxCounters
-from luxrelay._relay.net._stats import DriverCounters, LinkCounters
+from luxrelay._relay.net._stats import DriverCounters, LinkCounters, NetStats
 from luxrelay._relay.net.host import HostStats
 from luxrelay.gossip import PeerId
 from luxrelay.gossip.score import ScoreTerms, TopicTerms

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.errors import (
     LuxRelayError,
     SyncProtocolError,
@@ -18,9 +19,9 @@ from luxrelay.errors import (
     SyncUnreachableError,
 )
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncServer, SyncServerConfig
 from luxrelay.sync.idset import SortedIds
 from luxrelay.sync.negentropy import Initiator
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.reading import SyncServicer
 from luxrelay.sync.rpc.reconciling import ids_of
 from luxrelay.sync.rpc.stream_answers import AnsweringStream

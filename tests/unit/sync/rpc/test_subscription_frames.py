@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from luxrelay._base.proto import relay_node_pb2 as pb
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncArgumentError
-from luxrelay.sync import WireMessage
 from luxrelay.sync.following import (
     Followed,
     FollowedBeyond,
@@ -22,6 +21,7 @@ from luxrelay.sync.following import (
     FollowEvent,
     SubscribeWanted,
 )
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.subscription_frames import (
     FRAME_BYTES,
     from_events,

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from luxrelay.errors import SyncArgumentError
-from luxrelay.sync import ClientTls, RelaySyncClient, ServerTls
-from luxrelay.sync.rpc.tls import PEM_BYTES_MAX
+from luxrelay.sync import ClientTls, RelaySyncClient
+from luxrelay.sync.rpc.tls import PEM_BYTES_MAX, ServerTls
 from luxrelay.testing.certificates import TestAuthority
 
 AUTHORITY = TestAuthority("ca", at_ms=1_800_000_000_000)

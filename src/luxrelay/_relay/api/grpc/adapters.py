@@ -23,7 +23,8 @@ from luxrelay.bus._model.requests import SubscribeRequest
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError
 from luxrelay.store import NamespaceQuery, QueryPage, StoredMessage
-from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import PublishReceipt, QuotaUse
 from luxrelay.sync.rpc.backing import StorePage
 
 _CREDENTIALS: ContextVar[TokenCredentials] = ContextVar("luxrelay_credentials")

@@ -22,7 +22,8 @@ from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay._relay.net.guarded import Faults
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError
-from luxrelay.sync import PublishItem, PublishReceipt
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import PublishReceipt
 
 _FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 _PLACES_PER_STREAM: Final = 4

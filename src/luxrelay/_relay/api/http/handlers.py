@@ -46,7 +46,7 @@ from luxrelay.bus.registry import PolicyRecord
 from luxrelay.errors import GatewayError
 from luxrelay.store import NamespaceQuery
 from luxrelay.store.displaced.rows import Displacement
-from luxrelay.sync import PublishReceipt
+from luxrelay.sync.messages import PublishReceipt
 
 _HEADER_GAPS: Final = 100
 """Gaps that fit into the header of a binary page; the store ends such a page before more."""

@@ -25,7 +25,7 @@ from luxrelay.bus import NamespaceId, message_id
 from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import GatewayError
 from luxrelay.store import StoredMessage
-from luxrelay.sync import QuotaUse
+from luxrelay.sync.messages import QuotaUse
 
 _ITEM: Final = struct.Struct(">20sHI")
 _RECORD: Final = struct.Struct(">B20sQQHI")

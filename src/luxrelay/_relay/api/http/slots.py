@@ -31,7 +31,7 @@ from typing import Final
 from luxrelay._relay.core.limits.refusals import busy_refusal
 from luxrelay._relay.net._handshakes import Handshake, SlotTable
 from luxrelay.errors import GatewayError
-from luxrelay.gossip import locate
+from luxrelay.gossip.location import locate
 
 _NO_ADDRESS: Final = "*"
 

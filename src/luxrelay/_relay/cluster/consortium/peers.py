@@ -14,8 +14,8 @@ from typing import Final
 import trio
 
 from luxrelay._relay.core.membership import PeerMembership, TopicLimits, unkept
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import InboundStreams
 from luxrelay.gossip import PeerId
 

@@ -28,8 +28,8 @@ from luxrelay._relay.core.log import field_log
 from luxrelay._relay.core.membership import Firm, PeerMembership, TopicLimits
 from luxrelay._relay.core.rounds import abandoned_on_cancel
 from luxrelay._relay.core.wakeup import LoopWakeup
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_id_from_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import (
     BROKEN,
     PAUSE_S,

@@ -33,8 +33,8 @@ from luxrelay._base.parsing.wire import from_hex
 from luxrelay._relay.cluster.erasure.book import OrderBook, log
 from luxrelay._relay.cluster.erasure.eraser import Eraser
 from luxrelay._relay.core.fitness.assessment import Problem
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.bus import NamespaceId

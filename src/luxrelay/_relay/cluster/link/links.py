@@ -31,8 +31,8 @@ from luxrelay._relay.core.commit.startup import StartupBarrier
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.wakeup import LoopWakeup
 from luxrelay._relay.mesh.catch_up.behind import LASTING_MS
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import Obstacle, OutboundStream
 from luxrelay.gossip import PeerId
 

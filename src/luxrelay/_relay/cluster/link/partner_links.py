@@ -22,8 +22,8 @@ from luxrelay._relay.cluster.link.peer import LinkPeer
 from luxrelay._relay.cluster.link.table import InboundLink, LinkTable, State
 from luxrelay._relay.cluster.link.terms_exchange import TermsExchange
 from luxrelay._relay.cluster.refill import Attempt
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import parse_peer_address
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.partners import keep_for_each
 from luxrelay._relay.net.peer_streams import Obstacle, OutboundStream
 from luxrelay.gossip import PeerId

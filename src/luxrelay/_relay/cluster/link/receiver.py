@@ -35,7 +35,7 @@ from luxrelay.bus import (
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import HeaderError, LuxRelayError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
 

@@ -21,7 +21,7 @@ from luxrelay._relay.cluster.link.table import LinkTable
 from luxrelay._relay.cluster.link.terms import BYTES_MAX, OwnTerms, StatedTerms
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.limits.threads import in_thread
-from luxrelay._relay.net import RelayHost
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import InboundStreams, OutboundStream
 from luxrelay._relay.net.streams import FrameDecoder, RelayStream, encode_frame
 from luxrelay.gossip import PeerId

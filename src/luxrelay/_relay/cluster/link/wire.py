@@ -22,7 +22,7 @@ from luxrelay.bus._patterns import NAME_BYTES_MAX
 from luxrelay.bus._storage_receipt import NONCE_BYTES, SIGNATURE_BYTES
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.errors import FrameError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 LINK: Final = "/lux/relay/topics/1.1.0"
 FRAME_BYTES_MAX: Final = c.MAX_WIRE_BLOB_BYTES + c.MAX_BLOB_BYTES + c.MAX_HEADER_BYTES + 4096

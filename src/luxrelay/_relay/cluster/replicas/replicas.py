@@ -46,8 +46,8 @@ from luxrelay.bus._storage_receipt import (
     peer_key,
 )
 from luxrelay.errors import GatewayError, NetError
-from luxrelay.gossip import peer_id_of
-from luxrelay.sync import PublishReceipt, WireMessage
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.sync.messages import PublishReceipt, WireMessage
 
 WantedReplicas = ReplicaRequest | Literal[1] | None
 """What a publisher asks for: storage receipts, this relay's disk alone, or the relay's default."""

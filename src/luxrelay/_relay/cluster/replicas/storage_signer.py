@@ -38,8 +38,8 @@ from luxrelay._relay.core.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.core.fitness.monitor import FitnessMonitor
 from luxrelay._relay.core.limits.threads import SharedThread
 from luxrelay._relay.core.limits.work import WorkerPool
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net.addresses import peer_text
+from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import InboundStreams
 from luxrelay._relay.net.streams import RelayStream, encode_frame
 from luxrelay.bus import ContentId, NamespaceId, SigningKey, Verdict

@@ -22,7 +22,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import MESSAGES_MAX, NONCE_BYTES, SIGNATURE_BYTES
 from luxrelay.errors import FrameError
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 STORAGE: Final = "/lux/relay/storage/1.0.0"
 _ASK, _ANSWER, _COPY = range(3)

@@ -23,14 +23,10 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus._model.blocks import STATES, Block
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.errors import GatewayError
-from luxrelay.gossip import (
-    BlockAnnouncement,
-    MessageType,
-    RelayMessage,
-    TopicKind,
-    global_topic,
-    peer_id_of,
-)
+from luxrelay.gossip import MessageType, RelayMessage
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import BlockAnnouncement
 
 
 class BlockCalls:

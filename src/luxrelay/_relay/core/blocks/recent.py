@@ -16,7 +16,9 @@ from typing import Any, Final
 from luxrelay._base.observers import Observers
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus._model.blocks import RECENT_MAX, STATES, Block
-from luxrelay.gossip import BlockAnnouncement, RelayMessage, parse_topic
+from luxrelay.gossip import RelayMessage
+from luxrelay.gossip._topics import parse_topic
+from luxrelay.gossip.announcements import BlockAnnouncement
 
 HEIGHTS_MAX: Final = 1024
 """Finalized heights whose hash is remembered; beyond it the one heard first is forgotten."""

@@ -12,11 +12,11 @@ from enum import StrEnum
 from typing import Final, Protocol
 
 from luxrelay._relay.core.commit.claims import Claim
-from luxrelay.bus import ACCEPTED, Code, Digest, MsgHeader, NamespaceId, Verdict
+from luxrelay.bus import Code, Digest, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus._model.publishing import PublishItem
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.structure import structure_verdict
-from luxrelay.bus.verdict import reject
+from luxrelay.bus.verdict import ACCEPTED, reject
 from luxrelay.errors import HeaderError
 from luxrelay.store._routes import Provenance
 

@@ -28,13 +28,13 @@ from typing import Final
 
 from luxrelay._relay.core.log import field_log
 from luxrelay._relay.core.provider.credit import CREDIT_PREFIX, CreditLedger, is_credit_document
-from luxrelay.bus import ACCEPTED, Code, MsgHeader, Verdict
+from luxrelay.bus import Code, MsgHeader, Verdict
 from luxrelay.bus._model.publishing import QuotaUse
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.fee import FeeKind
 from luxrelay.bus.fee_verifiers import FeeVerifier, FeeVerifiers, PrepaidVerifier
 from luxrelay.bus.quota import AccountRow, Charge, LedgerConfig, QuotaLedger, ReserveOutcome
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.errors import NodeError
 
 log = field_log(logging.getLogger("luxrelay.node.ingress"))

@@ -28,16 +28,9 @@ from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.core.fitness.monitor import FitnessMonitor
 from luxrelay._relay.core.fitness.rules import DISK_FULL
 from luxrelay._relay.core.log import field_log
-from luxrelay.bus import (
-    ACCEPTED,
-    Code,
-    ContentId,
-    MsgHeader,
-    NamespaceId,
-    Verdict,
-)
+from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus._model.publishing import QuotaUse
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.errors import StoreError
 from luxrelay.store import IncomingMessage, PutOutcome
 from luxrelay.store._routes import UNKNOWN, Provenance

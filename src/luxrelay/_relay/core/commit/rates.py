@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict
+from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.limits import (
     IMPACT_ACCEPTED,
     IMPACT_INVALID,
@@ -32,7 +32,7 @@ from luxrelay.bus.limits import (
     _LaneBuckets,
 )
 from luxrelay.bus.policy import NamespacePolicy
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus.verdict import ACCEPTED, ignore
 
 _LIMITED_PEERS_MAX: Final = 1_024
 

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from luxrelay.bus import ACCEPTED, Code, NamespaceId, Verdict
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus import Code, NamespaceId, Verdict
+from luxrelay.bus.verdict import ACCEPTED, ignore
 
 HOLD_S: Final = 10.0
 """Longest time that a caller is held, seconds."""

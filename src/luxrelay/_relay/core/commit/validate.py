@@ -40,7 +40,6 @@ from luxrelay._relay.core.commit.lanes import (
 from luxrelay._relay.core.commit.rates import NodeRates, size_of
 from luxrelay._relay.core.provider.checks import Confirm, ProviderChecks
 from luxrelay.bus import (
-    ACCEPTED,
     Code,
     ContentId,
     MsgHeader,
@@ -70,7 +69,7 @@ from luxrelay.bus.semantics import (
     check_context,
     signature_verdict,
 )
-from luxrelay.bus.verdict import ignore, reject
+from luxrelay.bus.verdict import ACCEPTED, ignore, reject
 from luxrelay.store import RelayStore
 
 DUPLICATE: Final = ignore(Code.DUPLICATE, "the message is stored already (LP-6421 §3.2)")

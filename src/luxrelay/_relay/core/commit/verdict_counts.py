@@ -6,12 +6,8 @@ import threading
 from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 
-from luxrelay.bus import (
-    ACCEPTED,
-    Code,
-    Verdict,
-    VerdictKind,
-)
+from luxrelay.bus import Code, Verdict, VerdictKind
+from luxrelay.bus.verdict import ACCEPTED
 
 
 class VerdictCounts:

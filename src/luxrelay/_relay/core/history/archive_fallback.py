@@ -38,7 +38,8 @@ from luxrelay.errors import (
     SyncUnreachableError,
 )
 from luxrelay.store import IndexPage, NamespaceQuery, SenderQuery, StoredMessage, TimeQuery
-from luxrelay.sync import ClientTls, RelaySyncClient, SyncClientConfig, WireMessage
+from luxrelay.sync import ClientTls, RelaySyncClient, SyncClientConfig
+from luxrelay.sync.messages import WireMessage
 
 log = field_log(logging.getLogger("luxrelay.node.archive_fallback"))
 

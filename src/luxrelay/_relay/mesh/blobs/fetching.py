@@ -33,9 +33,10 @@ from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import KzgUnavailableError, LuxRelayError
 from luxrelay.gossip import PeerId
 from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, WireMessage
+from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.blob_parts import BlobParts
 from luxrelay.sync.fetch import Blame, FetchConfig, UnderWay, WantedRange
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.blob_driver import BlobFetcher, FetchStats, sha3_matches
 
 log = field_log(logging.getLogger("luxrelay.node.blobs"))

@@ -9,7 +9,8 @@ import threading
 from collections import OrderedDict
 from typing import Final
 
-from luxrelay.gossip import BlobAvailabilityHint, PeerId
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.announcements import BlobAvailabilityHint
 
 BLOBS_MAX: Final = 4096
 """Commitments remembered; beyond it the one whose last hint is oldest is forgotten."""

@@ -17,13 +17,13 @@ import trio
 
 from luxrelay._relay.core.blobs.missing import WantedBlob, WantedBlobs
 from luxrelay._relay.mesh.blobs.hints import HintCache
-from luxrelay._relay.net import RelayHost
 from luxrelay._relay.net._blobs.batch import BatchAnswer, ask_batch
 from luxrelay._relay.net._blobs.response import BlobAnswerStream
 from luxrelay._relay.net._blobs.wire import BLOB_BATCHES, BlobRequest, BlobStatus, CommitmentKind
 from luxrelay._relay.net._gossip_state import GossipState
 from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
 from luxrelay._relay.net.blobs import BlobExchange
+from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import constants as c
 from luxrelay.errors import FrameError, NetError, SyncProtocolError, SyncUnreachableError
 from luxrelay.gossip import PeerId

@@ -12,7 +12,7 @@ from luxrelay._relay.mesh.catch_up.state import CatchUpState
 from luxrelay._relay.mesh.catch_up.sync_peers import SyncPeers
 from luxrelay.bus import NamespaceId
 from luxrelay.store import RelayStore
-from luxrelay.sync import CatchUpConfig
+from luxrelay.sync.params import CatchUpConfig
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,9 +20,9 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict, VerdictKind
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.errors import HeaderError, LuxRelayError, SyncRemoteError
 from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, WireMessage
+from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.displaced import DisplacedMessage, DisplacedPage
-from luxrelay.sync.messages import PageFlow
+from luxrelay.sync.messages import PageFlow, WireMessage
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 log = field_log(logging.getLogger("luxrelay.node._displaced_sync"))

@@ -25,7 +25,8 @@ from luxrelay._relay.mesh.catch_up.context import CatchUpContext, heads_max_of, 
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip.announcements import INLINE_BLOB_MAX
-from luxrelay.sync import CatchUpConfig, RelaySyncClient
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.postponed import (
     Spans,
 )

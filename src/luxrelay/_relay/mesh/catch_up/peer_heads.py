@@ -14,8 +14,8 @@ from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, WireMessage
-from luxrelay.sync.messages import LaneRange, PageFlow
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.messages import LaneRange, PageFlow, WireMessage
 from luxrelay.sync.rpc.config import LANES_MAX
 
 BYTES_MAX: Final = 8 * 1024 * 1024

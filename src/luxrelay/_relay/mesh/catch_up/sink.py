@@ -10,11 +10,13 @@ from typing import Final
 
 from luxrelay._base.observers import Observers
 from luxrelay._relay.core.commit.pipeline import Ingest
-from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict, VerdictKind
+from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict, VerdictKind
 from luxrelay.bus._validity import CLOSED, NOT_IN_FORCE
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.verdict import ACCEPTED
 from luxrelay.store import RelayStore
-from luxrelay.sync import PeerHead, WireMessage
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.postponed import (
     DECLINED_MS,
     DeclinedMessages,

@@ -27,7 +27,7 @@ from luxrelay.gossip._batch import Entry, fits, sign_batch, split
 from luxrelay.gossip.announcements import header_envelope
 
 if TYPE_CHECKING:
-    from luxrelay._relay.net import GossipDriver
+    from luxrelay._relay.net.driver import GossipDriver
 
 _Item = tuple[str, bytes]
 Spread = Callable[[Sequence[_Item]], list[int]]

@@ -25,16 +25,10 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey, Verdict, Verd
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.verdict import ignore, reject
 from luxrelay.errors import EnvelopeError, HeaderError, TopicError
-from luxrelay.gossip import (
-    HeaderAnnouncement,
-    MessageType,
-    PeerId,
-    Validate,
-    decode_header_with_blob,
-    parse_topic,
-)
+from luxrelay.gossip import HeaderAnnouncement, MessageType, PeerId, Validate
 from luxrelay.gossip._batch import HeaderBatch
-from luxrelay.gossip.announcements import parent_named
+from luxrelay.gossip._topics import parse_topic
+from luxrelay.gossip.announcements import decode_header_with_blob, parent_named
 
 _HEADER_TYPES: Final = frozenset({MessageType.HEADER, MessageType.HEADER_WITH_BLOB})
 _FORGED_BATCH: Final = reject(Code.SOURCE_SIGNATURE, "the signature of the batch does not verify")

@@ -18,22 +18,18 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey, Verdict
 from luxrelay.bus import constants as c
 from luxrelay.bus.verdict import ignore, reject
 from luxrelay.errors import TopicError
-from luxrelay.gossip import (
+from luxrelay.gossip import MessageType, PeerId, RelayMessage, Validate
+from luxrelay.gossip._batch import Entry, sign_batch
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic, parse_topic
+from luxrelay.gossip.announcements import (
+    PROVIDERS_MAX,
     BlobAvailabilityHint,
     BlockAnnouncement,
-    MessageType,
-    PeerId,
-    RelayMessage,
-    TopicKind,
-    Validate,
-    global_topic,
+    for_headers_global,
     judge_block,
     judge_hint,
-    parse_topic,
-    peer_id_of,
 )
-from luxrelay.gossip._batch import Entry, sign_batch
-from luxrelay.gossip.announcements import PROVIDERS_MAX, for_headers_global
 from luxrelay.gossip.envelope import CARRIED
 
 CLAIMS: Final = frozenset({MessageType.BLOB_HINT, MessageType.BLOCK})

@@ -12,7 +12,8 @@ from typing import Final
 from luxrelay._base.pause import doubled
 from luxrelay._relay.net._gossip_state import GossipState
 from luxrelay.bus import NamespaceId
-from luxrelay.gossip import NodeRole, PeerId
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.roles import NodeRole
 
 INTERVAL_S: Final = 1.0
 HURRIED_S: Final = 0.1

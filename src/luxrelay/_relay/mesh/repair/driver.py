@@ -29,8 +29,10 @@ from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.errors import HeaderError
-from luxrelay.gossip import PeerId, locate
-from luxrelay.sync import RelaySyncClient, WireMessage
+from luxrelay.gossip import PeerId
+from luxrelay.gossip.location import locate
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 LISTINGS_MAX: Final = 16

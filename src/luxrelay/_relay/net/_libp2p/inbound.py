@@ -37,7 +37,7 @@ from luxrelay._relay.net.charging import Charges
 from luxrelay._relay.net.config import NetConfig
 from luxrelay._relay.net.connections import ConnectionLimits
 from luxrelay._relay.net.scopes import shielded
-from luxrelay.gossip import locate
+from luxrelay.gossip.location import locate
 
 _CUT_S: Final = 1.0
 """Seconds to close a connection in good order before its socket is cut."""

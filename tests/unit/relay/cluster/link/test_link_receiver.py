@@ -23,7 +23,7 @@ from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client import LaneSigner
 from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.store._topic_rules import TopicRule, TopicRules
-from luxrelay.sync import WireMessage
+from luxrelay.sync.messages import WireMessage
 
 NOW, HOUR = 1_700_000_000_000, 3_600_000
 KEY = SigningKey.generate()

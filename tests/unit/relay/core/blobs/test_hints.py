@@ -1,7 +1,7 @@
 """Hints: who has which blob, until when."""
 
 from luxrelay._relay.mesh.blobs.hints import HintCache
-from luxrelay.gossip import BlobAvailabilityHint
+from luxrelay.gossip.announcements import BlobAvailabilityHint
 
 
 def hint(commitment: bytes, *providers: bytes, until: int = 1_000) -> BlobAvailabilityHint:

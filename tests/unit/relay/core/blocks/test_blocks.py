@@ -18,7 +18,9 @@ from luxrelay.client._io.transport import Line
 from luxrelay.client._io.waiting import Patience
 from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.errors import ClientArgumentError, ClientRemoteError, GatewayError
-from luxrelay.gossip import BlockAnnouncement, MessageType, RelayMessage, peer_id_of
+from luxrelay.gossip import MessageType, RelayMessage
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.announcements import BlockAnnouncement
 
 KEY = SigningKey.generate()
 SAID = BlockAnnouncement(

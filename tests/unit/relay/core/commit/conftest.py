@@ -22,12 +22,11 @@ from luxrelay.gossip import (
     MessageType,
     PeerId,
     RelayMessage,
-    TopicKind,
     Validate,
-    encode_header_with_blob,
-    global_topic,
     topic_for_namespace,
 )
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import encode_header_with_blob
 from luxrelay.store import RelayStore, RelayStoreConfig
 
 HEADERS = global_topic("test", TopicKind.HEADERS_GLOBAL)

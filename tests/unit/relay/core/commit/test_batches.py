@@ -16,14 +16,12 @@ from luxrelay.gossip import (
     MessageType,
     PeerId,
     RelayMessage,
-    TopicKind,
     Validate,
-    global_topic,
-    parse_topic,
-    peer_id_of,
     topic_for_namespace,
 )
 from luxrelay.gossip._batch import Entry, HeaderBatch, message_count, sign_batch
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic, parse_topic
 from luxrelay.gossip.announcements import for_headers_global, header_envelope
 from luxrelay.sync import PublishItem
 

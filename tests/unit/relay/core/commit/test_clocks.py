@@ -10,7 +10,8 @@ from luxrelay._relay.cluster.refill_steps import newest_timestamp
 from luxrelay._relay.core.commit.batch import Batch
 from luxrelay.bus import Code
 from luxrelay.store.reading.merge import LaneFrom
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 YEAR_MS = 365 * 86_400_000
 

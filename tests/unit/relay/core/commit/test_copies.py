@@ -10,8 +10,10 @@ from luxrelay._relay.core.commit.rates import NodeRates
 from luxrelay._relay.mesh.gossip.copies import PASSED_ON, SecondCopies
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.limits import LimitConfig, Rate
-from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, TopicKind, global_topic
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT
 HEADERS = global_topic("test", TopicKind.HEADERS_GLOBAL)

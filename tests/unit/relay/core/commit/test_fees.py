@@ -31,7 +31,8 @@ from luxrelay.bus.policy import default_policy
 from luxrelay.errors import NodeError
 from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.store.rocks import Database
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 NOW = 1_704_067_200_000
 NETWORK = "devnet"

@@ -9,16 +9,10 @@ from luxrelay._relay.core.commit.rates import NodeRates
 from luxrelay._relay.mesh.gossip.global_topics import HINT_LIFE_MS
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.limits import LimitConfig, Rate
-from luxrelay.gossip import (
-    BlobAvailabilityHint,
-    BlockAnnouncement,
-    MessageType,
-    RelayMessage,
-    TopicKind,
-    global_topic,
-    judge_hint,
-    peer_id_of,
-)
+from luxrelay.gossip import MessageType, RelayMessage
+from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.announcements import BlobAvailabilityHint, BlockAnnouncement, judge_hint
 from luxrelay.sync import PublishItem
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT

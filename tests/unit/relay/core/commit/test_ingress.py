@@ -15,7 +15,8 @@ from luxrelay.node.logs import start_logging
 from luxrelay.store import PutOutcome
 from luxrelay.store.durability.sync import Durable
 from luxrelay.store.rocks import Database
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT
 

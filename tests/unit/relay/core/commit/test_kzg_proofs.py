@@ -18,12 +18,14 @@ from luxrelay._base.limits.peer_meter import PeerMeter
 from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay._relay.core.limits.meters import Meters
 from luxrelay._relay.core.provider.checks import AwaitingProvider
-from luxrelay.bus import ACCEPTED, Code, MsgHeader, VerdictKind, kzg
+from luxrelay.bus import Code, MsgHeader, VerdictKind, kzg
 from luxrelay.bus._kzg_blob import attach_proofs, claimed
 from luxrelay.bus.constants import FLAG_KZG_COMMITMENT, MAX_BLOB_BYTES
 from luxrelay.bus.policy import default_policy
+from luxrelay.bus.verdict import ACCEPTED
 from luxrelay.store import RelayStore
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 pytestmark = pytest.mark.slow
 VERIFY = "verify_blob_kzg_proof_batch"

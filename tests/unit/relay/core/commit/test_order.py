@@ -30,7 +30,8 @@ from luxrelay.bus import (
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.semantics import LIVE_RULES, SYNC_RULES
 from luxrelay.store import NamespaceQuery, RelayStore, RelayStoreConfig, StoredMessage
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 if TYPE_CHECKING:
     from conftest import Bench

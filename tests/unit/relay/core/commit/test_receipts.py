@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from luxrelay._relay.core.commit.receipt_cache import ReceiptCache
 from luxrelay.bus import MessageId, VerdictKind
-from luxrelay.sync import PublishReceipt
+from luxrelay.sync.messages import PublishReceipt
 
 
 def receipt(number: int, *, peers_sent: int = 0) -> PublishReceipt:

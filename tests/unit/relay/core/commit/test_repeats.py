@@ -5,7 +5,7 @@ import pytest
 from luxrelay._relay.core.commit.repeats import RepeatedRequests
 from luxrelay.bus import Code, VerdictKind
 from luxrelay.errors import GatewayError
-from luxrelay.sync import PublishReceipt
+from luxrelay.sync.messages import PublishReceipt
 
 ACCEPTED = PublishReceipt(verdict=VerdictKind.ACCEPT, stored=True)
 DUPLICATE = PublishReceipt(verdict=VerdictKind.IGNORE, code=Code.DUPLICATE, stored=True)

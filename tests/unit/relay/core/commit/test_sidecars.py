@@ -27,7 +27,8 @@ from luxrelay.bus import (
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.policy import default_policy
 from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
+from luxrelay.sync.messages import WireMessage
 
 CIPHERTEXT = TFHECiphertext(type=CiphertextType.U8, data=b"opaque")
 OTHER = replace(CIPHERTEXT, data=b"another")

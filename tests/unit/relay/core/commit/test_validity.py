@@ -20,8 +20,9 @@ from luxrelay.bus.policy import Identity, IdentityType, TokenGate, TokenKind, Wr
 from luxrelay.errors import GatewayError, PolicyError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.sync import PublishItem, WireMessage
+from luxrelay.sync import PublishItem
 from luxrelay.sync._policy_exchange import encode
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.cases._validity import JOINS, LEAVES, OUTSIDER, STAYS, header, listing
 from luxrelay.testing.messages import NAMESPACE, signing_key

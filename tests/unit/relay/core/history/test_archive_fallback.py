@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from luxrelay._relay.api.grpc.search_service import SearchRpcServer
+from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay._relay.core.history.archive_fallback import QUIET_S, OlderMessages
 from luxrelay.bus import (
     MsgHeader,
@@ -32,7 +33,8 @@ from luxrelay.store import (
     SenderQuery,
     TimeQuery,
 )
-from luxrelay.sync import RelaySyncServer, SyncClientConfig, SyncServerConfig
+from luxrelay.sync import SyncClientConfig
+from luxrelay.sync.rpc.config import SyncServerConfig
 
 NS = NamespaceId(b"n" * 20)
 NOW = 1_785_974_400_000

@@ -25,7 +25,7 @@ from luxrelay._relay.core.resolved.values import (
     TopicCover,
 )
 from luxrelay._relay.net.addresses import peer_text
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.store._routes import AcceptedBy
 
 ORDERS, QUOTES, PRIVATE = TOPICS = [*map(TopicCover.named, ("/f/orders", "/f/quotes", "/own"))]

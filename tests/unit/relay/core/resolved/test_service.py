@@ -36,7 +36,7 @@ from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._model.resolution import MemberShare, Resolution
 from luxrelay.bus._patterns import EVERY_NAME, TopicPattern
-from luxrelay.gossip import peer_id_of
+from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.node._deployment.can_stop import _members_behind
 from luxrelay.store import RelayStore
 from luxrelay.store._routes import Provenance

@@ -22,18 +22,10 @@ from luxrelay._relay.core.subscriptions.values import (
     ReadPage,
     sender_of_any,
 )
-from luxrelay.bus import (
-    ACCEPTED,
-    Code,
-    ContentId,
-    MsgHeader,
-    NamespaceId,
-    SigningKey,
-    Verdict,
-)
+from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, SigningKey, Verdict
 from luxrelay.bus._model.events import Beyond, Dropped, Live, Refused, Waiting
 from luxrelay.bus.answers import Gap
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.errors import BusArgumentError
 from luxrelay.store import StoredMessage
 from luxrelay.testing import message_line, signing_key

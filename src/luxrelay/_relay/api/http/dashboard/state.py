@@ -28,7 +28,7 @@ from luxrelay._relay.core.groups.values import GroupStatus, RetriedRun, is_visit
 from luxrelay._relay.core.latency import LatencyHistogram
 from luxrelay._relay.core.reports import peer_rows
 from luxrelay._relay.core.topics.hosted import HostedNamespace
-from luxrelay._relay.net import NetStats
+from luxrelay._relay.net._stats import NetStats
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope
 from luxrelay.bus._pack import first_record
