@@ -38,7 +38,7 @@ def place_of(segment: Segment) -> int:
 
 
 @dataclass(slots=True)
-class Span:
+class SegmentSpan:
     """Which segments of one sender can belong to a payload."""
 
     key: bytes
@@ -75,7 +75,7 @@ class Span:
 
 
 @dataclass(slots=True, kw_only=True)
-class CompletedPayload(Span):
+class CompletedPayload(SegmentSpan):
     """A delivered payload of which segments are still to come."""
 
     seen: int
@@ -96,7 +96,7 @@ class CompletedPayload(Span):
 
 
 @dataclass(slots=True, kw_only=True)
-class PartialPayload(Span):
+class PartialPayload(SegmentSpan):
     """A payload that is not whole yet."""
 
     sender_id: str

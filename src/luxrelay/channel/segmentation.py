@@ -42,7 +42,13 @@ from typing import Final
 
 from luxrelay.channel.actions import Acceptance, Postponed
 from luxrelay.channel.params import SegmentationConfig
-from luxrelay.channel.partial import CompletedPayload, PartialPayload, Span, name_of, place_of
+from luxrelay.channel.partial import (
+    CompletedPayload,
+    PartialPayload,
+    SegmentSpan,
+    name_of,
+    place_of,
+)
 from luxrelay.channel.segments import Segment
 from luxrelay.channel.state import Row, StateJournal, StateTable
 from luxrelay.channel.wire import HistoryEntry
@@ -128,7 +134,7 @@ class Reassembly:
         self._partial: OrderedDict[bytes, PartialPayload] = OrderedDict()
         """The one that was active last is last."""
         self._completed: OrderedDict[bytes, CompletedPayload] = OrderedDict()
-        self._by_name: dict[bytes, list[Span]] = {}
+        self._by_name: dict[bytes, list[SegmentSpan]] = {}
         self._size = 0
         self._fetching: PartialPayload | None = None
         self._full_since: float | None = None
@@ -154,7 +160,7 @@ class Reassembly:
             self._absorb_late(found, segment, origin.clock)
             return Acceptance.KEPT, []
         if not isinstance(found, PartialPayload):
-            key = Span.key_of(name_of(sender_id, segment), origin.clock)
+            key = SegmentSpan.key_of(name_of(sender_id, segment), origin.clock)
             new = PartialPayload(key, sender_id=sender_id, head=segment, active_at=now)
             found = self._partial.get(key, new)  # a sender may repeat a clock
         answer = self._take(found, segment, data, origin, now)
@@ -233,7 +239,7 @@ class Reassembly:
 
     # Taking a segment
 
-    def _payload_of(self, sender_id: str, segment: Segment, clock: int) -> Span | None:
+    def _payload_of(self, sender_id: str, segment: Segment, clock: int) -> SegmentSpan | None:
         """Return the payload that a segment belongs to; None if it begins one."""
         place = place_of(segment)
         known = self._by_name.get(name_of(sender_id, segment), [])
@@ -413,12 +419,12 @@ class Reassembly:
         if len(self._completed) > self._config.completed_max:
             self._forget_completed(next(iter(self._completed.values())))
 
-    def _index(self, found: Span) -> None:
+    def _index(self, found: SegmentSpan) -> None:
         known = self._by_name.setdefault(found.name, [])
         known.append(found)
         known.sort(key=lambda each: each.first_clock)
 
-    def _unindex(self, found: Span) -> None:
+    def _unindex(self, found: SegmentSpan) -> None:
         known = [each for each in self._by_name.pop(found.name) if each is not found]
         if known:
             self._by_name[found.name] = known

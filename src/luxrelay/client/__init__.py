@@ -38,7 +38,7 @@ from luxrelay.client.values import (
 if TYPE_CHECKING:
     from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
     from luxrelay.client._config import PublisherConfig
-    from luxrelay.client._core.backoff import Retry
+    from luxrelay.client._core.backoff import NO_RETRY, Retry
     from luxrelay.client._core.history import HistoryPage
     from luxrelay.client._core.lanes.sender import PublisherStats
     from luxrelay.client._core.requests.envelopes import Reply, Request
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
+    "NO_RETRY",
     "AsyncClient",
     "AsyncRelayClient",
     "AsyncResponder",
@@ -133,6 +134,7 @@ _HOMES = {
     "LogHandler": "log_handler",
     "PublisherConfig": "_config",
     "PublisherStats": "_core.lanes.sender",
+    "NO_RETRY": "_core.backoff",
     "Retry": "_core.backoff",
     "ClientStatus": "_core.status",
     "AsyncSubscriber": "subscriber",

@@ -44,7 +44,7 @@ class OpensOnUse(AsyncForm):
             await self._leave(None, by_receiver=False)
 
 
-class Owner(Protocol):
+class PartOwner(Protocol):
     """What a part needs of its `AsyncClient`."""
 
     address: bytes
@@ -58,7 +58,7 @@ class Owner(Protocol):
 class ClientPart(OpensOnUse):
     """Runs on the core of an `AsyncClient`, and is closed with it at the latest."""
 
-    def __init__(self, owner: Owner, name: str) -> None:
+    def __init__(self, owner: PartOwner, name: str) -> None:
         self._owner = owner
         super().__init__(name, owner._relay)  # noqa: SLF001
 

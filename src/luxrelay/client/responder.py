@@ -18,7 +18,7 @@ from luxrelay.client._core.requests.envelopes import Request
 from luxrelay.client._core.requests.reply_topic import ReplyTopic
 from luxrelay.client._core.requests.service import RequestService
 from luxrelay.client._core.topics import Topics, checked_topic
-from luxrelay.client._part import ClientPart, Owner
+from luxrelay.client._part import ClientPart, PartOwner
 from luxrelay.client.group import Group
 from luxrelay.client.running import stop_async_iteration, stop_iteration
 from luxrelay.client.subscriber import _reader
@@ -33,7 +33,7 @@ class AsyncResponder(ClientPart):
 
     def __init__(
         self,
-        owner: Owner,
+        owner: PartOwner,
         topic: str,
         *,
         group: Group | str | None,

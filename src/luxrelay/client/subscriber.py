@@ -37,7 +37,7 @@ from luxrelay.client._core.topics import Topics
 from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
-from luxrelay.client._part import ClientPart, Owner
+from luxrelay.client._part import ClientPart, PartOwner
 from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.client._state.position_log import PositionLog
 from luxrelay.client.group import Group
@@ -150,7 +150,7 @@ class AsyncSubscriber(ClientPart):
 
     def __init__(
         self,
-        owner: Owner,
+        owner: PartOwner,
         topic: str | bytes | Iterable[str] | Iterable[bytes] | None,
         *,
         pattern: str | Iterable[str] | None,

@@ -24,7 +24,7 @@ _FAMILY_LANES_PER_FREE: Final = 19
 """The family's topics that have messages can take new senders up to 95 %."""
 
 
-class Standing(Enum):
+class RoomClaim(Enum):
     """The claim of a message to room."""
 
     CLIENT = auto()

@@ -22,7 +22,7 @@ from luxrelay.bus import lane, topic_namespace
 from luxrelay.client import AsyncRelayClient, Query
 from luxrelay.client._io import multiplexed_relay
 from luxrelay.client._io.asyncio_stream import AsyncioStream
-from luxrelay.client._io.dialler import Dialler
+from luxrelay.client._io.dialler import RelayDialler
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client._io.waiting import LateError
 from luxrelay.client._wire.multiplexing import Multiplexer
@@ -251,7 +251,7 @@ def test_a_publisher_tries_a_hanging_handshake_ever_less_often(monkeypatch):
         runtime = AnyioRuntime()
         runtime.now = lambda: now[0]
         client = connect("http://127.0.0.1:1", "token").async_client()
-        dialler = Dialler(client, runtime)
+        dialler = RelayDialler(client, runtime)
         for now[0] in range(1000):
             with suppress(ClientUnreachableError):
                 await dialler.socket()

@@ -11,7 +11,7 @@ from ingest import IngestPaths, plain_validator  # in tests/support
 
 from luxrelay._relay.core.commit import shared_lanes
 from luxrelay._relay.core.commit.batch import Batch
-from luxrelay._relay.core.commit.shared_lanes import SharedLanes
+from luxrelay._relay.core.commit.shared_lanes import ContestedLanes
 from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._model.publishing import PublishItem
@@ -43,7 +43,7 @@ class Relay(MemoryRelay):
         config = ValidatorConfig(ttl_ms=3_600_000)
         validator = plain_validator(StoreKnowledge(store), policies, config, true_ms)
         stack.enter_context(closing(validator))
-        shared = SharedLanes(store, lambda: yields, true_ms)
+        shared = ContestedLanes(store, lambda: yields, true_ms)
         self.paths = IngestPaths(store, validator, true_ms, shared=shared)
 
     def lane(self, lane):

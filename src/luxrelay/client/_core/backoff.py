@@ -17,7 +17,7 @@ _SPREAD: Final = random.Random()  # noqa: S311  it spreads load, it hides nothin
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retry:
-    """How a subscription reconnects."""
+    """How a subscription reconnects. `NO_RETRY` gives up at the first failure."""
 
     first_s: float = 0.1
     """Pause after the first failure, seconds; then it doubles."""

@@ -1,4 +1,4 @@
-"""`Dialler`: opens the socket to one relay, and decides when HTTP has to do instead."""
+"""`RelayDialler`: opens the socket to one relay, and decides when HTTP has to do instead."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _FURTHER_DIAL_S: Final = 5.0
 """For a connection beside one that works; a frozen relay must not hold up the next for long."""
 
 
-class Dialler:
+class RelayDialler:
     """Keeps the socket to one relay. All who need it wait for one attempt, and share its result."""
 
     def __init__(

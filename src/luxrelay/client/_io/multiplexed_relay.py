@@ -17,7 +17,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.ports import LaneStatus, Limits, ReplicaRequirement, Runtime, Stream
 from luxrelay.client._core.relay_choice import is_busy
-from luxrelay.client._io.dialler import BY_HTTP_MAX_S, Dialler
+from luxrelay.client._io.dialler import BY_HTTP_MAX_S, RelayDialler
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
 from luxrelay.client._io.publish_frames import LaneBatch
@@ -67,7 +67,7 @@ class _Begun:
 class _SocketRelay(HttpRelay):
     """Adds the streams of `ports.ReadRelay`."""
 
-    def __init__(self, client: AsyncRelayClient, runtime: Runtime, dialler: Dialler) -> None:
+    def __init__(self, client: AsyncRelayClient, runtime: Runtime, dialler: RelayDialler) -> None:
         super().__init__(client, runtime)
         self._dialler = dialler
 
@@ -116,7 +116,7 @@ class MultiplexedRelay(_SocketRelay):
     """Implements `ports.ReadRelay` and `ports.ConditionalRelay`."""
 
     def __init__(self, client: AsyncRelayClient, runtime: Runtime) -> None:
-        super().__init__(client, runtime, Dialler(client, runtime))
+        super().__init__(client, runtime, RelayDialler(client, runtime))
         self.uplink = self._dialler.uplink
         self._lacked_replicas = False
 
@@ -228,7 +228,7 @@ class WitnessRelay(_SocketRelay):
         # Nobody waits for this socket, so it need not ping as often as one that may be left.
         patient = copy.copy(client)
         patient._stall = None  # noqa: SLF001
-        super().__init__(client, runtime, Dialler(patient, runtime, WITNESS_OFFERED))
+        super().__init__(client, runtime, RelayDialler(patient, runtime, WITNESS_OFFERED))
         self._polled_until = -math.inf
 
     @property

@@ -19,7 +19,7 @@ from luxrelay._relay.core.commit.payload_limit import PayloadLimit
 from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.commit.rates import NodeRates
 from luxrelay._relay.core.commit.receipts import ReceiptIssuer
-from luxrelay._relay.core.commit.shared_lanes import SharedLanes
+from luxrelay._relay.core.commit.shared_lanes import ContestedLanes
 from luxrelay._relay.core.commit.startup import POLICIES_UNKNOWN, StartupBarrier
 from luxrelay._relay.core.commit.tracing import Traces
 from luxrelay._relay.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -197,7 +197,7 @@ def client_ingest_of(
         hosted=base.hosted,
         clock_ms=base.clock.now_ms,
         only_copies=only_copies,
-        shared=SharedLanes(base.store, yields, base.clock.now_ms),
+        shared=ContestedLanes(base.store, yields, base.clock.now_ms),
     )
 
 

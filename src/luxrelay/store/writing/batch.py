@@ -28,7 +28,7 @@ from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._released import RunChanges
-from luxrelay.store._room import Standing, crowds_bytes, overflow_bytes
+from luxrelay.store._room import RoomClaim, crowds_bytes, overflow_bytes
 from luxrelay.store._routes import accepted_by
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.displaced.changes import DisplacedChanges
@@ -233,7 +233,7 @@ class PendingWrite:
         freed = sum([layout.charge_bytes(layout.decode_row(rows[gone])) for gone in leaving])
         standing = self._standing(message)
         # A queue first deletes its finished jobs.
-        has_receipt = message.replicated or standing is Standing.ACKNOWLEDGED
+        has_receipt = message.replicated or standing is RoomClaim.ACKNOWLEDGED
         exempt = has_receipt and state.parent in self.overfull
         if not self._fits(state, charge - freed, standing, exempt=exempt):
             self.equivocations = known_equivocations  # the message may come again and fit
@@ -648,17 +648,17 @@ class PendingWrite:
     def _is_thinned(self, slot: bytes) -> bool:
         return self._slices.get(layout.THINNED, slot) is not None
 
-    def _standing(self, message: IncomingMessage) -> Standing:
+    def _standing(self, message: IncomingMessage) -> RoomClaim:
         if not self._config.closed_network:
-            return Standing.PLAIN
+            return RoomClaim.PLAIN
         if isinstance(message, ClientMessage):
-            return Standing.ACKNOWLEDGED if isinstance(message, OwnMessage) else Standing.CLIENT
+            return RoomClaim.ACKNOWLEDGED if isinstance(message, OwnMessage) else RoomClaim.CLIENT
         # A partner has a share of the room, and keeps what does not fit.
         is_partners = message.header.namespace_id in self._ledger.quotas.foreign
-        return Standing.ACKNOWLEDGED if message.replicated and not is_partners else Standing.PLAIN
+        return RoomClaim.ACKNOWLEDGED if message.replicated and not is_partners else RoomClaim.PLAIN
 
     def _fits(
-        self, state: NamespaceState, growth: int, standing: Standing, *, exempt: bool
+        self, state: NamespaceState, growth: int, standing: RoomClaim, *, exempt: bool
     ) -> bool:
         """Return True if ``growth`` more bytes fit; otherwise `shortage` names the limit.
 
@@ -679,27 +679,27 @@ class PendingWrite:
         self.shortage = None if lack is None else Shortage(lack, account)
         return lack is None
 
-    def _has_lane(self, account: NamespaceId, standing: Standing) -> bool:
+    def _has_lane(self, account: NamespaceId, standing: RoomClaim) -> bool:
         free = self._config.namespaces_max - self._lanes
-        if standing is Standing.CLIENT and self._ledger.quotas.crowds_lanes(account, free):
+        if standing is RoomClaim.CLIENT and self._ledger.quotas.crowds_lanes(account, free):
             return False
         return free > 0
 
     def _fits_quota(
-        self, state: NamespaceState, account: NamespaceId, growth: int, standing: Standing
+        self, state: NamespaceState, account: NamespaceId, growth: int, standing: RoomClaim
     ) -> bool:
         free = self._free_bytes_of(account) - self._growth.get(account, 0)
-        if standing is Standing.PLAIN or self._ledger.quotas.evicts(account):
+        if standing is RoomClaim.PLAIN or self._ledger.quotas.evicts(account):
             return growth <= free
-        if standing is Standing.CLIENT:
+        if standing is RoomClaim.CLIENT:
             return growth <= free and not crowds_bytes(state.size_bytes, free)
         return growth <= free or account not in self._config.queues
 
-    def _fits_store(self, state: NamespaceState, growth: int, standing: Standing) -> bool:
+    def _fits_store(self, state: NamespaceState, growth: int, standing: RoomClaim) -> bool:
         free = self._store_free - self._size_bytes
-        if standing is Standing.PLAIN or self._config.when_full is WhenFull.EVICT:
+        if standing is RoomClaim.PLAIN or self._config.when_full is WhenFull.EVICT:
             return growth <= free
-        if standing is Standing.CLIENT:
+        if standing is RoomClaim.CLIENT:
             return growth <= free and not crowds_bytes(state.size_bytes, free)
         return growth <= free + overflow_bytes(self._config.max_storage_bytes)
 

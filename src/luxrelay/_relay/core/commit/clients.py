@@ -19,7 +19,7 @@ from luxrelay._relay.core.commit.batch import Batch, Checked, Commit, Origin
 from luxrelay._relay.core.commit.payload_limit import PayloadLimit
 from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.commit.receipts import ReceiptIssuer
-from luxrelay._relay.core.commit.shared_lanes import SharedLanes
+from luxrelay._relay.core.commit.shared_lanes import ContestedLanes
 from luxrelay._relay.core.commit.startup import StartupBarrier
 from luxrelay._relay.core.fitness.assessment import RETRY_MS, Fitness
 from luxrelay._relay.core.fitness.rules import DISK_FULL
@@ -90,7 +90,7 @@ class ClientIngest:
         hosted: HostedNamespaces,
         clock_ms: Callable[[], int],
         only_copies: OnlyCopyGuard | None = None,
-        shared: SharedLanes | None = None,
+        shared: ContestedLanes | None = None,
     ) -> None:
         self._shared = shared
         self.only_copies = only_copies

@@ -1,4 +1,4 @@
-"""`SharedLanes`: the rules that let several processes write with one key.
+"""`ContestedLanes`: the rules that let several processes write with one key.
 
 Theory of operation
 -------------------
@@ -81,7 +81,7 @@ class _Turns:
         return None
 
 
-class SharedLanes:
+class ContestedLanes:
     """Any thread may call it.
 
     Args:

@@ -1,4 +1,4 @@
-"""`Run`: the state of one run of a streaming query, from its start until it stops. Pure."""
+"""`StreamRun`: the state of one run of a streaming query, from its start until it stops. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Running(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class StreamRun:
     """Only `RelayStreamReader` replaces it; the planners get it as an argument."""
 
     first: frozenset[str] | None = None

@@ -35,7 +35,7 @@ from luxrelay.archive.source._planning.evidence import (
     without_hidden,
 )
 from luxrelay.archive.source._planning.reporting import backlog
-from luxrelay.archive.source._planning.run import Run
+from luxrelay.archive.source._planning.run import StreamRun
 from luxrelay.archive.source._planning.selection import (
     refuse_other_source,
     warning_of_changes,
@@ -121,7 +121,7 @@ class EndPlanner:
         """The relays that list heads but fail to show messages, also in a planning that failed."""
         return self._unreadable
 
-    def first_position(self, run: Run) -> tuple[Position, frozenset[str]]:
+    def first_position(self, run: StreamRun) -> tuple[Position, frozenset[str]]:
         """Return where a new query begins, and the relays that are down."""
         options, view = self._options, self._view
         survey = view.survey() if run.fixed else view.resolved_survey()
@@ -139,7 +139,7 @@ class EndPlanner:
         first = replace(first, owed=tuple(unseen), began=began)
         return past_hidden(options, survey, first), down
 
-    def latest(self, run: Run) -> Planning:
+    def latest(self, run: StreamRun) -> Planning:
         """Plan the empty first batch of ``startingOffsets=latest``."""
         options, view = self._options, self._view
         survey = view.survey()
@@ -159,7 +159,7 @@ class EndPlanner:
         return Planning(self._with_lanes(newest, survey), survey)
 
     def next_end(
-        self, start: Position, limit: ReadLimit | None, run: Run, *, keeps_owed: bool
+        self, start: Position, limit: ReadLimit | None, run: StreamRun, *, keeps_owed: bool
     ) -> Planning:
         """Plan the next batch; with ``keeps_owed`` it leaves owed messages to a later one."""
         view = self._view
@@ -188,7 +188,7 @@ class EndPlanner:
             found += [(relay, time_ms) for time_ms in times if time_ms > known_ms]
         return found
 
-    def _stays_idle(self, idle: _Idle, run: Run) -> bool:
+    def _stays_idle(self, idle: _Idle, run: StreamRun) -> bool:
         """Return whether nothing but the time has changed since a planning that found nothing."""
         start, now_ms = idle.start, self._view.surveyor.now_ms
         if self._news(start) != idle.news or self._is_stale(start, now_ms, idle.retention_ms, run):
@@ -199,7 +199,7 @@ class EndPlanner:
             self._complete_ms = now_ms
         return True
 
-    def _is_stale(self, start: Position, now_ms: int, retention_ms: int, run: Run) -> bool:
+    def _is_stale(self, start: Position, now_ms: int, retention_ms: int, run: StreamRun) -> bool:
         # A run that is to end makes no second empty batch, however slow the first one was.
         is_done = self._view.surveyor.horizon is None or (run.fixed and run.has_batch)
         return not is_done and is_stale(start, now_ms, retention_ms)
@@ -219,7 +219,7 @@ class EndPlanner:
         start: Position,
         listed: Survey,
         limit: ReadLimit | None,
-        run: Run,
+        run: StreamRun,
         *,
         keeps_owed: bool,
     ) -> Planning:
@@ -277,7 +277,7 @@ class EndPlanner:
             return view_of(options, view.forks.applied(start, survey), survey)
         return found
 
-    def _behind(self, start: Position, end: Position, facts: Facts, run: Run) -> int:
+    def _behind(self, start: Position, end: Position, facts: Facts, run: StreamRun) -> int:
         """Return the lag after a batch."""
         if self._options.deliver != "rows":  # `ingest` reports its lag in the audit
             return 0
@@ -289,7 +289,7 @@ class EndPlanner:
             return max(behind, backlog(facts.reach, {**start.lasts, **self._available}))
         return behind
 
-    def _finished(self, start: Position, batch: JudgedBatch, run: Run) -> JudgedBatch | None:
+    def _finished(self, start: Position, batch: JudgedBatch, run: StreamRun) -> JudgedBatch | None:
         """Return a batch with its complete offset, checked; None if that is not worth saving."""
         options, view = self._options, self._view
         begin, step, facts, survey, *_ = batch
@@ -316,7 +316,9 @@ class EndPlanner:
         end = replace(end, policies=view.policies(start, end, survey))
         return batch._replace(step=step._replace(end=end))
 
-    def _after_last_batch(self, end: Position, survey: Survey, facts: Facts, run: Run) -> Position:
+    def _after_last_batch(
+        self, end: Position, survey: Survey, facts: Facts, run: StreamRun
+    ) -> Position:
         """Return an end with a missed period if the last batch's tasks may have lacked rows."""
         options, ran = self._options, run.running and run.running.batch
         if not ran or options.fail_on_data_loss or options.deliver != "rows":
@@ -343,7 +345,7 @@ class EndPlanner:
         return with_missed(end, since_ms, ran.facts.now_ms + SKEW_MS)
 
     def _with_unseen_lanes(
-        self, start: Position, end: Position, facts: Facts, run: Run
+        self, start: Position, end: Position, facts: Facts, run: StreamRun
     ) -> tuple[Position, int]:
         """Return an end with a missed period if lanes may have come and gone, and its new time."""
         if self._view.surveyor.horizon is None:
@@ -375,7 +377,9 @@ class EndPlanner:
             return {}, 0
         return self._view.bound.limit(start, target, survey, listed.down, self._view.now_ms())
 
-    def _with_contests(self, start: Position, end: Position, survey: Survey, run: Run) -> Position:
+    def _with_contests(
+        self, start: Position, end: Position, survey: Survey, run: StreamRun
+    ) -> Position:
         # `ingest` removes duplicates by content, and needs no record of contests.
         if self._options.deliver == "tasks":
             return end

@@ -29,7 +29,7 @@ from luxrelay.archive.source._planning.bounds import LATEST
 from luxrelay.archive.source._planning.corrections import Corrections
 from luxrelay.archive.source._planning.evidence import stream_reader
 from luxrelay.archive.source._planning.reporting import backlog
-from luxrelay.archive.source._planning.run import Run, Running
+from luxrelay.archive.source._planning.run import Running, StreamRun
 from luxrelay.archive.source._planning.selection import require_same_rows, warning_of_rows
 from luxrelay.archive.source._planning.stream_ends import EndPlanner, Planning
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch, TaskPlanner
@@ -81,7 +81,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             options = replace(options, outage_ms=OUTAGE_MS)
         self._options = options
         self._columns = offered_columns(options) if columns is None else columns
-        self._run = Run()
+        self._run = StreamRun()
         self._make_planners()
         self._corrections = Corrections(options.relays)
         self._initial: Offsets | None = None
