@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import math
 from bisect import insort
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -96,7 +97,7 @@ class LocalLog:
         self._pending: dict[str, None] = {}
         self._bodies: dict[str, bytes] = {}
         self._body_bytes = 0
-        self._floors: dict[str, Place] = {}
+        self._floors: OrderedDict[str, Place] = OrderedDict()
         """Each sender's last forgotten entry; the one that was raised last is last."""
         self._common_floor: Place = (-1, "")
 
@@ -241,7 +242,7 @@ class LocalLog:
                     self._floors[sender] = floor
                 else:
                     self._common_floor = floor
-        self._floors = dict(sorted(self._floors.items(), key=lambda each: each[1]))
+        self._floors = OrderedDict(sorted(self._floors.items(), key=lambda each: each[1]))
         places = sorted((entry.lamport, name) for name, entry in self._entries.items())
         self._order = [place for place in places if not self._entries[place[1]].pending]
         self._pending = {name: None for _, name in places if self._entries[name].pending}
