@@ -64,8 +64,8 @@ def expire(relay):
 STARTS = [{}, {"startingOffsets": "latest"}, {"startingTimestamp": str(SIGNED_MS + 30_000)}]
 
 
-@pytest.mark.parametrize("second", STARTS, ids=str)
-@pytest.mark.parametrize("first", STARTS[:2], ids=str)
+@pytest.mark.parametrize("second", STARTS, ids=",".join)
+@pytest.mark.parametrize("first", STARTS[:2], ids=",".join)
 def test_an_interrupted_first_batch_keeps_its_start(east, first, second):
     old = send(east, 1, 3)
     end = PlannedStream(options(east, **first)).plan()
