@@ -41,6 +41,11 @@ _FLOOR: Final = Struct(">20sQ")
 _U16: Final = Struct(">H")
 
 
+def parts_for(entries: int) -> int:
+    """Return the number of parts of a closure with so many floors and ids."""
+    return max(1, -(-entries // ENTRIES_MAX))
+
+
 class Closure(NamedTuple):
     """A complete closure, assembled from its signed parts."""
 
@@ -53,10 +58,15 @@ class Closure(NamedTuple):
     listed: frozenset[bytes]
     """Content ids."""
 
+    @property
+    def part_count(self) -> int:
+        """How many parts `sign` makes of it."""
+        return parts_for(len(self.floors) + len(self.listed))
+
     def sign(self, key: SigningKey, network: str, namespace_id: NamespaceId) -> list[ClosurePart]:
         """Return the signed parts; raises `PolicyError` if there are too many."""
         floors, ids = sorted(self.floors.items()), sorted(self.listed)
-        starts = range(0, max(1, len(floors) + len(ids)), ENTRIES_MAX)
+        starts = range(0, self.part_count * ENTRIES_MAX, ENTRIES_MAX)
         if len(starts) > PARTS_MAX:
             raise PolicyError(
                 f"the lanes have {len(ids):,} messages, and closures list at most "

@@ -21,6 +21,7 @@ from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.lanes.lane import KEPT_IN_OUTBOX
 from luxrelay.client._core.topics import UnnamedTopic
 from luxrelay.client._sender import sender_key
 from luxrelay.client.connection import CONNECT_S, Connection, config_folder, file_errors
@@ -107,9 +108,8 @@ def relay_with_warnings(arguments: argparse.Namespace) -> Iterator[Connection]:
     except PublishError as error:
         error.where = at_exit(error.where)
         if "queue" in error.hint:  # the advice is for a program that goes on
-            error.hint = "unanswered messages may have been stored"
-            if (getattr(arguments, "replicas", None) or 1) > 1 and arguments.state is None:
-                error.hint += "; the next run with this key and --replicas completes them"
+            kept = f"; {KEPT_IN_OUTBOX}" if KEPT_IN_OUTBOX in error.hint else ""
+            error.hint = f"unanswered messages may have been stored{kept}"
         raise
     except ClientUnreachableError as error:
         more = "`luxrelay dev` starts a relay, `luxrelay context` shows which one is used"

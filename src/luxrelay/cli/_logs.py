@@ -261,8 +261,8 @@ def _ship_spool(
         key, key_file = _key_of(spool, destination, arguments.key)
     address = "" if key is None else _address(key)
     destination = replace(destination, sender=address, key_file=key_file)
-    # A spool does not say whether its 1 was asked for, so that is left to the relays.
-    replicas = destination.replicas if destination.replicas > 1 else arguments.replicas
+    is_chosen = destination.replicas > 1 or destination.one_disk
+    replicas = destination.replicas if is_chosen else arguments.replicas
     sender = make_sender(key, replicas=replicas, trusted_relays=destination.trusted_relays)
     if destination.encrypted or arguments.encrypted:
         sender.encrypted.add(destination.topic)

@@ -18,7 +18,7 @@ from typing import Any
 
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId, NamespacePolicy, SigningKey
-from luxrelay.bus._closure import Closure
+from luxrelay.bus._closure import PARTS_MAX, Closure, parts_for
 from luxrelay.bus._policy_file import DOCUMENTS_MAX
 from luxrelay.bus._validity import stays_open
 from luxrelay.bus.authorization import identity_access
@@ -34,7 +34,7 @@ from luxrelay.cli.arguments import (
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.client import Checks, Query, RelayClient
-from luxrelay.errors import ClientRemoteError, UsageError
+from luxrelay.errors import ClientRemoteError, PolicyError, UsageError
 
 
 def register(actions: SubParsers) -> None:
@@ -70,6 +70,7 @@ def _close(arguments: argparse.Namespace) -> int:
         if not identity_access(policy.owner, key.public_field):
             raise UsageError("the key is not the policy's owner", where=str(arguments.key))
         closure = survey(clients, name, policy, strict=arguments.strict)
+        require_room(closure.part_count, PARTS_MAX - parts_used(clients, name))
         answer = publish_closure(clients, closure, key, name)
     print(
         f"closed the lanes that version {policy.version} does not list; "
@@ -90,6 +91,28 @@ def each_relay(arguments: argparse.Namespace, stack: ExitStack) -> dict[str, Rel
     for client in clients.values():
         client.checks = Checks(signatures=False)  # listing a forged message makes nothing valid
     return clients
+
+
+def parts_used(clients: Mapping[str, RelayClient], name: NamespaceId) -> int:
+    """Return how many parts the topic's complete closures have at least."""
+    try:
+        return max(
+            sum(parts_for(each["messages"]) for each in client.policy(name).get("closures", ()))
+            for client in clients.values()
+        )
+    except (LookupError, TypeError) as error:
+        raise ClientRemoteError("the answer is not a policy", where="closures") from error
+
+
+def require_room(needed: int, available: int) -> None:
+    """Refuse a closure that does not fit: its first parts would use up the rest for good."""
+    if needed > available:
+        raise PolicyError(
+            f"this needs {needed:,} of the topic's {PARTS_MAX} closure parts, and "
+            f"{max(0, available)} are available; no closure was published",
+            where="closure",
+            hint="stop the key, and repeat this when more of its messages have expired",
+        )
 
 
 def publish_closure(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from luxrelay.bus import NamespaceId, SigningKey, sender_address
 from luxrelay.bus._closure import PARTS_MAX, Closure
@@ -27,7 +27,7 @@ from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, Writers
 from luxrelay.bus.registry import RegistryConfig
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.cli._deadline import Deadline
-from luxrelay.cli._policy_close import each_relay, publish_closure, survey
+from luxrelay.cli._policy_close import each_relay, parts_used, publish_closure, require_room, survey
 from luxrelay.cli._policy_relay import print_versions
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -47,6 +47,8 @@ from luxrelay.errors import BusArgumentError, PolicyError, UsageError
 _PAGES_MAX: Final = VERSIONS_MAX + PARTS_MAX
 _CLOCK_MARGIN_MS: Final = 5_000
 """For a relay whose clock is behind ours."""
+_RESERVED_PARTS: Final = 32
+"""Closure parts that a routine replacement leaves for `policy close` after a theft."""
 Relays = Mapping[str, RelayClient]
 
 
@@ -83,6 +85,11 @@ def register(actions: SubParsers) -> None:
         help="give up after so long, and leave both keys listed (default %(default)s)",
     )
     parser.add_argument(
+        "--allow-unused",
+        action="store_true",
+        help="retire the old key even if the relays have no message of the new one",
+    )
+    parser.add_argument(
         "--close-others",
         action="store_true",
         help="accept that the messages of other removed writers become invalid at the relays",
@@ -102,38 +109,85 @@ def _run(arguments: argparse.Namespace) -> int:
         assert known.newest is not None
         document = known.newest.document
         _check(document, old, new, key)
-        # A closure closes the lanes of all senders that its version does not list.
-        others = survey(relays, name, document.policy).listed
-        if (count := sum(not known.lists(each) for each in others)) and not arguments.close_others:
-            raise UsageError(
-                f"the topic has {count:,} messages of other senders that the policy does not list",
-                hint="keep them valid with `luxrelay policy close`, or add --close-others",
-            )
-        if not any(_address(each) == _address(new) for each in document.policy.writers):
-            document = _publish(relays, document, _listing(document.policy, new), key)
-        print("luxrelay: the new key may publish; waiting for the old one to stop", file=sys.stderr)
-        without_old = _without(document.policy, old)
-        of_old = partial(_removed_by, relays, name, document.policy, without_old)
-        _await_end_of_grace(document)
-        closure = _when_quiet(arguments, of_old)
-        if closure.listed:
-            admitting = closure._replace(policy_hash=document.policy.policy_hash)
-            publish_closure(relays, admitting, key, name)
-        document = _publish(relays, document, without_old, key)
-        print("luxrelay: the old key is removed; closing its lane in a minute", file=sys.stderr)
-        _await_end_of_grace(document)
-        final = of_old()
-        late = final.listed - closure.listed
-        answer = publish_closure(relays, final._replace(listed=late), key, name)
-        if late:
-            raise PolicyError(
-                f"the key is retired, but published {len(late):,} messages after its removal; "
-                "they are valid now, and a reader may have refused them before",
-                hint="look for them among the dead letters",
-            )
+        free = PARTS_MAX - max(len(known.closures), parts_used(relays, name))
+        if not _lists(document.policy, old):
+            closure = _left_to_close(relays, known, document, old)
+            _check_others(arguments, relays, known, document.policy)
+            answer = publish_closure(relays, closure._replace(listed=frozenset()), key, name)
+        else:
+            _check_others(arguments, relays, known, document.policy)
+            available = free - _RESERVED_PARTS
+            both = document.policy
+            if not _lists(both, new):
+                both = _listing(both, new)
+            # One part more, for the last closure.
+            require_room(_messages_of(relays, name, both, old).part_count + 1, available)
+            if both is not document.policy:
+                document = _publish(relays, document, both, key)
+            words = "the new key may publish; waiting until it does, and the old one has stopped"
+            print(f"luxrelay: {words}", file=sys.stderr)
+            _await_end_of_grace(document)
+            of_key = partial(_messages_of, relays, name, document.policy)
+            closure = _when_replaced(arguments, partial(of_key, old), partial(of_key, new))
+            require_room(closure.part_count + 1, available)
+            answer = _retire(relays, document, old, closure, key)
     print(f"retired the old key; its {len(closure.listed):,} messages stay valid", file=sys.stderr)
     print_versions(arguments, answer)
     return 0
+
+
+def _check_others(
+    arguments: argparse.Namespace, relays: Relays, known: OwnerPolicy, policy: NamespacePolicy
+) -> None:
+    """Refuse to void messages unasked: a closure closes the lanes of all unlisted senders."""
+    others = survey(relays, known.topic, policy).listed
+    if (count := sum(not known.lists(each) for each in others)) and not arguments.close_others:
+        raise UsageError(
+            f"the topic has {count:,} messages of other senders that the policy does not list",
+            hint="keep them valid with `luxrelay policy close`, or add --close-others",
+        )
+
+
+def _retire(
+    relays: Relays, document: SignedPolicy, old: Identity, closure: Closure, key: SigningKey
+) -> dict[str, Any]:
+    """List the old key's messages, remove it and close its lane; return the last relay's answer."""
+    name, policy = document.namespace_id, document.policy
+    if closure.listed:
+        publish_closure(relays, closure._replace(policy_hash=policy.policy_hash), key, name)
+    document = _publish(relays, document, _without(policy, old), key)
+    print("luxrelay: the old key is removed; closing its lane in a minute", file=sys.stderr)
+    _await_end_of_grace(document)
+    final = _messages_of(relays, name, policy, old)
+    late = final.listed - closure.listed
+    answer = publish_closure(relays, final._replace(listed=late), key, name)
+    if late:
+        raise PolicyError(
+            f"the key is retired, but published {len(late):,} messages after its removal; "
+            "they are valid now, and a reader may have refused them before",
+            hint="look for them among the dead letters",
+        )
+    return answer
+
+
+def _left_to_close(
+    relays: Relays, known: OwnerPolicy, document: SignedPolicy, old: Identity
+) -> Closure:
+    """Return the messages of a key that an interrupted run has listed and removed.
+
+    Anything else may be a mistyped or a revoked key, whose messages must not become valid unasked.
+    """
+    policy = document.policy
+    _await_end_of_grace(document)
+    closure = _removed_by(relays, known.topic, _listing(policy, old), policy)
+    if not (closure.listed and all(map(known.lists, closure.listed))):
+        raise UsageError(
+            f"version {policy.version} does not list this key",
+            where="--old",
+            hint="if an interrupted run has removed it, finish with `luxrelay policy close`, "
+            "which makes all stored messages of unlisted senders valid",
+        )
+    return closure
 
 
 def _identity(text: str, option: str) -> Identity:
@@ -147,6 +201,10 @@ def _identity(text: str, option: str) -> Identity:
 
 def _address(writer: Identity) -> bytes | None:
     return key_address(writer.value) if writer.type is IdentityType.RAW_KEY else writer.value
+
+
+def _lists(policy: NamespacePolicy, writer: Identity) -> bool:
+    return _address(writer) in map(_address, policy.writers)
 
 
 def _verified_policy(relays: Relays, name: NamespaceId, key: SigningKey) -> OwnerPolicy:
@@ -174,7 +232,7 @@ def _check(document: SignedPolicy, old: Identity, new: Identity, key: SigningKey
         raise UsageError("the policy has no list of writers")
     if _address(old) == _address(new):
         raise UsageError("the two keys are the same", where="--new")
-    if _address(old) not in map(_address, policy.writers):
+    if not (_lists(policy, old) or _lists(policy, new)):
         raise UsageError(f"version {policy.version} does not list this key", where="--old")
     if document.activation_ms > _now_ms() or document.activation_seq:
         what = f"version {policy.version} starts at a later time, or at a sequence"
@@ -205,6 +263,13 @@ def _publish(
     return document
 
 
+def _messages_of(
+    relays: Relays, name: NamespaceId, policy: NamespacePolicy, writer: Identity
+) -> Closure:
+    """Return the closure of a writer's messages, under the version that would remove it."""
+    return _removed_by(relays, name, policy, _without(policy, writer))
+
+
 def _removed_by(
     relays: Relays, name: NamespaceId, current: NamespacePolicy, following: NamespacePolicy
 ) -> Closure:
@@ -215,20 +280,31 @@ def _removed_by(
     return closure._replace(listed=closure.listed - others)
 
 
-def _when_quiet(arguments: argparse.Namespace, of_old: Callable[[], Closure]) -> Closure:
-    """Return the closure of the old key's messages once there are no new ones."""
+def _when_replaced(
+    arguments: argparse.Namespace, of_old: Callable[[], Closure], of_new: Callable[[], Closure]
+) -> Closure:
+    """Return the closure of the old key's messages once only the new key publishes."""
     deadline = Deadline(arguments.wait_s)
+    # Silence alone proves nothing: a service may publish rarely, and not be redeployed yet.
+    while not (arguments.allow_unused or of_new().listed):
+        if not deadline.pause(0):
+            raise UsageError(
+                "the new key has published nothing, so both keys stay listed",
+                hint="deploy it and give this command again, or add --allow-unused",
+            )
+        time.sleep(arguments.quiet_s)
     closure = of_old()
-    while deadline.pause(0):
+    while True:
         time.sleep(arguments.quiet_s)
         before = closure
         closure = of_old()
         if closure.listed <= before.listed:
             return closure
-    raise UsageError(
-        "the old key is still publishing, so both keys stay listed",
-        hint="stop it, and give this command again",
-    )
+        if not deadline.pause(0):
+            raise UsageError(
+                "the old key is still publishing, so both keys stay listed",
+                hint="stop it, and give this command again",
+            )
 
 
 def _await_end_of_grace(document: SignedPolicy) -> None:

@@ -135,6 +135,7 @@ class LogHandler(logging.Handler):
             sender="" if key is None else sender_address(sender.key.public_field).hex(),
             key_file=self._key_file,
             replicas=replicas or 1,
+            one_disk=replicas == 1,
             trusted_relays=tuple(sender.trusted_relays),
             withhold_topics=connection.withhold_topics,
             bound_network=connection.bound_network,

@@ -11,7 +11,9 @@ from ports import held_port
 
 from luxrelay._base.os.files import DISK
 from luxrelay.cli.main import main
+from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._logs import batch
 
 from .conftest import started
 from .test_host_programs import run
@@ -116,6 +118,38 @@ def test_a_handler_does_not_ship_records_that_need_more_replicas(audit, relay, t
     capfd.readouterr()
     audit(topic, relay, replicas=2, wait_s=0)[1].flush()
     assert "1 log records" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("replicas", [None, 1])
+def test_the_batch_is_synced_if_the_relays_default_to_two(
+    audit, relay, topic, monkeypatch, eventually, *, replicas
+):
+    saves, save = [], batch.SpoolBatch.save
+
+    def noting(self, state, *, durably):
+        saves.append(durably)
+        save(self, state, durably=durably)
+
+    monkeypatch.setattr(ClientCore, "announced_replicas", lambda *_: 2)
+    monkeypatch.setattr(batch.SpoolBatch, "save", noting)
+    audit(topic, relay, replicas=replicas, wait_s=0)[0].info("one")
+    eventually(lambda: saves)
+    assert saves[0] == (replicas is None)
+
+
+def test_a_handler_with_one_replica_does_not_ship_a_default_handlers_records(
+    audit, relay, topic, monkeypatch
+):
+    monkeypatch.setattr(ClientCore, "announced_replicas", lambda *_: 2)
+    logger, default = audit(topic, relay, wait_s=0)
+    logger.info("twice")
+    default.close()
+    logger.removeHandler(default)
+    _, single = audit(topic, relay, replicas=1)
+    logger.info("once")
+    single.flush()
+    assert "once" in texts_in(relay, topic)
+    assert (default._spool().count(), single._spool().count()) == (1, 0)
 
 
 @pytest.mark.long

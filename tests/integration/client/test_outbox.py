@@ -21,6 +21,7 @@ from luxrelay import Client, LaneSigner, connect
 from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, PublisherConfig
+from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
 from luxrelay.client._sender import sender_key
@@ -214,10 +215,28 @@ def test_a_close_keeps_what_may_be_stored_and_returns_the_rest(
         eventually(lambda: publisher.stats.retries)
         with pytest.raises(PublishError, match="1 unanswered, 1 queued") as caught, publisher:
             publisher.publish(ROOM, "queued")
+    assert str(caught.value).count("kept in the outbox") == 1
     with machine.open() as publisher:
         for payload in caught.value.payloads:
             publisher.send(ROOM, payload)
     assert machine.stored() == {1: b"sent", 2: b"queued"}
+
+
+def test_a_failed_pub_says_that_the_next_run_sends_its_message(machine, monkeypatch, capsys):
+    async def lost(*_, **__):
+        raise ClientUnreachableError("the link is cut")
+
+    monkeypatch.setattr(ClientCore, "announced_replicas", lambda *_: 2)
+    relay = machine.connect()
+    monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
+    sender_key("key.pem")
+    options = ["--key", "key.pem", "--gateway", ",".join(relay.urls)]
+    with monkeypatch.context() as patch:
+        patch.setattr(MultiplexedRelay, "submit", lost)
+        assert main(["pub", ROOM, "first", "--wait-max-s", "2", *options]) == 1
+    assert "kept in the outbox and will be sent by the next run" in capsys.readouterr().err
+    assert main(["pub", ROOM, "second", *options]) == 0
+    assert machine.stored() == {1: b"first", 2: b"second"}
 
 
 @pytest.mark.parametrize("fault", ["no folder", "full"])

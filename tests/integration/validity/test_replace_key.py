@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from luxrelay import Client, connect
-from luxrelay.cli import _policy_replace
+from luxrelay.cli import _policy_close, _policy_replace
 from luxrelay.cli.main import main
 from luxrelay.client import RelayClient
 from luxrelay.errors import PublishError
@@ -21,6 +21,7 @@ from .test_policy_spread import TOPIC, Relay
 
 pytestmark = pytest.mark.slow
 OWNERS = {TOPIC: address(OWNER)}
+UNUSED = "--allow-unused"
 
 
 class Firm:
@@ -41,6 +42,10 @@ class Firm:
         keys = "--old", address(old).hex(), "--new", address(new).hex(), "--key", str(self.key)
         where = "--topic", TOPIC, "--gateway", self.relay.at.gateway
         return main(["policy", "replace-key", *where, *keys, *more])
+
+    def closures(self):
+        with self.connection.client() as client:
+            return [each["messages"] for each in client.policy(NAMESPACE)["closures"]]
 
     def counted(self):
         with Client(self.connection, owners=OWNERS) as client:
@@ -80,13 +85,13 @@ def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monke
     firm.publish(STAYS, "a")
     firm.while_waiting = lambda: last and firm.publish(STAYS, last.pop())
 
-    assert firm.replace(STAYS, JOINS) == 0
+    assert firm.replace(STAYS, JOINS, UNUSED) == 0
 
     assert seen == [["a"], ["a", "b"], ["a", "b"], ["a", "b"]]
     with pytest.raises(PublishError, match="1003"):
         firm.publish(STAYS, "too late")
     firm.publish(JOINS, "c")
-    assert firm.replace(JOINS, STAYS + 100) == 0
+    assert firm.replace(JOINS, STAYS + 100, UNUSED) == 0
     with Client(firm.connection, owners=OWNERS) as client:
         jobs = client.subscribe(TOPIC, group="workers")
         assert sorted(jobs.receive(120).text for _ in range(3)) == ["a", "b", "c"]
@@ -95,7 +100,7 @@ def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monke
 def test_a_key_that_goes_on_publishing_is_not_retired(firm, capsys):
     firm.while_waiting = lambda: firm.publish(STAYS, "more")
 
-    assert firm.replace(STAYS, JOINS, "--wait-s", "1") == 1
+    assert firm.replace(STAYS, JOINS, UNUSED, "--wait-s", "1") == 1
 
     assert "both keys stay listed" in capsys.readouterr().err
     firm.publish(STAYS, "old")
@@ -113,6 +118,56 @@ def test_a_revoked_key_stays_revoked(firm, capsys):
     errors = capsys.readouterr().err
     assert "does not list this key" in errors
     assert "--close-others" in errors
-    assert firm.replace(STAYS, JOINS, "--close-others") == 0
+    assert firm.replace(STAYS, JOINS, "--close-others", UNUSED) == 0
 
+    assert firm.replace(OUTSIDER, JOINS) == 1  # it is not taken for an interrupted run
+
+    assert "policy close" in capsys.readouterr().err
     assert firm.counted() == ["honest"]
+
+
+def test_a_silent_key_is_retired_only_once_the_new_one_has_published(firm, capsys):
+    firm.publish(STAYS, "a")
+    firm.while_waiting = lambda: time.sleep(0.3)
+
+    assert firm.replace(STAYS, JOINS, "--wait-s", "1") == 1
+
+    assert "the new key has published nothing" in capsys.readouterr().err
+    firm.publish(STAYS, "b")
+    firm.while_waiting = lambda: firm.publish(JOINS, "new")
+    assert firm.replace(STAYS, JOINS, "--quiet-s", "1") == 0
+    assert sorted(firm.closures()) == [0, 2]
+
+
+def test_an_interrupted_run_can_be_repeated(firm):
+    def interrupt():
+        if firm.closures():
+            raise KeyboardInterrupt
+
+    firm.publish(STAYS, "a")
+    firm.while_waiting = interrupt
+    assert firm.replace(STAYS, JOINS, UNUSED) != 0
+    assert firm.closures() == [1]
+    firm.while_waiting = lambda: None
+
+    assert firm.replace(STAYS + 100, JOINS) == 1  # a mistyped key
+    assert firm.replace(STAYS, JOINS) == 0
+
+    assert (sorted(firm.closures()), firm.counted()) == ([0, 1], ["a"])
+
+
+def test_a_closure_that_does_not_fit_is_not_begun(firm, monkeypatch, capsys):
+    monkeypatch.setattr("luxrelay.bus._closure.ENTRIES_MAX", 2)
+    monkeypatch.setattr(_policy_replace, "_RESERVED_PARTS", 251)
+    firm.publish(STAYS, "a", "b", "c")
+    firm.publish(OUTSIDER, "d", "e", "f")
+    assert firm.replace(STAYS, JOINS, UNUSED) == 0
+
+    assert firm.replace(OUTSIDER, JOINS, UNUSED) == 1
+    assert "needs 3 of the topic's 256 closure parts, and 2 are" in capsys.readouterr().err
+    monkeypatch.setattr(_policy_close, "PARTS_MAX", 4)
+    where = "--topic", TOPIC, "--gateway", firm.relay.at.gateway
+    assert main(["policy", "close", *where, "--key", str(firm.key)]) == 1
+    assert "no closure was published" in capsys.readouterr().err
+
+    assert sorted(firm.closures()) == [0, 3]

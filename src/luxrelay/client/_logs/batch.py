@@ -9,6 +9,7 @@ have to be saved in one step.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -127,7 +128,9 @@ class SpoolBatch:
 class BatchRecorder(Recorder):
     """Saves a lane's unsent messages in a `SpoolBatch`, in place of a state file or an outbox."""
 
-    def __init__(self, backlog: PublishBacklog, *, durably: bool, key_file: str) -> None:
+    def __init__(
+        self, backlog: PublishBacklog, *, durably: Callable[[], bool], key_file: str
+    ) -> None:
         super().__init__(backlog)
         self._durably, self._is_open, self.has_files = durably, False, True
         self.batch: SpoolBatch | None = None
@@ -211,4 +214,4 @@ class BatchRecorder(Recorder):
         if batch is not None and (self._is_open or (batch.state is None and not batch.ends)):
             state = encode_state(backlog.spent + 1, backlog.unfinished())
             state |= self._network.to_json() | {"lane": backlog.signer.namespace_id.hex()}
-            batch.save(state, durably=self._durably)
+            batch.save(state, durably=self._durably())

@@ -45,7 +45,9 @@ class LogDestination:
     """The address of the handler's key; empty if the spool has the key."""
     key_file: str = ""
     replicas: int = 1
-    """1 also for a handler that leaves the number to the relays, so that both find one spool."""
+    """1 also for a handler that leaves the number to the relays, as in existing spools."""
+    one_disk: bool = False
+    """The handler has asked for 1."""
     trusted_relays: Sequence[str] = ()
     withhold_topics: bool = False
     bound_network: str | None = None
@@ -62,6 +64,8 @@ class LogDestination:
         identity += [self.withhold_topics, self.bound_network]
         if self.encrypted:  # or its turn would ship the clear text of other handlers
             identity.append("encrypted")
+        if self.one_disk:
+            identity.append("one disk")
         return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]
 
     @classmethod
@@ -82,7 +86,7 @@ class LogDestination:
             found = parse_json(read_bounded(path, _BYTES_MAX))
             version, name = found["version"], "the log spool"
             check_version(version, supported=_VERSION, name=name, where=path, error=NewerSpoolError)
-            found = {"encrypted": False} | found
+            found = {"encrypted": False, "one_disk": False} | found
             return cls(**{name: found[name] for name in cls.__dataclass_fields__})
 
     def write(self, folder: Path) -> None:

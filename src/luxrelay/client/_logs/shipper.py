@@ -67,8 +67,8 @@ class LogShipper:
 
     def __init__(self, route: LogRoute, spool: LogSpool, writer: SpoolWriter) -> None:
         self._route, self._spool, self._writer = route, spool, writer
-        durably = guards_sequences(route.sender.replicas or 1)
-        recorder = partial(BatchRecorder, durably=durably, key_file=route.destination.key_file)
+        key_file = route.destination.key_file
+        recorder = partial(BatchRecorder, durably=self._syncs_batches, key_file=key_file)
         self._sender = replace(route.sender, recorder=recorder, key_is_new=False, slow_until={})
         self._own_key: SigningKey | None = None
         self._core: ConnectedCore | None = None
@@ -261,6 +261,11 @@ class LogShipper:
             sender.queued = sender.queued_bytes = 0
             self._lane = PublishLane(self._core, sender, topic, namespace_of(topic))
         return self._lane
+
+    def _syncs_batches(self) -> bool:
+        """Asked for each batch, because the default is known only once a relay has answered."""
+        assert self._core is not None
+        return guards_sequences(self._sender.replicas_where(self._core.announced_replicas()))
 
     def _spool_key(self) -> SigningKey:
         """Return the spool's key; if it can have none, a key of this process."""

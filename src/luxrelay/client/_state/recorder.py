@@ -174,12 +174,20 @@ class Recorder:
 
     def abandoned(self, in_flight: Container[QueuedMessage]) -> list[QueuedMessage]:
         """Return the messages that no later run is to send, if the publisher closes now."""
+        kept = self._kept(in_flight)
+        return [each for each in self._backlog.unfinished() if each not in kept]
+
+    def keeps_in_outbox(self, in_flight: Container[QueuedMessage]) -> bool:
+        """Return whether the outbox has messages for the next run, if the publisher closes now."""
+        return bool(self.outbox and not self.outbox.has_failed and self._kept(in_flight))
+
+    def _kept(self, in_flight: Container[QueuedMessage]) -> set[QueuedMessage]:
         kept = {each for each in self._backlog.recorded() if not each.outcome}
         if self.outbox is not None:  # the application publishes again what counts as queued
             kept = {each for each in kept if each.in_doubt or each in in_flight or not each.number}
         elif self._file.path is None:
             kept = set()
-        return [each for each in self._backlog.unfinished() if each not in kept]
+        return kept
 
     async def close(self) -> None:
         """Write the last record, and leave it to the next publisher."""

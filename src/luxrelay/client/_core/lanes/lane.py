@@ -54,6 +54,10 @@ _STILL_QUEUED: Final = (
     "they stay queued: call flush() to wait again, and do not publish them a second time"
 )
 _CLOSING: Final = "closing gives them up, and its error has their payloads"
+KEPT_IN_OUTBOX: Final = (
+    "each unanswered message is kept in the outbox and will be sent by the next run with this key, "
+    "so publishing it again makes a duplicate"
+)
 _WITHDRAWN: Final = "any relay that got it says that it has not stored it: publish it again"
 _OVERTIME_S: Final = 0.25
 """Most time, and a tenth of a call's timeout, for the answer that is under way at its end."""
@@ -466,7 +470,14 @@ class PublishLane(Activity):
     def _error(self, what: str, hint: str | None = None) -> PublishError:
         error = PublishError(what, where=f"{self.topic}: {self.stats}", hint=hint)
         self.last_error = weakref.ref(error)
+        if hint is _STILL_QUEUED:
+            self._mention_outbox(error)
         return error
+
+    def _mention_outbox(self, error: PublishError) -> None:
+        is_kept = self._courier.recorder.keeps_in_outbox(self._courier.submitter.in_flight)
+        if is_kept and KEPT_IN_OUTBOX not in error.hint:
+            error.hint = f"{error.hint}; {KEPT_IN_OUTBOX}".lstrip("; ")
 
     def _too_few_copies(
         self, shortfall: ReplicationError, hint: str, span: str
@@ -476,6 +487,7 @@ class PublishLane(Activity):
             what += f" ({shortfall.where})"
         error = ReplicationError(what, where=f"{self.topic}: {self.stats}", hint=hint)
         error.copies, self.last_error = shortfall.copies, weakref.ref(error)
+        self._mention_outbox(error)
         return error
 
     async def _refusal(self, message: QueuedMessage, due: float = math.inf) -> PublishError:
@@ -627,8 +639,6 @@ class PublishLane(Activity):
     async def flush_at_close(self, *, wait: bool) -> PublishError | None:
         """Wait for the queue if ``wait``; return the error for what is not stored."""
         hint = "queued messages are dropped; unanswered ones may have been stored"
-        if self._courier.recorder.outbox is not None:
-            hint += ", and the next publisher with this key completes them"
         if not wait:
             left = self._backlog or self._unreported
             return self._error("the publisher was closed without a flush", hint) if left else None
@@ -641,6 +651,7 @@ class PublishLane(Activity):
 
     def abandon(self, error: PublishError) -> None:
         """Put into an error the messages that no later run is to send."""
+        self._mention_outbox(error)
         self._give_back(error, self._courier.recorder.abandoned(self._courier.submitter.in_flight))
 
 
