@@ -212,6 +212,7 @@ def _init(arguments: argparse.Namespace) -> int:
         data_dir=DATA_DIR if in_containers else str(arguments.data_dir),
         tls=arguments.tls or not relays[0].is_local,
         in_containers=in_containers,
+        under_compose=bool(arguments.compose),
     )
     plan = _cluster_roster.joined(plan, arguments)
     if lone is not None:

@@ -131,6 +131,18 @@ class DataFolder:
             create_key_file(self.path / IDENTITY_FILE, key)
         return key
 
+    def prepare_store(self, *, in_cluster: bool) -> bool:
+        """Return whether the store will be new; call it before the store is opened.
+
+        Raises:
+            NodeError: the disk refuses the pending files (``store.io``).
+
+        """
+        is_new = not (self.store / MARKER).exists()
+        if is_new and in_cluster:
+            _await_revocations(self.path)
+        return is_new
+
     def name_topics(self, topics: Iterable[str]) -> None:
         """Save the names of topics for `topic_names`; a store knows only their ids."""
         with suppress(OSError):
@@ -159,6 +171,18 @@ class DataFolder:
         if runtime is not None and runtime.pid == os.getpid():
             with suppress(OSError):  # its process id tells a stale file anyway
                 (self.path / RUNTIME_FILE).unlink(missing_ok=True)
+
+
+def _await_revocations(path: Path) -> None:
+    """Note durably that a data folder may lack revocations; raises `NodeError`."""
+    try:
+        for name in REVOKED_FILE, REVOKED_TOKENS_FILE:
+            *_, pending = files_of(name)
+            write_whole(path / pending, b"")
+    except OSError as error:
+        raise NodeError(
+            f"cannot write the data folder: {error.strerror}", where=str(path), code="store.io"
+        ) from error
 
 
 def _require_ours(path: Path) -> None:
@@ -236,11 +260,13 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
             f"cannot write the data folder: {error}", where=str(path), code="store.io"
         ) from error
     if IDENTITY_FILE in names:
+        _await_revocations(path)
         return f"{path} keeps its identity"
     # A node makes all of its folder private, whoever's it is.
     if names - {ORDERS_FILE} != {STORE_FOLDER}:
         return f"{path} holds other files and no {IDENTITY_FILE}: no node starts on it as it is"
     read_or_create(path / IDENTITY_FILE)
+    _await_revocations(path)
     DataFolder(path)
     return f"{path} has a new identity; copy the old {IDENTITY_FILE} over it to keep a peer id"
 

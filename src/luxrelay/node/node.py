@@ -83,7 +83,6 @@ from luxrelay.node.observe import Observer, ObserverStats, Views
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.status import Readiness, lifecycle_problems, views_of
 from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.store.durability.folder import MARKER
 from luxrelay.store.maintenance._ttl import TtlProgress
 from luxrelay.store.stats import capacity_warnings
 
@@ -292,7 +291,7 @@ class Node:
         await trio.to_thread.run_sync(repair_if_requested, self._config)
         with ExitStack() as stack:
             store_config = store_config_of(self._config)
-            store_is_new = not (folder.store / MARKER).exists()
+            store_is_new = folder.prepare_store(in_cluster=self._config.in_cluster)
             store = await _opened(folder, store_config, self._clock_ms())
             stack.callback(store.close)
             require_same_signing(self._config, store, self._clock_ms())

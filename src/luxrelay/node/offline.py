@@ -117,6 +117,7 @@ def offline_node(config: NodeConfig, clients: Sequence[RelaySyncClient]) -> Iter
     policies = CurrentPolicies(config)
     folder = DataFolder(config.data_dir, config.keys_dir)
     folder.identity()  # its file marks a data folder as one
+    folder.prepare_store(in_cluster=config.in_cluster)
     with ExitStack() as stack:
         store = RelayStore.open(folder.store, store_config_of(config), now_ms=wall_ms())
         stack.callback(store.close)

@@ -26,7 +26,7 @@ def started(node, *peers, **gossip):
     node.sections["node"]["default_replicas"] = 0
     node.sections["gossip"] |= {"peers": list(peers), **gossip}
     node.sections["gateway"] = {"listen": "127.0.0.1:0", "grpc_listen": "127.0.0.1:0"}
-    token = TokenFile(node.folder / "data", 1).new("test", ("read", "publish"), now_ms())[0]
+    token = TokenFile(node.folder / "data", 2).new("test", ("read", "publish"), now_ms())[0]
     return Relay(node.start(), token)
 
 
@@ -88,3 +88,7 @@ def test_a_light_node_is_no_second_disk(new_node, nowhere, eventually):
     eventually(lambda: announced(relay) == 1)
     assert announced(leaf) == 1
     assert limits(relay)["replicaRelays"] == [relay.id]
+
+    eventually(lambda: f'"light": ["{leaf.id}"]' in (full.folder / "data/peers.json").read_text())
+    light.stop(), full.stop()
+    assert announced(started(full, nowhere + leaf.id)) == 1

@@ -12,6 +12,7 @@ from luxrelay import Client
 from luxrelay._relay.core.access.revocations import REVOKED_FILE, Revocations, user_id
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ClientRefusedError
+from luxrelay.node.folder import DataFolder
 
 from .test_patterns_carried import ROOM, WAIT_S, Relays
 
@@ -97,6 +98,24 @@ def test_a_revoked_token_ends_at_every_relay_also_at_one_restored_from_old_keys(
     Cluster.start(relays, 2)
     eventually(lambda: token_id not in token_file.read_text(), WAIT_S)
     assert not admits(relays, 3, token=leaked)
+
+
+def test_two_new_stores_vouch_for_each_other_only_at_their_first_start(relays, eventually):
+    Cluster.start(relays, 2, 3)
+    assert admits(relays, 2, token=relays.token)
+    relays.destroy(2), relays.destroy(3)
+    (nothing := relays.folder / "empty.jsonl").touch()
+    DataFolder(imported := relays.folder / "relay-3/data", imported.with_name("keys")).identity()
+    assert run_command("store", "import", imported, nothing).returncode == 0
+
+    Cluster.start(relays, 2, 3)
+    with pytest.raises(ClientRefusedError, match="asks its peers which tokens are revoked"):
+        admits(relays, 2, token=relays.token)
+    assert len([*relays.folder.glob("*/data/*.pending")]) == 4
+
+    Cluster.start(relays, 1)
+    eventually(lambda: not any(relays.folder.glob("*/data/*.pending")), WAIT_S)
+    assert admits(relays, 3, token=relays.token)
 
 
 def test_a_relay_takes_none_from_a_peer_that_it_does_not_list(relays, eventually):

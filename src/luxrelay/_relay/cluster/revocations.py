@@ -2,7 +2,11 @@
 
 A relay that starts asks each peer for its list, and admits end users once they have answered.
 It does not wait long for a peer that is down, or one lost relay would lock every user out. But a
-relay with a new store waits until one peer has answered, or the operator deletes its pending file.
+relay with a new store waits until one peer has vouched for its list, all have answered, or the
+operator deletes its pending file. It vouches for nothing meanwhile.
+
+A relay at its very first start has forgotten nothing, and no revocation can have succeeded without
+it. So it vouches, and any answer will do for it. A peer without the protocol vouches likewise.
 
 A relay that knows a revocation keeps one stream to each peer. It sends all of them on a new stream,
 and later those that have changed, also those that it has from another peer. Each frame is answered
@@ -45,6 +49,7 @@ REVOKED_TOKENS: Final = "/lux/relay/revoked-tokens/1.0.0"
 FRAME_USERS_MAX: Final = 512
 _FRAME_BYTES_MAX: Final = 64 * 1024
 _NEXT, _SAVED, _REFUSED = b'"next"', b'"saved"', b'"refused"'
+_UNSURE: Final = b'"unsure"'
 CONNECT_WAIT_S: Final = 3.0
 """How long after the start end users wait for a peer that is not connected."""
 FETCH_WAIT_S: Final = 15.0
@@ -62,12 +67,21 @@ class RevocationStreams:
     """Both sides of the exchange; on the loop."""
 
     def __init__(
-        self, host: RelayHost, listed: Collection[bytes], revoked: Revocations, protocol: str
+        self,
+        host: RelayHost,
+        listed: Collection[bytes],
+        revoked: Revocations,
+        protocol: str,
+        *,
+        is_first_start: bool,
     ) -> None:
         self._host, self._revoked = host, revoked
         self._protocol = protocol
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._unasked = set(self._listed)
+        self._is_first_start = is_first_start
+        self._is_informed = False
+        """Whether the answers so far make up for a new store."""
         self._inbound = InboundStreams()
         self._confirmed = dict.fromkeys(self._listed, "")
         """The digest of the list that each peer has saved, while its stream is open."""
@@ -104,14 +118,12 @@ class RevocationStreams:
 
     async def _wait_for_a_peer(self) -> None:
         warn_at = trio.current_time() + FETCH_WAIT_S
-        while self._listed and len(self._unasked) == len(self._listed):
+        while self._listed and not self._is_informed:
             if not await trio.to_thread.run_sync(self._revoked.is_pending):
                 return
             if trio.current_time() >= warn_at:
-                words = (
-                    f"no peer has said which {self._revoked.subjects} are revoked, so none works"
-                )
-                remedy = "start a peer; if all have lost their data, delete *.pending in data_dir"
+                words = f"no peer knows which {self._revoked.subjects} are revoked, so none works"
+                remedy = "start the other relays; if they are lost, delete *.pending in data_dir"
                 log(logging.WARNING, words, remedy=remedy)
                 warn_at = math.inf
             await trio.sleep(_LOOK_S / 4)
@@ -122,19 +134,30 @@ class RevocationStreams:
         with trio.CancelScope() as asking:
 
             def ended(obstacle: Obstacle | None) -> None:
-                if obstacle is not None or peer not in self._unasked:
+                if obstacle is not None:
+                    self._answered(peer, vouches=obstacle is Obstacle.UNSUPPORTED)
+                if peer not in self._unasked:
                     asking.cancel()
 
             await OutboundStream(
                 self._host, peer, [self._protocol], self._fetch, ended=ended
             ).keep()
-        self._unasked.discard(peer)
         if not self._unasked:
             self._revoked.fetched.set()
         while not self._revoked.current():  # noqa: ASYNC110  another process writes the file
             await trio.sleep(_LOOK_S)
         report = partial(self._ended, peer)
         await OutboundStream(self._host, peer, [self._protocol], self._send, ended=report).keep()
+
+    def _answered(self, peer: PeerId, *, vouches: bool) -> None:
+        self._unasked.discard(peer)
+        if vouches or self._is_first_start or not self._unasked:
+            self._is_informed = True
+
+    async def _vouches(self) -> bool:
+        if self._is_first_start or self._is_informed:
+            return True
+        return not await trio.to_thread.run_sync(self._revoked.is_pending)
 
     def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
         self._confirmed[peer], self._obstacles[peer] = "", _OBSTACLES[obstacle]
@@ -148,8 +171,8 @@ class RevocationStreams:
                 await stream.send_all(encode_frame(_NEXT))
                 if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _REFUSED:
                     return Obstacle.REFUSED
-                if not (users := _decode(frame)):
-                    self._unasked.discard(stream.peer)
+                if frame == _UNSURE or not (users := _decode(frame)):
+                    self._answered(stream.peer, vouches=frame != _UNSURE)
                     return None
                 await self._merge(users)
 
@@ -174,10 +197,11 @@ class RevocationStreams:
             await refuse(stream, _REFUSED)
             return
         with self._inbound.serving(stream):
+            last = b"{}" if await self._vouches() else _UNSURE  # before the list, which may grow
             ours = _encode(self._revoked.current())
             while True:
                 if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _NEXT:
-                    answer = next(ours, b"{}")
+                    answer = next(ours, last)
                 elif await self._merge(_decode(frame)):
                     answer = _SAVED
                 else:  # without an answer the peer sends them again

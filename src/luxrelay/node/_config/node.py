@@ -152,9 +152,10 @@ class NodeConfig:
     ttl_ms: int = setting_of(RelayStoreConfig, "cold_store_ttl_ms", default=7 * DAY_MS)
     max_storage_bytes: int = setting(0, key="store.max_storage_bytes", unit="bytes", high=2**50)
     """Maximum size of all stored messages, including their index rows. 0 means 40 % of the volume
-    that has data_dir, and at least 1 GiB; on the open network the default is 1 GiB. If a file of
-    the profile `relay` sets only a namespace_quota_bytes above 1 GiB, it is at least four times
-    that. Peers' copies, and partners' messages, can each add up to half as much again."""
+    that has data_dir, shared equally with the gossip.peers on this host, and at least 1 GiB; on the
+    open network the default is 1 GiB. If a file of the profile `relay` sets only a
+    namespace_quota_bytes above 1 GiB, it is at least four times that. Peers' copies, and partners'
+    messages, can each add up to half as much again."""
     durability: str = setting_of(RelayStoreConfig, "durability")
     when_full: str = setting_of(RelayStoreConfig, "when_full", default="refuse")
     namespace_quota_bytes: int = setting_of(RelayStoreConfig, "namespace_quota_bytes", default=0)
@@ -245,6 +246,11 @@ class NodeConfig:
     def tokens_dir(self) -> Path:
         """The folder of the token file."""
         return self.keys_dir or self.data_dir
+
+    @property
+    def in_cluster(self) -> bool:
+        """Whether the relay lists peers, outside the open network."""
+        return bool(self.gossip_peers) and not self.peering.on_open_network
 
     @property
     def namespace_ttls(self) -> dict[NamespaceId, int]:

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from luxrelay._base.settings.units import duration_text, size_text
+from luxrelay.bus import NamespaceId
 from luxrelay.errors import ConfigError, StoreError
 from luxrelay.node._config.store_defaults import VOLUME_PERCENT
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.folder import STORE_FOLDER
-from luxrelay.store.config import WhenFull
+from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.durability.folder import MARKER
-from luxrelay.store.maintenance._forecast import early_deletions, evicting_topics
+from luxrelay.store.maintenance._forecast import (
+    crowding_topics,
+    early_deletions,
+    evicting_topics,
+    outgrowing_topics,
+)
 
 _SIZES: Final = ("store.max_storage_bytes", "store.namespace_quota_bytes")
 
@@ -31,22 +40,48 @@ def bounds_text(config: NodeConfig) -> str:
 
 
 def require_choice(config: NodeConfig, now_ms: int) -> None:
-    """Raise `ConfigError` if topics that have been evicting would refuse, and nobody chose that."""
-    path = config.data_dir / STORE_FOLDER
+    """Raise `ConfigError` if topics would come to refuse publishers, and nobody chose that."""
     if config.when_full != WhenFull.REFUSE or "store.when_full" in config.given:
         return
+    if topics := _forecast(config, partial(evicting_topics, now_ms=now_ms)):
+        raise ConfigError(
+            f"messages of {topics} are being evicted; by default the relay refuses publishers "
+            "instead",
+            where="store.when_full",
+            hint='write when_full = "evict" to go on evicting, or when_full = "refuse" to keep '
+            "what is acknowledged, in the [[namespace]] table or in [store]",
+        )
+    if growth := _forecast(config, outgrowing_topics):
+        raise ConfigError(
+            f"with the longer ttl_ms, {growth} at the present rate; the relay would refuse "
+            "publishers before that",
+            where="store.when_full",
+            hint="set a shorter ttl_ms, raise quota_bytes and store.max_storage_bytes, or write "
+            'when_full = "evict" or when_full = "refuse", in the [[namespace]] table or in [store]',
+        )
+
+
+def require_lanes(config: NodeConfig) -> None:
+    """Raise `ConfigError` if a longer time to live would use up lanes that nobody has sized."""
+    if "store.lanes_max" not in config.given and (growth := _forecast(config, crowding_topics)):
+        raise ConfigError(
+            f"with the longer ttl_ms, {growth} at the present rate; the relay would refuse new "
+            "senders before that",
+            where="store.lanes_max",
+            hint="give short-lived publishers a key file, set a shorter ttl_ms, or write a "
+            "store.lanes_max: a higher one, or the default if these senders will stay",
+        )
+
+
+def _forecast(
+    config: NodeConfig, describe: Callable[[Path, RelayStoreConfig, Mapping[NamespaceId, str]], str]
+) -> str:
+    path = config.data_dir / STORE_FOLDER
     names = {each.namespace_id: each.content_topic for each in config.namespaces}
     with suppress(StoreError, OSError):  # `deletion_warnings` reports it
-        if not (path / MARKER).exists():
-            return
-        if topics := evicting_topics(path, store_config_of(config), names, now_ms):
-            raise ConfigError(
-                f"messages of {topics} are being evicted; by default the relay refuses publishers "
-                "instead",
-                where="store.when_full",
-                hint='write when_full = "evict" to go on evicting, or when_full = "refuse" to keep '
-                "what is acknowledged, in the [[namespace]] table or in [store]",
-            )
+        if (path / MARKER).exists():
+            return describe(path, store_config_of(config), names)
+    return ""
 
 
 def deletion_warnings(config: NodeConfig, now_ms: int) -> list[str]:

@@ -29,8 +29,9 @@ def complete_store(values: dict[str, Any], document: Document, base: Path) -> No
             if not document.sets(key):
                 values[key] = OPEN_NETWORK[key]
     if not values[_SIZE]:
-        # In whole GiB, since the size of some file systems varies with their use.
         share = _volume_bytes(base / values["node.data_dir"]) * VOLUME_PERCENT // 100
+        share //= 1 + _peers_on_this_host(values)
+        # In whole GiB, since the size of some file systems varies with their use.
         values[_SIZE] = min(max(share - share % GIB, GIB), _STORE_BYTES_MAX)
     elif values[_SIZE] < MIB:
         what = f"max_storage_bytes = {values[_SIZE]} does not fit"
@@ -42,6 +43,27 @@ def complete_store(values: dict[str, Any], document: Document, base: Path) -> No
         quota = values["store.namespace_quota_bytes"]
         if quota > GIB:  # the least default would not hold one such topic
             values[_SIZE] = min(max(values[_SIZE], _QUOTAS_IN_STORE * quota), _STORE_BYTES_MAX)
+
+
+def _peers_on_this_host(values: dict[str, Any]) -> int:
+    """Return how many listed peers are on loopback or at this relay's own address."""
+    own = {_place(each) for each in (*values["gossip.listen"], *values["gossip.announce"])}
+    own_hosts = {"::1", "localhost", *(host for host, _ in own)}
+    # The list may name this relay too, and a peer at several addresses.
+    return len(
+        {
+            each.rpartition("/")[2]
+            for each in values["gossip.peers"]
+            if (place := _place(each)) not in own
+            and (place[0] in own_hosts or place[0].startswith("127."))
+        }
+    )
+
+
+def _place(address: str) -> tuple[str, str]:
+    """Return the host and the port of a multiaddress, which may not have been checked yet."""
+    parts = address.split("/")
+    return "".join(parts[2:3]), "".join(parts[4:5])
 
 
 def _volume_bytes(folder: Path) -> int:

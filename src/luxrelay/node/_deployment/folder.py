@@ -35,6 +35,7 @@ from luxrelay.node._deployment.plan import (
     own_settings,
     plan_relays,
 )
+from luxrelay.node._lifecycle.former_store import HAS_RUN_FILE
 from luxrelay.node.config import FILE_BYTES_MAX, NodeConfig, load_config
 from luxrelay.node.folder import IDENTITY_FILE, peer_id_of
 
@@ -139,6 +140,8 @@ def add_member(
     try:
         make_folder(draft / KEYS_FOLDER)
         peer_id = peer_id_of(read_or_create(draft / KEYS_FOLDER / IDENTITY_FILE))
+        # The cluster has a past, for which this relay must not vouch as at a first start.
+        write_whole(draft / KEYS_FOLDER / HAS_RUN_FILE, b"")
         tokens = [each.config.tokens_dir / TOKENS_FILE for each in members]
         if tokens := [each for each in tokens if each.exists()]:
             # The newest, because tokens are changed at one relay and copied to the others.

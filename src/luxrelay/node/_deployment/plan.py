@@ -26,6 +26,8 @@ _GOSSIP, _SYNC, _HTTP, _ADMIN = -3, -2, -1, 1
 """The other listeners, relative to the gateway's port."""
 _TTL_MS: Final = 7 * DAY_MS
 """The default, written out so that joining the open network later deletes no message."""
+_COMPOSE_STORE_SIZE: Final = "8GiB"
+"""Compose's volumes share one file system, whose size is not known when the files are written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,7 @@ class ClusterPlan:
     """Those of the topics that are queues, with their groups."""
     patterns: Sequence[str] = ()
     in_containers: bool = False
+    under_compose: bool = False
     erase_keys: Sequence[str] = ()
     roster: str = ""
     """The roster's path as each relay's file gives it."""
@@ -166,7 +169,8 @@ class ClusterPlan:
         mutual = {**files, "tls_client_ca": AUTHORITY_FILE, "tls_peer_ca": AUTHORITY_FILE}
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
         yield "[node]", node | own["node"] | {"erase_keys": list(self.erase_keys)}
-        yield "[store]", {"ttl_ms": _TTL_MS}
+        size = {"max_storage_bytes": _COMPOSE_STORE_SIZE} if self.under_compose else {}
+        yield "[store]", {"ttl_ms": _TTL_MS, **size}
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]
         yield "[gossip]", own["gossip"] | {"peers": gossip}
         sync = own["sync"] | {"peers": [each.sync_address() for each in others]}

@@ -173,7 +173,7 @@ class FirstCatchUp:
             peers, uptime_s = self._connected(), self._clock() - self._began
             addresses = book.saved(trio.current_time())
             # An address is learnt a moment after its connection, so look often and write seldom.
-            state = peers, set(addresses), caught_up, uptime_s // _SAVE_S
+            state = peers, set(addresses), self._known.light, caught_up, uptime_s // _SAVE_S
             if state != saved:
                 saved, names = state, set(map(peer_text, banned))
                 update = partial(self._known.update, peers, names, addresses, uptime_s)

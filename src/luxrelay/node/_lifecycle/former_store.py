@@ -1,4 +1,4 @@
-"""Whether a relay without peers may have acknowledged messages on a store that it has lost."""
+"""Whether a relay may have acknowledged messages or revocations on a store that it has lost."""
 
 from __future__ import annotations
 

@@ -55,6 +55,8 @@ class KnownPeers:
         """The relay may have had peers whose ids are lost."""
         self.addresses: Mapping[PeerId, SavedPeer] = {}
         """The peers to dial again."""
+        self.light: frozenset[str] = frozenset()
+        """The listed peers that were light nodes when last met; `update` saves it."""
         self.ran_without_marks = False
         """The file has no key ``marks``: the run that wrote it has kept no resolved time."""
         self._saved_store = store_id
@@ -64,6 +66,7 @@ class KnownPeers:
             self._saved_store = str(saved.get("store", store_id))
             addresses = _addresses_in(saved.get("addresses"))
             self.addresses = {peer: each for peer, each in addresses.items() if admits(peer)}
+            self.light = frozenset(map(str, saved.get("light", ())))
             self.ran_without_marks = "store" in saved and "marks" not in saved
         except FileNotFoundError:
             # A relay writes the file along with its identity. Without file and store, the identity
@@ -103,6 +106,7 @@ class KnownPeers:
             "marks": True,
             "store": self._saved_store,
             "peers": sorted(seen),
+            "light": sorted(self.light),
             "addresses": dict(rows),
         }
         data = json.dumps(saved).encode()

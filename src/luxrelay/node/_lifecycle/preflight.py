@@ -37,7 +37,7 @@ from luxrelay.bus._saved_chain import CHAINS_FOLDER
 from luxrelay.errors import ConfigError, LuxRelayError, StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.keyfile import read_key_file
-from luxrelay.node._config.retention import require_choice
+from luxrelay.node._config.retention import require_choice, require_lanes
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
 from luxrelay.node._lifecycle.shared_past import shared_past
 from luxrelay.node._lifecycle.wider_share import require_no_eviction
@@ -123,6 +123,7 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
     )
     yield partial(_open_store, config, now_ms)
     yield partial(require_choice, config, now_ms)
+    yield partial(require_lanes, config)
     if config.gateway.listen:
         yield TokenFile(config.tokens_dir, config.gateway.tokens_max).check
         yield partial(_read_groups, data / GROUPS_FOLDER)

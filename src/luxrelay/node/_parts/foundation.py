@@ -65,6 +65,8 @@ class BaseParts:
     identity: SigningKey
     store: RelayStore
     store_is_new: bool
+    is_first_start: bool
+    """Neither the store nor the identity has been used before."""
     policies: CurrentPolicies
     rng: random.Random
     clock: RelayClock
@@ -145,8 +147,9 @@ def base_of(
     known = KnownPeers(
         config.data_dir, store_id(store), store_is_new=store_is_new, admits=membership.admits
     )
+    has_run = has_run_before(config, known)
     # The peers of a cluster have what a former store has acknowledged, or report its loss.
-    is_successor = not membership.cluster and has_run_before(config, known) and store_is_new
+    is_successor = not membership.cluster and has_run and store_is_new
     resolved = resolved_of(
         config,
         store,
@@ -163,6 +166,7 @@ def base_of(
         identity=identity,
         store=store,
         store_is_new=store_is_new,
+        is_first_start=store_is_new and not has_run,
         policies=policies,
         rng=rng,
         clock=clock,

@@ -69,10 +69,13 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
         holds_back=lambda peer: base.roster is not None and base.roster.peers.holds_back(peer),
         default=config.default_replicas or (None if is_clustered else 1),
     )
+    for each in base.known.light:  # one that is away now would count as a second disk
+        collector.note_role(each, is_light=True)
 
     def met(peer: PeerId, _dialled: bool) -> None:
         if (hello := base.gossip.hello_of(peer)) is not None and peer in peers:
             collector.note_role(peer_text(peer[-32:]), is_light=hello.role == NodeRole.LIGHT)
+            base.known.light = frozenset(relays).difference(collector.relays)
 
     base.gossip.met.subscribe(met)
     return collector

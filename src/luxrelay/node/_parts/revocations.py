@@ -24,9 +24,11 @@ class RevocationParts:
         self._streams: dict[str, RevocationStreams] = {}
         for each, protocol in (self.users, REVOCATIONS), (self.tokens, REVOKED_TOKENS):
             each.check()
-            if peers and base.store_is_new and not config.peering.on_open_network:
-                each.await_a_peer()
-            self._streams[each.subjects] = RevocationStreams(host, peers, each, protocol)
+            if config.peering.on_open_network and each.is_pending():
+                each.heard_a_peer()  # an import marks the folder without knowing the network
+            self._streams[each.subjects] = RevocationStreams(
+                host, peers, each, protocol, is_first_start=base.is_first_start
+            )
         is_restored = copies.is_copy(base.store._folder.path)  # noqa: SLF001  no user needs it
         if not (is_restored or self.tokens.is_pending()):
             # Every revocation that has succeeded is in its file, so a restart delays no operator.

@@ -1,5 +1,7 @@
 """Find the stored messages that a start with another configuration would delete early.
 
+It also finds the limits that a longer time to live would reach at the present rate.
+
 It reads heads and names, not messages, so it is quick on a large store and beside a running relay.
 """
 
@@ -16,6 +18,7 @@ from luxrelay._base.settings.units import duration_text, size_text
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
 from luxrelay.store._quotas import QuotaAccounts
+from luxrelay.store._room import crowds_bytes, crowds_lanes
 from luxrelay.store._topic_rows import read_names
 from luxrelay.store.config import RelayStoreConfig, WhenFull, with_names
 from luxrelay.store.durability.folder import DATABASE
@@ -62,6 +65,20 @@ def evicting_topics(
 ) -> str:
     """Describe the topics that have been evicting, and refuse only as the store does."""
     return _ask(path, config, configured, lambda x: x.evicting(now_ms))
+
+
+def outgrowing_topics(
+    path: Path, config: RelayStoreConfig, configured: Mapping[NamespaceId, str]
+) -> str:
+    """Describe the topics that a longer life would fill, and that refuse only as the store does."""
+    return _ask(path, config, configured, _Forecast.outgrowing)
+
+
+def crowding_topics(
+    path: Path, config: RelayStoreConfig, configured: Mapping[NamespaceId, str]
+) -> str:
+    """Describe the topics whose new senders would use up the lanes with a longer life."""
+    return _ask(path, config, configured, _Forecast.crowding)
 
 
 def _ask(
@@ -177,6 +194,44 @@ class _Forecast:
             and quotas.account_of(each.namespace_id, each.parent) not in chosen
         }
         return self._listed(sorted(topics))
+
+    def outgrowing(self) -> str:
+        config, quotas = self._config, QuotaAccounts(self._config)
+        sizes = Counter[NamespaceId]()
+        growing: dict[NamespaceId, set[NamespaceId]] = {}
+        for lane in self._lanes:
+            account = quotas.account_of(lane.namespace_id, lane.parent)
+            if config.evicts(account) or account in config.queues:  # these make room
+                continue
+            growth = self._growth(lane)
+            sizes[account] += round(lane.size_bytes * growth)
+            if growth > 1 and account not in config.topic_choices:
+                growing.setdefault(account, set()).add(lane.parent)
+        full = [x for x in growing if crowds_bytes(sizes[x], quotas.quota(x) - sizes[x])]
+        total = sum(min(size, quotas.quota(x)) for x, size in sizes.items())
+        if not full and crowds_bytes(total, config.max_storage_bytes - total):
+            full = list(growing)
+        if not full:
+            return ""
+        topics = sorted({topic for account in full for topic in growing[account]})
+        return f"{self._listed(topics)} would grow to {size_text(sum(sizes[x] for x in full))}"
+
+    def crowding(self) -> str:
+        added: dict[NamespaceId, float] = {}
+        for lane in self._lanes:
+            # A lane that has outlived a message belongs to a lasting sender, and stays one lane.
+            if not lane.floor and (growth := self._growth(lane)) > 1:
+                added[lane.parent] = added.get(lane.parent, 0) + growth - 1
+        lanes = len(self._lanes) + round(sum(added.values()))
+        if not added or not crowds_lanes(lanes, 0, self._config.namespaces_max - lanes):
+            return ""
+        topics = sorted(added, key=lambda x: (-added[x], x))
+        return f"new senders of {self._listed(topics)} would bring the store to {lanes:,} lanes"
+
+    def _growth(self, lane: NamespaceState) -> float:
+        """Return how many times as long a lane's messages will stay; at least 1."""
+        old = self._before.ttl_ms_of(lane.parent)
+        return max(self._config.ttl_ms_of(lane.parent) / old, 1) if old else 1
 
     def _listed(self, topics: Sequence[NamespaceId]) -> str:
         shown = ", ".join(self._names.get(x) or x.hex() for x in topics[:_SHOWN_MAX])

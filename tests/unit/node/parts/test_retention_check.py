@@ -157,3 +157,53 @@ def test_check_fails_until_somebody_chooses_for_a_topic_that_evicts(
         assert main(check) == fails
     said = capsys.readouterr().err
     assert ('when_full = "evict"' in said, 'when_full = "refuse"' in said) == (fails, fails)
+
+
+@pytest.mark.parametrize(
+    ("senders", "size", "store", "words"),
+    [
+        (1, 5_000, "", ""),
+        (1, 20_000, "", "/fleet/1 would grow to"),
+        (1, 20_000, 'ttl_ms = "1d"', ""),
+        (1, 20_000, 'when_full = "refuse"', ""),
+        (1, 20_000, 'when_full = "evict"', ""),
+        (1, 80_000, 'namespace_quota_bytes = "1GiB"', "/fleet/1 would grow to"),
+        (80, 1, 'when_full = "evict"', ""),
+        (90, 1, 'when_full = "evict"', "to 90,720 lanes"),
+        (90, 1, 'when_full = "evict"\nlanes_max = 100000', ""),
+    ],
+)
+def test_check_projects_a_store_to_a_longer_retention(
+    tmp_path, capsys, *, senders, size, store, words
+):
+    text = '[node]\ndata_dir = "data"\n[store]\nmax_storage_bytes = "64MiB"\n{}\n'
+    text += '[[namespace]]\ncontent_topic = "/fleet/1"\n'
+    (path := tmp_path / "relay.toml").write_text(text.format('ttl_ms = "10m"'))
+    DataFolder(tmp_path / "data").identity()
+    parent, now = topic_namespace("/fleet/1"), time.time_ns() // 1_000_000
+    config, blob = store_config_of(load_config(path)), bytes(size)
+    signed = [LaneSigner(SigningKey.generate(), parent).sign(blob, now) for _ in range(senders)]
+    headers = [MsgHeader.decode(each.header) for each in signed]
+    with RelayStore.open(tmp_path / "data" / "store", config, now_ms=now, apply_ttl=id) as running:
+        running.put_many(
+            [IncomingMessage(header=x, blob=blob, parent=parent, received_at=now) for x in headers],
+            now,
+        )
+    path.write_text(text.format(store))
+    assert main(["node", "check", "--config", str(path)]) == bool(words)
+    assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "gibibytes"),
+    [
+        ([], 13),
+        (["--host", "a.example", "--host", "a.example", "--host", "b.example"], 20),
+        (["--compose"], 8),
+        (["--kubernetes", "relays"], 40),
+    ],
+)
+def test_relays_on_one_disk_do_not_each_take_its_share(tmp_path, monkeypatch, options, gibibytes):
+    assert main(["cluster", "init", "--pattern", "**", "--out", str(tmp_path / "c"), *options]) == 0
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=100 * 2**30))
+    assert load_config(tmp_path / "c/relay-1/relay.toml").max_storage_bytes == gibibytes * 2**30

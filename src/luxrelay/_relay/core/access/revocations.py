@@ -128,17 +128,12 @@ class Revocations:
         """Read the file, as a relay does when it starts; raises `TokenFileError`."""
         self._learn(self._read())
 
-    def await_a_peer(self) -> None:
-        """Note durably that the relay may have lost revocations; raises `TokenFileError`."""
-        with self._locked():
-            write_whole(self._pending_path, b"")
-
     def is_pending(self) -> bool:
         """Return whether the relay has to hear a peer before it admits anybody. Blocks."""
         return self._pending_path.exists()
 
     def heard_a_peer(self) -> None:
-        """End the effect of `await_a_peer`; raises `TokenFileError`."""
+        """Delete the pending file; raises `TokenFileError`."""
         with self._locked():
             self._pending_path.unlink(missing_ok=True)
 
@@ -186,7 +181,7 @@ class Revocations:
             error = RevocationsPendingError(
                 f"the relay has just started, and asks its peers which {self.subjects} are revoked",
                 where=f"revoked {self.subjects}",
-                hint="try again shortly, or at another relay; a new relay needs one running peer",
+                hint="try again shortly, or at another relay; a new store needs its peers to run",
                 code="gateway.busy",
             )
             error.hold = self.hold
