@@ -43,7 +43,7 @@ def ending(request, stand_with, tmp_path, monkeypatch):
     assert stand.fetch("/v1/limits", Authorization=f"Bearer {token}").status == 401
 
 
-@pytest.mark.parametrize("options", [{}, {"replicas": 1, "nonce": "ab" * 16}])
+@pytest.mark.parametrize("options", [{}, {"replicas": 1}])
 def test_while_a_publish_waits_for_the_cpu_budget(ending, monkeypatch, options):
     stand, token, end, expired = ending
 

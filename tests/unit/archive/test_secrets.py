@@ -72,10 +72,11 @@ def test_a_mistyped_address_is_not_repeated_with_its_credentials(call):
     assert "hunter2" not in str(caught.value)
 
 
-@pytest.mark.parametrize(("name", "warnings"), [("RELAY_AUTH", 1), ("relay_token", 0)])
-def test_a_variable_that_spark_would_show_is_named_once(name, warnings, monkeypatch, caplog):
-    monkeypatch.setenv(name, "lrt_0123456789")
+def test_a_variable_that_spark_would_show_is_refused(monkeypatch):
+    monkeypatch.setenv("RELAY_AUTH", "lrt_0123456789")
+    monkeypatch.setenv("relay_token", "lrt_0123456789")
 
-    assert {variable_token(name, "source") for _ in range(2)} == {"lrt_0123456789"}
-
-    assert (caplog.text.count(name), "lrt_" in caplog.text) == (warnings, False)
+    assert variable_token("relay_token", "source") == "lrt_0123456789"
+    with pytest.raises(LuxRelayError, match="must contain TOKEN") as caught:
+        variable_token("RELAY_AUTH", "source")
+    assert "lrt_" not in str(caught.value)
