@@ -9,7 +9,7 @@ CLASS = re.compile(r"^class ([A-Z]\w*)", re.MULTILINE)
 
 
 def test_no_two_classes_share_a_name() -> None:
-    """Exempt are classes private to a module, generated ones, and those of earlier releases."""
+    """Exempt are classes private to a module, and generated ones."""
     modules = defaultdict(list)
     for path in SOURCE.rglob("*.py"):
         if "_pb2" not in path.name:

@@ -24,7 +24,7 @@ from typing import Final, TypeAlias
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, attribute_bytes, read_envelope
 
 PACK_MARKER: Final = b"\xfflux.pack.1\x00"
-"""Shows a reader of an earlier release what it has got, and is no text that it could misread."""
+"""Shows a reader that knows no packs what it has got, and cannot be misread as text."""
 RECORDS_MAX: Final = 4096
 PACK_BYTES_MAX: Final = 48 * 1024
 """The largest blob that gossip carries with its header. Each relay must ask its peers for a larger

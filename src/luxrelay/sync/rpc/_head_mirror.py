@@ -81,7 +81,7 @@ class HeadMirror:
 
         Raises:
             SyncUnreachableError: no answer in time; the next refresh goes on from there.
-            SyncRemoteError: an answer that cannot be used, too many heads, or a relay before 0.7.0.
+            SyncRemoteError: an answer that cannot be used, too many heads, or a relay too old.
 
         """
         version = self.version
