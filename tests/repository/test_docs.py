@@ -74,6 +74,7 @@ TYPED = {
     "docs/how-to/providers.md": "manual/test_docs_commands.py",
     "docs/how-to/prepaid.md": "manual/test_docs_commands.py",
     "docs/how-to/publish-with-kzg.md": "manual/test_docs_commands.py",
+    "docs/how-to/run-a-service.md": "manual/test_service_guide.py",
     "docs/how-to/share-work.md": "manual/test_docs_commands.py",
     "docs/how-to/follow-many-topics.md": "manual/test_docs_commands.py",
     "docs/how-to/read-history.md": "manual/test_docs_commands.py",

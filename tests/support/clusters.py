@@ -80,6 +80,10 @@ class Cluster:
         process.send_signal(signal.SIGTERM)
         assert process.wait(180) == 0
 
+    def reload(self, number: int) -> None:
+        """Have a relay read its configuration again."""
+        self._running[number].send_signal(signal.SIGHUP)
+
     def destroy(self, number: int) -> None:
         """Kill a relay and delete its data folder."""
         self.kill(number)
