@@ -9,7 +9,7 @@ same age.
 LUXRELAY_BENCH_INGEST rows, 200,000 as a micro-batch has by itself, of as many messages that
 stand once each, lie in two segment files of Parquet.
 Ingest is what a micro-batch costs: reading, checks by columns, a look for copies, and Spark's
-appends to ``raw`` and ``messages``, on a path and on the S3 server of the tests (`make s3`), which
+appends to ``raw`` and ``messages``, on a path and on the S3 server of the tests, which
 runs on the same cores. Rows that may have been read, of segment files, are merged. Ingest appends
 to tables that are there, as every batch of an archive but the first does, and so does the copy.
 The source is measured with LUXRELAY_BENCH_SOURCE messages of one relay in a process of its own,

@@ -268,7 +268,7 @@ def fill_room(folder: Path, count: int, senders: int) -> list[LaneSigner]:
 def test_a_large_room_opens_with_its_last_lines_and_scrolls_back(
     reader: Reader, browser: Any, new_node: Callable[[str], Any]
 ) -> None:
-    """`make browser` has 100,000 lines from 3,000 senders."""
+    """The nightly run has 100,000 lines from 3,000 senders."""
     count, senders = map(int, os.environ.get("LUXRELAY_CHAT_ROOM", "600,200").split(","))
     node = new_node("room")
     node.sections["gateway"] = {

@@ -78,6 +78,8 @@ namespace and slice, not for each message, so a query by sender reads those name
 *Related code*: ``LAYOUT_VERSION``; `upgrade`, `audit` and `repair` in `store.maintenance`.
 
 Source: LP-6421 §1.2; decisions P5, P6, P9, P10, P11, P12, P38, J4, J6, J8; ADR 0006 §1.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ Delta keeps no statistics for binary columns, so ``compact`` sorts by ``namespac
 namespace's first eight bytes as an integer.
 
 Source: LP-6421 §1.2, LP-6411 §1.1; decisions H17, J2, J8, J9, J11, P42.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -19,6 +19,8 @@ of its limit, and at least one.
 offsets as JSON (`formats`).
 
 Source: decisions P25, P42, J8.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Spark hands options over as text with lower-case keys; `SourceOptions.parse` makes one checked
 value of them, so that every mistake is found before a relay is asked.
+
+Does no I/O.
 """
 
 from __future__ import annotations

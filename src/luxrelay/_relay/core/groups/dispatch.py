@@ -20,6 +20,8 @@ name takes them over, and says which it still works on. The others were finished
 so they stay reserved until its report, and then go back without an attempt. A member that does not
 return has failed its jobs, unless it was the relay that went away, or another relay has taken the
 group over. Each absent member has a job, so the limit on jobs bounds their number.
+
+Does no I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Whether a period is complete, from a relay's table; no I/O."""
+"""Whether a period is complete, from a relay's table.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`ResolvedBook`: the rows and losses of one relay, as marks move them; no I/O, no lock.
+"""`ResolvedBook`: the rows and losses of one relay, as marks move them; takes no lock.
 
 The promise: every message that an honest source acknowledges, and that is dated before that
 source's row, has been stored here whole or lies in a loss of that source. The resolved time of a
@@ -19,6 +19,8 @@ The book does not know whether a source is honest. Messages come late from a lia
 set back, by an import, and with the past of a new source or of a newly shared topic.
 
 Source: docs/development/link.md.
+
+Does no I/O.
 """
 
 from __future__ import annotations

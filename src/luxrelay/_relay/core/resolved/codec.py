@@ -1,7 +1,9 @@
-"""Marks, positions and tables as JSON, for the link and the store; no I/O.
+"""Marks, positions and tables as JSON, for the link and the store.
 
 A reader ignores keys that it does not know, so a later release can add some. The decoders raise
 only `ValueError`.
+
+Does no I/O.
 """
 
 from __future__ import annotations

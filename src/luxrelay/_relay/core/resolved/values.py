@@ -1,10 +1,12 @@
-"""The values of the resolved time; no I/O. `book.py` has the rule.
+"""The values of the resolved time. `book.py` has the rule.
 
 A *source* acknowledges messages: a relay of the cluster, or another member of the consortium. Its
 *row* is the time before which this relay has all of them. A *mark* carries rows over a link, once a
 second; the manual calls it a report.
 
 Times are Unix milliseconds. A period includes its start and excludes its end.
+
+Does no I/O.
 """
 
 from __future__ import annotations
