@@ -23,6 +23,7 @@ from shared_session import check_isolation
 
 from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, compact, ingest, retain
+from luxrelay.archive._own_session import release_rdds
 from luxrelay.archive.pipeline import IngestReport, derive
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.schema import DERIVED, MESSAGES, MS_PER_DAY, Table
@@ -292,6 +293,7 @@ def test_a_table_that_was_restored_from_its_shallow_clone_stays_whole(team: Team
 
 def test_the_application_keeps_its_session_to_itself(spark: ArchiveSession, tmp_path: Path) -> None:
     """Frames that it makes of RDDs are not in the archive's session either."""
+    release_rdds(spark.spark)  # an earlier test's own foreachBatch may have taken `RDD.toDF`
     check_isolation(spark.spark, tmp_path)
 
     frame = spark.spark.sparkContext.emptyRDD().toDF("a INT")
