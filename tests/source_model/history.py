@@ -649,7 +649,7 @@ class History:
     def _start(self):
         if self.query.logged is not None and self.chance("other_starts", 0.8):
             self.job = self._with_start(self.job)
-            self.tell(f"other starting options: {self.job.options(self.token_file)}")
+            self.tell(f"other starting options: {self.job.options('token')}")
         job = replace(self.job, strict=False) if self._accepts_loss else self.job
         older, self._available_now = self._draw_run()
         how = ["strict" if job.strict else "lax", *["passErasures"] * job.passes_erasures]
