@@ -562,7 +562,8 @@ def _send(arguments: argparse.Namespace) -> int:
     except TimeoutError as error:
         paced = arguments.epoch_size_ms is not None or arguments.messages_per_epoch is not None
         hint = (
-            "is another participant in the channel? parts already delivered are kept; send it again"
+            "is another participant in the channel? in a cluster, are two relays running? "
+            "parts already delivered are kept; send it again"
         )
         if paced:
             hint = f"each {PART_BYTES:,} bytes count as one message of an epoch; {hint}"

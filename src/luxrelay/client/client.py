@@ -30,7 +30,7 @@ from luxrelay.client import _workers
 from luxrelay.client._arguments import StateFiles, as_bytes, optional_timeout, state_paths
 from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
 from luxrelay.client._config import PublisherConfig
-from luxrelay.client._core.backoff import patiently
+from luxrelay.client._core.backoff import WAIT_S, patiently
 from luxrelay.client._core.envelope import PayloadWrapper, with_attributes
 from luxrelay.client._core.history import HistoryPage, read_history
 from luxrelay.client._core.lanes.sender import PublisherStats
@@ -158,6 +158,8 @@ class AsyncClient(OpensOnUse):
             pack=pack,
             encrypted=encrypted,
         )
+        if sender.config.wait_s < WAIT_S:  # the default must not shorten `connect_s`
+            self._core.busy_max_s = sender.config.wait_s
         self.address: bytes = sender_address(sender.key.public_field)
         """Of its key, 20 bytes."""
         self._lazy, self._left_block = lazy, False

@@ -338,3 +338,20 @@ async def test_a_message_in_doubt_waits_for_a_relay_that_takes_nothing_for_now()
     _, lanes = await opened(relay := Full(), replicas=2)
     receipt = await lanes.lane(TOPIC).publish(b"x")
     assert (len(receipt.stored_by), len(relay.log), trio.current_time() > 20) == (2, 1, True)
+
+
+@pytest.mark.parametrize("answer_s", [0.1, 1.5])
+@virtual
+async def test_opening_waits_for_a_busy_relay_no_longer_than_the_application_allows(answer_s):
+    core, _ = await opened(MemoryRelay())
+    core.busy_max_s, began = 3, trio.current_time()
+
+    async def refuse():
+        await trio.sleep(answer_s)
+        error = ClientRefusedError("it asks its peers")
+        error.status, error.retry_after = 503, 1
+        raise error
+
+    with pytest.raises(ClientRefusedError, match="it asks its peers"):
+        await core.first(refuse)
+    assert 2 < trio.current_time() - began < 3.01

@@ -109,6 +109,7 @@ class RevocationStreams:
     async def _limit_wait(self) -> None:
         if await trio.to_thread.run_sync(self._revoked.is_pending):
             await self._wait_for_a_peer()
+            self._revoked.lacks_peers = False
         else:
             await trio.sleep(CONNECT_WAIT_S if self._unasked else 0)
         with trio.move_on_after(FETCH_WAIT_S - CONNECT_WAIT_S):
@@ -117,10 +118,13 @@ class RevocationStreams:
         self._revoked.fetched.set()
 
     async def _wait_for_a_peer(self) -> None:
-        warn_at = trio.current_time() + FETCH_WAIT_S
+        began = trio.current_time()
+        warn_at = began + FETCH_WAIT_S
         while self._listed and not self._is_informed:
             if not await trio.to_thread.run_sync(self._revoked.is_pending):
                 return
+            if trio.current_time() >= began + CONNECT_WAIT_S:
+                self._revoked.lacks_peers = not any(map(self._host.is_connected, self._unasked))
             if trio.current_time() >= warn_at:
                 words = f"no peer knows which {self._revoked.subjects} are revoked, so none works"
                 remedy = "start the other relays; if they are lost, delete *.pending in data_dir"

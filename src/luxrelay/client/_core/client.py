@@ -94,6 +94,8 @@ class ClientCore(Generic[Port]):
         self.runtime = runtime
         self.relays: RelayChoice[Port] = relays
         self.connect_s, self.failover_s = connect_s, failover_s
+        self.busy_max_s = math.inf
+        """The application's limit on how long opening waits for a busy relay."""
         self._reported = self._incomplete = "", -math.inf
         self.explain = explain
         self.network = NetworkIdentity()
@@ -353,9 +355,14 @@ class ClientCore(Generic[Port]):
     async def first(self, call: Job[Result]) -> Result:
         """Return the result of a call at opening; a busy relay has longer than an absent one."""
         began, failures = self.runtime.now(), 0
+        busy: LuxRelayError | None = None
         while True:
             try:
-                return await call()
+                if busy is None:
+                    return await call()
+                with self.runtime.timeout(began + self.busy_max_s - self.runtime.now()):
+                    return await call()
+                break
             except (ClientUnreachableError, ClientRefusedError) as error:
                 retry_after_s = error.retry_after if isinstance(error, ClientRefusedError) else None
                 left_s = (
@@ -365,8 +372,12 @@ class ClientCore(Generic[Port]):
                     raise
                 if isinstance(error, ClientRefusedError) and error.renewable:
                     self.report_outage(error)  # it may be the wrong token, and the wait long
+                busy = error if retry_after_s else None
+                if retry_after_s and self.runtime.now() + retry_after_s >= began + self.busy_max_s:
+                    raise
             failures += 1
             await self.runtime.sleep(min(left_s, retry_after_s or self.pause_s(failures)))
+        raise busy
 
     async def not_carried(self, topic: str) -> ClientRefusedError:
         """Return the error for a topic that the relay does not carry, with some that it does."""

@@ -42,6 +42,7 @@ USERS_MAX: Final = 10_000
 USER_ID: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 HOLD_S: Final = 5.0
 """How long a request may wait for the peers' revocations before it is refused."""
+_SHORT_HOLD_S: Final = 1.0
 _VERSION: Final = 1
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TIME_MAX_MS: Final = 2**53
@@ -121,6 +122,8 @@ class Revocations:
         self._stamp: tuple[int, ...] = ()
         self.fetched = trio.Event()
         """Set on the loop once the peers have sent theirs, or are no longer waited for."""
+        self.lacks_peers = False
+        """A new store waits for peers that are not connected, which may take any time."""
         if not has_peers:
             self.fetched.set()
 
@@ -188,9 +191,16 @@ class Revocations:
             raise error
 
     async def hold(self) -> None:
-        """Wait until `require_fetched` passes, for `HOLD_S` at most."""
+        """Wait until `require_fetched` passes, for `HOLD_S` at most.
+
+        While no peer is about to answer, the wait is short, so that the caller learns the reason.
+        """
         with trio.move_on_after(HOLD_S):
-            await self.fetched.wait()
+            while True:
+                with trio.move_on_after(_SHORT_HOLD_S):
+                    await self.fetched.wait()
+                if self.fetched.is_set() or self.lacks_peers:
+                    return
 
     def _ends(self, user: Caller) -> bool:
         users = self.current()
