@@ -87,7 +87,8 @@ def test_pub(relay, sent, monkeypatch, tmp_path, capsys):
     assert json.loads(capsys.readouterr().out)["stored"] == 1
 
 
-def test_log_records_stay_in_the_spool(audit, relay, sent, capfd):
+def test_log_records_stay_in_the_spool(audit, relay, sent, capfd, *, monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # later handlers would name this spool
     for encrypted in (False, True):
         logger, handler = audit(MLS, relay, encrypted=encrypted)
         logger.info("opaque" if encrypted else "clear")

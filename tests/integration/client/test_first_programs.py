@@ -268,7 +268,7 @@ def test_odd_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ("section", "form"),
     [
         ("sync", "127.0.0.1:{}"),
-        ("sync", "192.0.2.1:{}"),
+        ("http", "192.0.2.1:{}"),
         ("http", "127.0.0.1:{}"),
         ("gossip", "/ip4/127.0.0.1/tcp/{}"),
     ],

@@ -350,11 +350,11 @@ async def test_too_many_messages_are_refused_before_any_is_stored(
         assert not asker.store.has(IDS[0])
 
 
-async def test_a_peer_without_the_protocol_is_named_as_older(world: Any, tmp_path: Path) -> None:
+async def test_a_peer_without_the_protocol_is_named(world: Any, tmp_path: Path) -> None:
     """It declines the stream, so it gets no frame, and stays connected."""
     async with pair(world, tmp_path) as (asker, peer, _):
         peer.host.unhandle(STORAGE)
-        with pytest.raises(NetError, match="release without storage receipts"):
+        with pytest.raises(NetError, match="gives no storage receipts"):
             await asker.ask(peer)
         assert asker.host.is_connected(peer.host.peer_id)
 
