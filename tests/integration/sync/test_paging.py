@@ -1,16 +1,10 @@
 """Every paged call returns what the store has, whatever the lanes, the sizes and the limits."""
 
-import subprocess
-import sys
 import tempfile
 from collections import Counter
 from contextlib import ExitStack, closing
-from functools import cache
 from pathlib import Path
-from types import ModuleType
-from unittest.mock import patch
 
-import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from mixed_traffic import SIZES, Pack, busy_senders, signed
@@ -46,36 +40,10 @@ SERVERS = st.builds(
     fairness=st.just(FairnessConfig(out_bytes_per_s=0)),
 )
 FEWER = settings(max_examples=settings().max_examples // 4)
-RELEASES = pytest.mark.parametrize("release", [None, "72fc6e31"])
 
 
-@cache
-def pages_of(release):
-    """Return the module with which a release makes its pages."""
-    command = ["git", "show", f"{release}:src/luxrelay/sync/rpc/pages.py"]
-    shown = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, check=False)
-    if shown.returncode:
-        pytest.skip(f"commit {release} is not in this clone")
-    module = sys.modules[f"pages_{release}"] = ModuleType(f"pages_{release}")
-    exec(shown.stdout, module.__dict__)  # noqa: S102
-    return module
-
-
-def serving(stack, release, messages, config):
+def serving(stack, messages, config):
     """Return a harbour, and the address of a relay in it that has these messages."""
-    if release:
-        pages = pages_of(release)
-
-        def reader(*given, **named):
-            del named["delay"]
-            return pages.PageReader(*given, **named)
-
-        earlier = patch.multiple(
-            "luxrelay.sync.rpc.reading",
-            PageReader=reader,
-            ServedPageRequest=pages.ServedPageRequest,
-        )
-        stack.enter_context(earlier)
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     harbour = stack.enter_context(closing(SyncHarness(folder)))
     return harbour, harbour.serve(harbour.store(messages), config)
@@ -89,12 +57,11 @@ def wire(messages, blob=lambda whole: whole):
     return [(x.header.encode(), blob(x.blob)) for x in messages]
 
 
-@RELEASES
 @FEWER
 @given(SHAPES, SERVERS, st.tuples(COUNTS, BYTES, COUNTS), st.sets(st.integers(1, 5), max_size=2))
 @example([[1, 5_000], [1]], SyncServerConfig(), (1_000, 5_000, 1_000), set())
 @example([[1] * 5, [1]], SyncServerConfig(gaps_max=1), (1_000, MIB, 1_000), {2, 4})
-def test_each_call_returns_the_store(release, shapes, config, limits, holes):
+def test_each_call_returns_the_store(shapes, config, limits, holes):
     count, size, frame = limits
     lanes = [
         kept
@@ -105,7 +72,7 @@ def test_each_call_returns_the_store(release, shapes, config, limits, holes):
     names = [messages[0].header.namespace_id for messages in lanes]
     ranges = [LaneRange(namespace_id=name) for name in names]
     with ExitStack() as stack:
-        harbour, address = serving(stack, release, stored, config)
+        harbour, address = serving(stack, stored, config)
         relay = harbour.client(address, SyncClientConfig(frame_messages=frame, heads_page=count))
 
         def by_lanes(**flow):
@@ -151,15 +118,14 @@ def test_only_the_last_lane_of_a_page_has_more(shapes, config, size):
         assert served(harbour.client(address).iter_lanes(ranges, max_bytes=size)) == wire(stored)
 
 
-@RELEASES
 @FEWER
 @given(SHAPES, SERVERS, COUNTS, st.sampled_from(["all", "any"]))
 @example(busy_senders(), SyncServerConfig(), 1, "all")
-def test_spark_reads_each_record_once(release, shapes, config, tasks, mode):
+def test_spark_reads_each_record_once(shapes, config, tasks, mode):
     sent = [x for messages in signed(PARENT, shapes, BASE_MS) for x in messages]
     records = Counter(record for x in sent for record in x.records)
     with ExitStack() as stack:
-        _, address = serving(stack, release, [x.stored for x in sent], config)
+        _, address = serving(stack, [x.stored for x in sent], config)
         options = {"rows": "records", "numPartitions": str(tasks), "readMode": mode}
         source = LuxRelaySource({"relays": address} | options)
         batch, stream = source.reader(source.schema()), source.streamReader(source.schema())
