@@ -375,8 +375,9 @@ async def test_who_asks_before_a_relay_has_it_is_told_when_it_has(
     async with trio.open_nursery() as nursery:
         near = await run_node(nursery, tmp_path / "near", "", None)
         shut.add(near.gossip[0].rpartition("/")[2])
-        middle = await run_node(nursery, tmp_path / "middle", "", near)
-        far = await run_node(nursery, tmp_path / "far", "", middle)
+        only_streams = "reconcile_interval_ms = 0"  # a first comparison would bring the blob too
+        middle = await run_node(nursery, tmp_path / "middle", "", near, only_streams)
+        far = await run_node(nursery, tmp_path / "far", "", middle, only_streams)
         topic = topic_for_namespace("devnet", PARENT)
         await world.eventually(partial(meshed, middle, topic, 2), True)
         await publish(near, signer, blob)
