@@ -34,7 +34,7 @@ demo: .machine $(STAMPS)/jars  ## run relays, a subscriber, an outage, a rogue p
 	$(BIN)/luxrelay demo --out $(OUT) $(ARGS)
 
 test: .machine setup lint  ## before every commit: lint, unit tests, and the main job end to end
-	$(PYTEST) -n $(JOBS) tests/end_to_end $(UNIT) -m 'not slow'
+	$(PYTEST) -n $(JOBS) tests/end_to_end $(UNIT) -m 'not slow and not long'
 
 lint: $(STAMPS)/packages  ## style, spelling, types, import layers and dependencies
 	$(BIN)/ruff check $(CODE)

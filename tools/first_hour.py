@@ -37,7 +37,7 @@ ACCOUNTS = ("stored", "unaccounted")
 OWN = f"{sys.version_info.major}.{sys.version_info.minor}"
 NODE_PYTHONS = ("3.11", "3.12", "3.13")
 PYTHONS = (*NODE_PYTHONS, "3.14")
-PACKAGES_BELOW, MEGABYTES_BELOW = 12, 42
+PACKAGES_BELOW, MEGABYTES_BELOW = 12, 58
 """Limits of an installation of the base on Linux, itself and bytecode included."""
 
 

@@ -81,6 +81,10 @@ class KnownPeers:
         self._seen_at = dict.fromkeys(sorted(self.earlier)[:PEERS_MAX], 0.0)
         self._written: bytes | None = None
 
+    def remember_light(self, peers: frozenset[str]) -> None:
+        """Note which of the configured peers are light nodes, for the next save."""
+        self.light = peers
+
     def update(
         self,
         connected: Iterable[str],

@@ -75,7 +75,7 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
     def met(peer: PeerId, _dialled: bool) -> None:
         if (hello := base.gossip.hello_of(peer)) is not None and peer in peers:
             collector.note_role(peer_text(peer[-32:]), is_light=hello.role == NodeRole.LIGHT)
-            base.known.light = frozenset(relays).difference(collector.relays)
+            base.known.remember_light(frozenset(relays).difference(collector.relays))
 
     base.gossip.met.subscribe(met)
     return collector
