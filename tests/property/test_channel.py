@@ -327,6 +327,8 @@ def malformed(rng: random.Random, samples: list[bytes]) -> bytes:
         for _ in range(rng.randrange(1, 6)):
             if data:
                 data[rng.randrange(len(data))] = rng.randrange(256)
+        if data in samples:  # a random byte of the ciphertext was replaced by itself
+            continue
         try:
             SdsMessage.decode(bytes(data))
         except ChannelWireError:

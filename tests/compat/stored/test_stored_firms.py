@@ -24,11 +24,16 @@ def test_a_removed_member_stays_out_and_the_steward_goes_on(stored, cli, eventua
     def status():
         return cli("consortium", "status", "--config=relay.toml")
 
+    def members():
+        """Not from the text, where a possible loss may name a member that has just gone."""
+        shown = json.loads(cli("consortium", "status", "--config=relay.toml", "--json"))
+        return {each["member"] for each in shown["relays"]}
+
     with stored.running_relay(eventually, "firms/member"):
         assert ("carrier" in status(), "removed" in status()) == (True, False)
         cli("consortium", "remove", "carrier")
         shutil.copy("freight.roster", "configured")
-        eventually(lambda: "carrier" not in status())
+        eventually(lambda: members() == {"shipper"})
 
 
 def test_the_order_of_a_retired_key_erases_in_a_restored_store(stored, cli, eventually):

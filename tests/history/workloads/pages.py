@@ -80,7 +80,7 @@ class Pages(Messages):
         return found + self._unpaged()
 
     def _unpaged(self) -> list[Finding]:
-        promise = "the pages of a relay have the message of each of its slots once"
+        promise = "the pages of a relay have each of its messages once, displaced ones included"
         found = []
         for site, (name, store) in enumerate(self.stores.items()):
             try:
@@ -88,9 +88,8 @@ class Pages(Messages):
             except LuxRelayError as error:
                 found.append(Finding(promise, f"{name}: {error}"))
                 continue
-            slots = sorted(content for content, each in store.items() if not each.displaced)
-            if paged != slots:
-                found.append(Finding(promise, f"{name} pages {len(paged)} of {len(slots)}"))
+            if paged != sorted(store):
+                found.append(Finding(promise, f"{name} pages {len(paged)} of {len(store)}"))
         return found
 
 
