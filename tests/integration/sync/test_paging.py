@@ -113,7 +113,7 @@ def test_only_the_last_lane_of_a_page_has_more(shapes, config, size):
     stored = [x.stored for sent in signed(PARENT, shapes, BASE_MS) for x in sent]
     ranges = [LaneRange(namespace_id=x.header.namespace_id) for x in stored if x.header.seq == 1]
     with ExitStack() as stack:
-        harbour, address = serving(stack, None, stored, config)
+        harbour, address = serving(stack, stored, config)
 
         assert served(harbour.client(address).iter_lanes(ranges, max_bytes=size)) == wire(stored)
 
