@@ -8,6 +8,8 @@ and SQL finds a record without reading those before it.
 
 *Only numbers decide whether it is well-formed*, so that no reader has to parse the attributes of a
 record for that. Any other payload is a plain one, and malformed attributes are none.
+*A record's id* is the pack's content id with its first two bytes XORed with ``index + 1``. Unlike a
+hash, that leads back to the pack. The ``+ 1`` keeps the first record's id from being the pack's.
 
 Source: docs/reference/wire-formats.md.
 """
@@ -40,6 +42,21 @@ BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
 """Makes an envelope of a record's attributes."""
 FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
 END_BYTES: Final = 4
+INDEX_BYTES: Final = 2
+"""The beginning of an id, in which a pack and its records differ."""
+
+
+def record_id(pack_id: bytes, index: int) -> bytes:
+    """Return the id of a record of the pack with a content id."""
+    start = int.from_bytes(pack_id[:INDEX_BYTES]) ^ (index + 1)
+    return start.to_bytes(INDEX_BYTES) + pack_id[INDEX_BYTES:]
+
+
+def record_index(pack_id: bytes, some_id: bytes) -> int | None:
+    """Return the index that an id names in the pack with a content id; None if it names none."""
+    index = (int.from_bytes(pack_id[:INDEX_BYTES]) ^ int.from_bytes(some_id[:INDEX_BYTES])) - 1
+    is_related = pack_id[INDEX_BYTES:] == some_id[INDEX_BYTES:]
+    return index if is_related and 0 <= index < RECORDS_MAX else None
 
 
 def encode_attributes(attributes: Mapping[str, str]) -> bytes:

@@ -5,6 +5,7 @@ from typing import Final
 from luxrelay.testing.cases import (
     _attributes,
     _channel,
+    _excerpts,
     _kzg,
     _multiplexing,
     _owners,
@@ -26,6 +27,7 @@ KINDS: Final[dict[str, VectorKind]] = {
     "attributes": _attributes,
     "channel": _channel,
     "envelope": envelopes,
+    "excerpt": _excerpts,
     "fee": fees,
     "header": headers,
     "kzg": _kzg,
